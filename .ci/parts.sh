@@ -65,7 +65,7 @@ part_oldest_frameworks() {
 }
 
 # transformers 4 does not load an export that adds a head to a base model without one.
-NEW_HEAD="tests/integrations/test_export_like.py::test_a_new_head[BertModel]"
+NEW_HEAD="tests/integrations/test_export_like.py::test_a_model_with_a_new_head_loads_as_trained[BertModel]"
 
 part_oldest_trainers() {
     use_versions -r .ci/oldest-trainers.txt

@@ -110,7 +110,7 @@ def test_a_learner_goes_by_its_own_steps_in_a_run_without_a_length(monkeypatch):
     assert (progress.made, progress.step) == (3, 3)
 
 
-def test_the_time_left_is_that_of_the_slowest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_time_left_is_that_of_the_slowest_learner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(EXAMPLES))
     from bars import Progress, summary
 

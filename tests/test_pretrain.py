@@ -78,7 +78,9 @@ def test_tokens_train_if_the_vocabulary_has_them(example, capsys):
         ("Mac", "mps in torch.float32", 4),
     ],
 )
-def test_it_fits_the_machine(machine, said, batch, example, monkeypatch, capsys):
+def test_the_device_and_the_precision_fit_the_machine(
+    machine, said, batch, example, monkeypatch, capsys
+):
     monkeypatch.setattr("torch.cuda.is_available", lambda: machine != "Mac")
     monkeypatch.setattr("torch.cuda.set_device", lambda _: None)
     monkeypatch.setattr("torch.backends.mps.is_available", lambda: machine == "Mac")

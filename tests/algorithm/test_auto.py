@@ -26,7 +26,9 @@ def chosen(parameters, width=4, **options):
         (7e9, 4, (24, 24, "F4", "F4", 32)),
     ],
 )
-def test_the_size_decides(parameters, width, expected):
+def test_the_size_of_the_model_decides_the_period_fragments_and_formats(
+    parameters, width, expected
+):
     x = chosen(parameters, width)
     assert (x.sync_every, x.fragments, x.delta_dtype, x.commit_dtype, x.full_every) == expected
 
@@ -35,11 +37,11 @@ def test_the_size_decides(parameters, width, expected):
     "options",
     [{"quorum_size": 3}, {"momentum_warmup": 0}, {"delta_dtype": None}, {"fragments": 40}],
 )
-def test_one_option_changes_no_other(options):
+def test_giving_one_option_changes_no_other(options):
     assert chosen(1e8, **options) == replace(chosen(1e8), **options)
 
 
-def test_the_choices_make_room_for_what_is_given():
+def test_automatic_choices_adapt_to_the_given_options():
     fixed = chosen(7e9, sync_every=12)
     assert (fixed.adaptive, fixed.sync_every, fixed.fragments) == (False, 12, 12)
     assert shortest_period(chosen(7e9, sync_every=12, adaptive=True)) == 12
@@ -50,14 +52,14 @@ def test_the_choices_make_room_for_what_is_given():
 
 
 @pytest.mark.parametrize("options", [gm.DiLoCo.auto(guard=False), chosen(1e9)])
-def test_it_is_stored_whole_and_names_the_version_that_it_needs(options):
+def test_the_choice_is_stored_whole_and_names_the_version_that_it_needs(options):
     row = json.loads(json.dumps(options.to_json()))
     assert gm.DiLoCo.from_json(row) == pickle.loads(pickle.dumps(options)) == options
     assert "0.3.0" in row["outer_momentum"]["needs"]
 
 
 @pytest.mark.parametrize("first", [None, gm.DiLoCo(30)])
-def test_joining_compares_only_what_is_given(first):
+def test_joining_compares_only_the_given_options(first):
     box = gm.MemoryMailbox()
 
     def join(algorithm):

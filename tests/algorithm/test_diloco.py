@@ -91,7 +91,7 @@ def build(**options: Any) -> DiLoCo:
     return DiLoCo(**{**PLAIN, **options})
 
 
-def test_defaults_and_order() -> None:
+def test_the_options_keep_their_defaults_and_their_order() -> None:
     algorithm = DiLoCo(100, 8)
     assert algorithm == DiLoCo(sync_every=100, fragments=8, **DEFAULTS)
     assert [option.name for option in fields(DiLoCo)] == ["sync_every", "fragments", *DEFAULTS]
@@ -103,7 +103,7 @@ def test_one_option_can_be_given_alone() -> None:
     assert DiLoCo(flush_on_close=True) == DiLoCo(100, 8, flush_on_close=True)
 
 
-def test_numbers_of_numpy_become_pythons() -> None:
+def test_numpy_numbers_become_python_numbers() -> None:
     counts: dict[str, Any] = {"sync_every": 100, "fragments": 8, "in_flight": 3, "quorum_size": 2}
     counts |= {"overlap_steps": 0, "global_batch_size": 64, "momentum_warmup": 5}
     counts |= {"sync_warmup": 7}
@@ -154,12 +154,12 @@ def test_bad_value_is_named(name: str, value: Any) -> None:
     ],
     ids=str,
 )
-def test_good_values(good: dict[str, Any]) -> None:
+def test_good_values_are_accepted(good: dict[str, Any]) -> None:
     algorithm = build(**good)
     assert {name: getattr(algorithm, name) for name in good} == good
 
 
-def test_no_default_makes_an_option_of_the_users_invalid() -> None:
+def test_no_default_conflicts_with_a_given_option() -> None:
     """With one fragment only one round can be in flight."""
     found = [DiLoCo(sync_every=8, fragments=fragments).in_flight for fragments in (1, 2, 3, 8)]
     assert found == [1, 2, 2, 2]
@@ -354,7 +354,7 @@ def test_bad_json_value_is_a_value_error(name: str, value: Any) -> None:
 
 
 @pytest.mark.parametrize("row", [None, [], "x", 3, {}])
-def test_json_that_is_no_object_of_options(row: Any) -> None:
+def test_json_that_is_not_an_object_of_options_is_refused(row: Any) -> None:
     with pytest.raises(ValueError, match="algorithm"):
         DiLoCo.from_json(row)
 
@@ -403,7 +403,7 @@ def test_every_listed_attribute_can_be_read():
         assert [name for name in dir(options) if not hasattr(options, name)] == []
 
 
-def test_defaults_make_room_for_given_options():
+def test_defaults_adapt_to_the_given_options():
     assert DiLoCo(in_flight=10) == DiLoCo(100, 10, 10)
     assert DiLoCo(fragments=128) == DiLoCo(128, 128, 2)
     with pytest.raises(ValueError, match="in_flight=5 must be at most sync_every=3"):

@@ -109,7 +109,7 @@ def test_older_nodes_refuse_only_a_run_that_has_a_factor(given, stored, tmp_path
         run_of(adapted(), tmp_path, rate_factor=3)
 
 
-def test_a_run_that_began_without_them_and_its_fork_keep_their_rules(tmp_path):
+def test_a_run_from_before_the_rules_for_fine_tuning_keeps_its_own_also_in_a_fork(tmp_path):
     run_of(adapted(), tmp_path / "old", merge=gm.Spectral(), rate_factor=1)  # as 0.6.0 stores it
     assert main(["fork", str(tmp_path / "old"), str(tmp_path / "new")]) == 0
     for name in ("old", "new"):

@@ -7,7 +7,7 @@ from gradientmail.algorithm.history import older_versions
 
 
 @pytest.mark.parametrize("unit", [1, 16])
-def test_at_most_three_are_kept_and_none_comes_back(unit):
+def test_at_most_three_older_versions_are_kept_and_a_dropped_one_never_returns(unit):
     before = set()
     for newest in range(5000):
         kept = set(older_versions(newest, None, unit=unit))
@@ -17,7 +17,7 @@ def test_at_most_three_are_kept_and_none_comes_back(unit):
         before = kept
 
 
-def test_they_reach_far_back():
+def test_the_kept_versions_reach_far_back():
     assert older_versions(35, None) == [16, 28, 32]
     assert older_versions(19, None) == [8, 16, 17]
     assert all(older_versions(newest, None)[0] < 0.8 * newest for newest in range(3, 100))
@@ -28,12 +28,12 @@ def test_they_reach_far_back():
         assert 0.14 < oldest < 0.62
 
 
-def test_every_nth_or_none():
+def test_a_given_interval_keeps_every_nth_version_and_zero_keeps_none():
     assert list(older_versions(31, 10)) == [10, 20]
     assert list(older_versions(31, 0)) == []
 
 
-def test_fragments_take_turns():
+def test_fragments_take_turns_at_being_stored_whole():
     due = [
         (version, fragment)
         for version in range(1, 17)

@@ -120,7 +120,7 @@ def random_contributions(
 @counts
 @every_merge
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_agrees_with_the_formulas(
+def test_the_merge_agrees_with_the_formulas(
     backend: Backend, merge: Rda | WeightedMean, count: int, dtype: str
 ) -> None:
     for seed in range(3):
@@ -173,14 +173,14 @@ def test_only_ratios_of_weights_count(
 
 
 @every_merge
-def test_weights_of_very_different_size(backend: Backend, merge: Rda | WeightedMean) -> None:
+def test_weights_may_differ_greatly_in_size(backend: Backend, merge: Rda | WeightedMean) -> None:
     contributions, _ = random_contributions(4, 4, "F32", [1.0])
     check(backend, merge, contributions, [1.0, 1e30, 1e-30, 2e30])
 
 
 @counts
 @every_merge
-def test_equal_contributions_are_their_own_merge(
+def test_equal_contributions_merge_to_the_same_value(
     backend: Backend, merge: Rda | WeightedMean, count: int
 ) -> None:
     contributions, weights = random_contributions(5, 1, "F32", [1.0])
@@ -218,7 +218,7 @@ def test_opposite_directions_cancel_to_exactly_zero(
 
 
 @pytest.mark.parametrize("count", [2, 4, 6, 8])
-def test_exact_opposites_have_no_mean(backend: Backend, count: int) -> None:
+def test_the_mean_of_exact_opposites_is_zero(backend: Backend, count: int) -> None:
     forward, _ = random_contributions(9, 1, "F32", [1.0])
     other = {name: -x for name, x in forward[0].items()}
     _, found = merged(backend, WeightedMean(), [forward[0], other] * (count // 2), [0.3] * count)
@@ -260,7 +260,7 @@ def test_nearly_opposite_directions_keep_full_length(
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_what_is_left_within_rounding_is_zero(backend: Backend, count: int) -> None:
+def test_a_remainder_within_the_rounding_error_counts_as_zero(backend: Backend, count: int) -> None:
     rng = torch.Generator().manual_seed(17)
     x = torch.randn(400, generator=rng)
     nudged = -x * (1.0 + 0.5 * NOISE * torch.sign(torch.randn(400, generator=rng)))
@@ -283,7 +283,9 @@ def test_zero_contributions_count_with_their_weight(
 
 @counts
 @every_merge
-def test_nothing_but_zeros_is_zero(backend: Backend, merge: Rda | WeightedMean, count: int) -> None:
+def test_zero_contributions_merge_to_zero(
+    backend: Backend, merge: Rda | WeightedMean, count: int
+) -> None:
     zero = {name: torch.zeros(shape) for name, shape in SHAPES.items()}
     cosine, found = merged(backend, merge, [zero] * count, [1.0] * count)
     for delta in found.values():
@@ -364,7 +366,9 @@ def test_weight_is_tokens_squared_over_steps() -> None:
 
 
 @counts
-def test_variances_that_all_fall_to_zero_do_not_fall_below_it(backend: Backend, count: int) -> None:
+def test_variances_that_all_fall_to_zero_do_not_become_negative(
+    backend: Backend, count: int
+) -> None:
     name = "norm.running_var"
     variances = torch.linspace(800, 1000, 512)
     weights = [3.0 + 4 * learner for learner in range(count)]

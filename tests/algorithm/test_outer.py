@@ -89,7 +89,7 @@ def theta_zero(backend: Backend, specs: list[TensorSpec], seed: int = 1) -> Stat
 
 
 @pytest.mark.parametrize("commit_dtype", [None, "F16", "F4"])
-def test_what_one_piece_drives_beyond_is_held_in_all(
+def test_an_overflow_in_one_piece_of_a_large_tensor_is_clamped_and_reported(
     backend: Backend, commit_dtype: str | None
 ) -> None:
     specs = [TensorSpec("w", "F32", (PIECE + 8,))]
@@ -168,7 +168,7 @@ def test_without_a_commit_dtype_theta_is_the_rounded_master(backend: Backend, dt
 
 @commits
 @parameters
-def test_holder_of_the_old_theta_rebuilds_the_new_one_exactly(
+def test_the_old_theta_and_the_update_rebuild_the_new_theta_exactly(
     backend: Backend, dtype: str, commit_dtype: str | None
 ) -> None:
     if commit_dtype is None:
@@ -187,7 +187,7 @@ def test_holder_of_the_old_theta_rebuilds_the_new_one_exactly(
 
 
 @pytest.mark.parametrize("commit_dtype", ["F8_E4M3", "F4"])
-def test_what_rounding_loses_stays_in_the_master(backend: Backend, commit_dtype: str) -> None:
+def test_the_master_keeps_the_rounding_error(backend: Backend, commit_dtype: str) -> None:
     """Theta follows the master for good: its distance does not add up over the rounds."""
     specs = [TensorSpec("w", "F32", (64,))]
     state = State({"w": put(backend, torch.zeros(64))}, {})
@@ -204,7 +204,7 @@ def test_what_rounding_loses_stays_in_the_master(backend: Backend, commit_dtype:
         assert turn < 20 or gap <= 0.05 * moved
 
 
-def test_no_term_is_no_change_but_the_momentum_carries_on(backend: Backend) -> None:
+def test_without_a_delta_only_the_momentum_moves_the_parameters(backend: Backend) -> None:
     specs = [TensorSpec("w", "F32", (5,))]
     ones = torch.ones(5)
     twos = torch.full((5,), 2.0)
@@ -321,7 +321,7 @@ def test_an_update_too_large_for_its_format_arrives_in_parts(
     assert_near(state.theta["w"].tensor(), goal, rtol=1e-3, atol=0.5)
 
 
-def test_what_is_in_range_is_not_held(backend: Backend) -> None:
+def test_a_parameter_in_range_is_not_reported_as_clamped(backend: Backend) -> None:
     specs = specs_of("BF16")
     old = theta_zero(backend, specs)
     _, names = held(backend, specs, old, terms(backend, 1.0, draw(3)), BETA)

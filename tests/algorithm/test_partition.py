@@ -39,12 +39,12 @@ def by_definition(schema: list[TensorSpec], fragments: int) -> FragmentNames:
     return tuple(tuple(sorted(s.name for s in part)) for part in parts if part)
 
 
-def test_largest_first_into_the_lightest() -> None:
+def test_the_largest_tensor_goes_first_into_the_lightest_fragment() -> None:
     schema = [spec("a", 3), spec("b", 7), spec("c", 5), spec("d", 4), spec("e", 1)]
     assert partition(schema, ByBytes(), 2) == (("a", "b"), ("c", "d", "e"))
 
 
-def test_bytes_count_not_elements() -> None:
+def test_fragments_are_balanced_by_bytes_and_not_by_elements() -> None:
     schema = [spec("a", 8, "BF16"), spec("b", 6), spec("c", 2)]
     assert partition(schema, ByBytes(), 2) == (("b",), ("a", "c"))
 
@@ -63,7 +63,7 @@ def test_blocks_take_turns_and_the_rest_balances() -> None:
     )
 
 
-def test_block_numbers_are_numbers() -> None:
+def test_blocks_are_ordered_numerically() -> None:
     schema = [spec(f"h.{block}.w", 1) for block in (10, 9, 2, 100)]
     assert partition(schema, Strided(), 4) == (("h.2.w",), ("h.9.w",), ("h.10.w",), ("h.100.w",))
 
@@ -95,20 +95,20 @@ def test_a_group_that_is_no_number_is_an_error_that_names_it() -> None:
         partition([spec("layers.first.w", 1)], Strided(r"layers\.(\w+)\."), 1)
 
 
-def test_no_parameter_is_an_error() -> None:
+def test_a_schema_without_parameters_is_an_error() -> None:
     with pytest.raises(ValueError, match="no parameter"):
         partition([], ByBytes(), 3)
 
 
 @given(schemas(), st.integers(1, 12))
-def test_by_bytes_is_its_definition(schema: list[TensorSpec], fragments: int) -> None:
+def test_by_bytes_agrees_with_its_definition(schema: list[TensorSpec], fragments: int) -> None:
     assert partition(schema, ByBytes(), fragments) == by_definition(schema, fragments)
 
 
 @given(
     schemas(), st.integers(1, 12), st.sampled_from(STRATEGIES), st.randoms(use_true_random=False)
 )
-def test_every_name_once_sorted_and_whatever_the_order(
+def test_the_plan_has_every_name_once_and_sorted_whatever_the_order_of_the_schema(
     schema: list[TensorSpec], fragments: int, strategy: ByBytes | Strided, rng: random.Random
 ) -> None:
     plan = partition(schema, strategy, fragments)
@@ -120,7 +120,7 @@ def test_every_name_once_sorted_and_whatever_the_order(
     assert partition(shuffled, strategy, fragments) == plan
 
 
-def test_ten_thousand_tensors() -> None:
+def test_ten_thousand_tensors_are_partitioned() -> None:
     schema = [spec(f"h.{index % 200}.w{index}", 1 + index % 97) for index in range(10_000)]
     for strategy in STRATEGIES:
         plan = partition(schema, strategy, 100)

@@ -31,7 +31,7 @@ def test_plain_formats_keep_shapes(dtype: str) -> None:
     assert delta_specs(SPECS, dtype) == expected
 
 
-def test_none_is_each_parameters_own_dtype() -> None:
+def test_without_a_format_each_parameter_keeps_its_own_dtype() -> None:
     assert delta_specs(SPECS, None) == SPECS
 
 
@@ -60,7 +60,7 @@ def test_commits_carry_an_update_only_when_asked() -> None:
         assert update_specs(SPECS, dtype) == delta_specs(SPECS, dtype)
 
 
-def test_master_is_kept_where_theta_is_not_it() -> None:
+def test_a_master_is_stored_only_where_theta_is_rounded() -> None:
     assert outer_specs(SPECS[::2], commit_dtype=None) == (
         TensorSpec("momentum.bias", "F32", ()),
         TensorSpec("momentum.w", "F32", (3, 25)),
@@ -74,7 +74,7 @@ def test_master_is_kept_where_theta_is_not_it() -> None:
 
 
 @pytest.mark.parametrize("dtype", ["F8_E4M3", "F4"])
-def test_a_parameter_called_like_anothers_scales_is_an_error(dtype: str) -> None:
+def test_a_parameter_named_like_the_scales_of_another_is_an_error(dtype: str) -> None:
     specs = [TensorSpec("x", "F32", (2,)), TensorSpec("x.scale", "F32", (2,))]
     with pytest.raises(ValueError, match=r"'x\.scale'"):
         delta_specs(specs, dtype)
@@ -88,7 +88,9 @@ def test_a_parameter_called_like_anothers_scales_is_an_error(dtype: str) -> None
     st.sampled_from(DTYPES),
     st.sampled_from(["F32", "BF16", "F16"]),
 )
-def test_there_and_back(backend: Backend, values: list[float], dtype: str | None, own: str) -> None:
+def test_values_survive_encoding_and_decoding(
+    backend: Backend, values: list[float], dtype: str | None, own: str
+) -> None:
     spec = TensorSpec("x", own, (len(values),))
     x = torch.tensor(values, dtype=torch.float32)
 
@@ -111,7 +113,9 @@ def test_there_and_back(backend: Backend, values: list[float], dtype: str | None
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_difference_is_the_encoded_difference(backend: Backend, dtype: str | None) -> None:
+def test_encoding_a_difference_equals_subtracting_and_then_encoding(
+    backend: Backend, dtype: str | None
+) -> None:
     rng = torch.Generator().manual_seed(3)
     left = {spec.name: torch.randn(spec.shape, generator=rng) for spec in SPECS}
     right = {
@@ -130,7 +134,7 @@ def test_difference_is_the_encoded_difference(backend: Backend, dtype: str | Non
     assert all(payload[name].bytes() == array.bytes() for name, array in expected.items())
 
 
-def test_difference_may_be_written_over_what_is_subtracted(backend: Backend) -> None:
+def test_a_difference_may_overwrite_the_subtracted_tensor(backend: Backend) -> None:
     spec = TensorSpec("x", "BF16", (100,))
     anchor = torch.randn(100).bfloat16()
     theta = torch.randn(100).bfloat16()

@@ -34,7 +34,7 @@ def test_the_default_rate_falls_from_one_and_any_other_holds():
         (0.25, 0, 2, True, 0.25),
     ],
 )
-def test_carry(wanted, commits, learners, is_short, share):
+def test_the_carried_share_follows_its_formula(wanted, commits, learners, is_short, share):
     found = rules.rules_of(NEW, Generation.PLAIN).carry(
         wanted, commits, late=0.15, learners=learners, is_short=is_short
     )

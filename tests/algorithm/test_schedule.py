@@ -13,7 +13,7 @@ schedules = st.integers(1, 40).flatmap(
 rounds = st.integers(0, 10**10)
 
 
-def test_a_schedule_by_hand() -> None:
+def test_a_small_schedule_has_the_expected_steps() -> None:
     schedule = Schedule(sync_every=10, fragments=3)
     assert [schedule.fragment(r) for r in range(7)] == [0, 1, 2, 0, 1, 2, 0]
     assert [schedule.version(r) for r in range(7)] == [1, 1, 1, 2, 2, 2, 3]
@@ -55,12 +55,12 @@ def test_a_fragment_gains_a_version_every_turn(schedule: Schedule, round_: int) 
 
 
 @pytest.mark.parametrize(("sync_every", "fragments"), [(3, 4), (3, 0), (0, 0), (2, -1)])
-def test_bad_sizes(sync_every: int, fragments: int) -> None:
+def test_bad_sizes_are_refused(sync_every: int, fragments: int) -> None:
     with pytest.raises(ValueError, match=f"fragments={fragments}"):
         Schedule(sync_every, fragments)
 
 
-def test_a_warmup_by_hand() -> None:
+def test_a_small_warmup_has_the_expected_steps() -> None:
     """Periods of a tenth of the steps so far, from a step a fragment on."""
     schedule = Schedule(sync_every=30, fragments=4, warmup=10)
     ends = [schedule.due_step(4 * turn + 3) for turn in range(37)]
@@ -90,7 +90,7 @@ def test_a_warmup_brings_rounds_earlier_and_ends(schedule: Schedule, round_: int
 
 
 @given(warm, st.integers(0, 2000), st.floats(0, 1000))
-def test_a_round_is_no_shorter_than_it_can_be(
+def test_a_least_gap_lengthens_a_warmup_round_up_to_the_steady_gap(
     schedule: Schedule, round_: int, least: float
 ) -> None:
     steady = Schedule(schedule.sync_every, schedule.fragments).gap(round_)

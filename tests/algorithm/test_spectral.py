@@ -57,7 +57,7 @@ def test_each_block_of_the_shorter_side_follows_the_formula(backend, count, boun
     assert norm(merged(deltas.swapaxes(1, 2), **options).T - expected) < 1e-3 * norm(expected)
 
 
-def test_a_large_matrix_follows_it_in_all_pieces(monkeypatch):
+def test_a_large_matrix_follows_the_formula_in_all_pieces(monkeypatch):
     monkeypatch.setattr("gradientmail.algorithm.spectral.PIECE", 2**14)
     for rows, columns in ((200, 1000), (330, 335)):
         deltas = skewed(2, rows, columns)
@@ -78,7 +78,7 @@ def test_the_size_of_the_deltas_does_not_matter():
     assert norm(merged(1e30 * skewed(2)) / 1e30 - expected) < 1e-5 * norm(expected)
 
 
-def test_pytorch_alone_computes_the_same(monkeypatch):
+def test_pytorch_without_numpy_computes_the_same(monkeypatch):
     deltas = skewed(2, 90, 70)
     expected = merged(deltas)
     with monkeypatch.context() as patch:
@@ -87,7 +87,7 @@ def test_pytorch_alone_computes_the_same(monkeypatch):
     assert norm(found - expected) < 1e-5 * norm(expected)
 
 
-def test_what_nobody_moved_stays_still():
+def test_weights_that_no_node_changed_stay_unchanged():
     deltas = skewed(3)
     deltas[:, 5] = deltas[:, 64:] = deltas[:, :, 7] = 0
     deltas *= np.random.default_rng(0).random(deltas[0].shape) < 0.5  # a pruned layer
@@ -115,7 +115,7 @@ def test_the_rounding_noise_of_a_low_rank_stays_small():
     [(skewed(1), ()), (skewed(2), {"w"}), (skewed(2)[:, 0], ())],
     ids=["one node", "a buffer", "a vector"],
 )
-def test_what_is_left_as_it_is(deltas, averaged):
+def test_tensors_that_are_not_flattened_get_the_plain_merge(deltas, averaged):
     assert (merged(deltas, averaged=averaged) == merged(deltas, Rda, averaged=averaged)).all()
 
 
@@ -125,7 +125,7 @@ def test_a_kernel_is_cut_at_its_output_channels_in_either_layout():
     assert matrix_shape(()) == (1, 1)
 
 
-def test_it_is_stored_as_a_kind_that_older_versions_refuse():
+def test_the_rule_is_stored_as_a_kind_that_older_versions_refuse():
     row = DiLoCo(merge=Spectral()).to_json()
     assert row["merge"]["kind"] == "spectral"
     assert DiLoCo.from_json(row).merge == DiLoCo.auto().merge == Spectral() != DiLoCo().merge

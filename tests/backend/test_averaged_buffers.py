@@ -64,7 +64,7 @@ def test_a_stored_run_keeps_rounding_and_warns(tmp_path, caplog):
         ("local", "F4", "F4"),
     ],
 )
-def test_only_runs_that_need_it_exclude_older_nodes(buffers, dtype, stored, tmp_path):
+def test_only_runs_that_need_precise_buffers_exclude_older_nodes(buffers, dtype, stored, tmp_path):
     join(torch.nn.BatchNorm1d(2), tmp_path, buffers, delta_dtype=dtype).close()
     options = json.loads((tmp_path / "manifest.json").read_text())["algorithm"]
     assert options["delta_dtype"] == stored
@@ -109,7 +109,7 @@ def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kep
 
 
 @pytest.mark.parametrize(("first", "later"), [(torch.inf, 2.0), (3.0, torch.inf)])
-def test_the_run_decides_on_such_a_buffer_under_a_wrapper_too(first, later):
+def test_the_run_decides_on_an_infinite_buffer_under_a_wrapper_too(first, later):
     def model(least):
         made = torch.nn.BatchNorm1d(2)
         made.register_buffer("least", torch.tensor(least))

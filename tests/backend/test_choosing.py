@@ -27,7 +27,7 @@ class Own(nn.Sequential):
 
 
 @pytest.mark.parametrize("model", [nn.Linear(2, 2), Own()], ids=["torch's", "own"])
-def test_a_torch_module_is_torchs(model: object) -> None:
+def test_a_torch_module_gets_the_torch_backend(model: object) -> None:
     assert isinstance(backend_for(model), TorchBackend)
     assert backend_for(model).name == "torch"
 
@@ -37,7 +37,7 @@ class OwnMlx(mlx.nn.Linear):
 
 
 @pytest.mark.parametrize("model", [mlx.nn.Linear(2, 2), OwnMlx(2, 2)], ids=["MLX's", "own"])
-def test_an_mlx_module_is_mlxs(model: object) -> None:
+def test_an_mlx_module_gets_the_mlx_backend(model: object) -> None:
     assert isinstance(backend_for(model), MlxBackend)
     assert backend_for(model).name == "mlx"
 
@@ -54,7 +54,7 @@ def test_an_mlx_module_is_mlxs(model: object) -> None:
     ],
     ids=lambda model: type(model).__name__,
 )
-def test_a_mapping_with_an_array_is_numpys(model: object) -> None:
+def test_a_mapping_with_an_array_gets_the_numpy_backend(model: object) -> None:
     """What of it cannot be trained, its backend says in better words."""
     assert isinstance(backend_for(model), NumpyBackend)
     assert backend_for(model).name == "numpy"
@@ -165,7 +165,7 @@ print(gm.align(fresh, mailbox=box), bool((fresh.weight == model.weight).all()))
     assert run_python(code) == "1 True\n"
 
 
-def test_bfloat16_alone_needs_ml_dtypes() -> None:
+def test_only_bfloat16_needs_ml_dtypes() -> None:
     code = """
 import sys
 sys.modules["ml_dtypes"] = None

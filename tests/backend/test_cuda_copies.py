@@ -201,7 +201,7 @@ def train_step(cuda: Cuda, parameter: DeviceTensor) -> None:
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["clones", "no memory"])
-def test_download_is_of_the_moment_between_two_steps(full: bool) -> None:
+def test_a_download_has_the_values_between_two_steps(full: bool) -> None:
     cuda = Cuda(full=full)
     copies = DeviceCopies(cuda, DEVICE)
     parameter = DeviceTensor(cuda, torch.zeros(3))
@@ -254,7 +254,7 @@ class Interrupting(HostTensor):
         raise KeyboardInterrupt
 
 
-def test_an_interrupt_between_two_copies_lets_go_of_nothing_that_is_copied() -> None:
+def test_an_interrupt_between_two_copies_frees_no_memory_that_is_being_copied() -> None:
     cuda = Cuda()
     copies = DeviceCopies(cuda, DEVICE)
     parameters = [DeviceTensor(cuda, torch.ones(3)) for _ in range(2)]

@@ -91,7 +91,7 @@ def test_carry_gives_the_same_bits_with_room_for_any_number_of_tensors(dtype, ro
             assert torch.equal(with_room.cpu(), commit[name] + 0.3 * (own[name] - origin[name]))
 
 
-def test_what_waits_on_the_host_goes_to_the_device_tensor_by_tensor():
+def test_a_commit_staged_on_the_host_goes_to_the_device_tensor_by_tensor():
     own, commit, origin = ({name: torch.full((50,), x) for name in "012"} for x in (5.0, 9.0, 1.0))
     with simulated("cuda") as gpu:
         model = gpu.model(*own.values())
@@ -161,7 +161,7 @@ def test_where_pinning_is_limited_a_node_warns_once_and_trains(pinnable, caplog)
 
 @pytest.mark.parametrize("scratch", [False, True])
 @pytest.mark.one_case
-def test_the_estimate_of_memory_covers_what_is_pinned(scratch, tmp_path, monkeypatch):
+def test_the_estimate_of_memory_covers_pinned_memory(scratch, tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "REPORTED_FROM", 0)
     monkeypatch.setattr(budget, "HELD_BYTES", 0)
     monkeypatch.setattr(budget, "STAGING", 0)  # which is not pinned

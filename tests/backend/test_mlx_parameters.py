@@ -117,7 +117,7 @@ def test_schema_holds_the_trainable_parameters_sorted() -> None:
     )
 
 
-def test_capture_copies_in_logical_order_whatever_lies_in_memory() -> None:
+def test_capture_copies_in_logical_order_whatever_the_layout() -> None:
     model = Mixed()
     assert same(captured(BACKEND.bind(model)), values(model))
 
@@ -147,7 +147,9 @@ def change_by_training(model: Mixed) -> None:
 
 @pytest.mark.parametrize("change", [change_in_place, change_by_update, change_by_training])
 @pytest.mark.parametrize("evaluated", [False, True])
-def test_capture_is_of_that_moment(change: Callable[[Mixed], None], evaluated: bool) -> None:
+def test_capture_does_not_see_later_changes(
+    change: Callable[[Mixed], None], evaluated: bool
+) -> None:
     """The copy runs on another thread, as the session has it, and finds no later value."""
     model = Mixed()
     parameters = BACKEND.bind(model)
@@ -177,7 +179,7 @@ def test_a_snapshot_holds_its_memory_until_it_is_copied_and_no_longer() -> None:
     assert before - mx.get_active_memory() == 4_000_000
 
 
-def test_apply_changes_the_trainable_arrays_alone() -> None:
+def test_apply_changes_only_the_trainable_arrays() -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
     frozen = np.array(model.frozen)
@@ -195,7 +197,7 @@ def test_apply_changes_the_trainable_arrays_alone() -> None:
 
 
 @pytest.mark.parametrize("mixing", [0.1, 0.3, 0.7])
-def test_mixing_leaves_what_is_equal_alone_and_the_largest_values_finite(mixing: float) -> None:
+def test_mixing_keeps_equal_values_equal_and_the_largest_values_finite(mixing: float) -> None:
     model = nn.Linear(50, 50)
     model.bias = mx.array([3.4e38, -3.4e38] * 25)
     parameters = BACKEND.bind(model)
@@ -287,7 +289,7 @@ def test_freezing_later_changes_nothing() -> None:
     assert same(captured(parameters), before)
 
 
-def test_a_model_of_another_kind_since_is_an_error() -> None:
+def test_a_model_whose_arrays_changed_form_after_binding_is_an_error() -> None:
     model = nn.Linear(3, 3)
     parameters = BACKEND.bind(model)
     arrays = host_arrays(parameters)
@@ -327,7 +329,7 @@ class Tied(nn.Module):
         self.head.weight = self.embed.weight
 
 
-def test_tied_arrays_are_refused_in_words_that_say_what_to_do() -> None:
+def test_tied_arrays_are_refused_with_advice() -> None:
     with pytest.raises(ValueError, match=r"'embed.weight' and 'head.weight' .*as_linear"):
         BACKEND.bind(Tied(module=False))
 

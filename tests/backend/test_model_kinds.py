@@ -123,7 +123,9 @@ def test_wrapped_and_plain_nodes_are_one_run() -> None:
     assert names(box) == ["0.bias", "0.weight", "2.bias", "2.weight"]
 
 
-def test_sharding_without_dtensors_is_refused_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sharding_without_dtensors_is_refused_with_a_reason(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """By stand-ins: the real ones ask for several processes, and one takes long to import."""
     where = "torch.distributed.fsdp.fully_sharded_data_parallel"
     sharding = type("FullyShardedDataParallel", (nn.Module,), {})
@@ -331,7 +333,7 @@ def test_a_commit_holds_the_buffers_mean_however_large_the_outer_step() -> None:
     assert min(lowest) == pytest.approx(0.01)
 
 
-def test_the_option_is_one_of_the_whole_run() -> None:
+def test_averaging_buffers_is_an_option_of_the_whole_run() -> None:
     with_buffers = gm.MemoryMailbox()
     without = gm.MemoryMailbox()
     session(with_buffers, Normed(), buffers="average").close()
@@ -361,7 +363,7 @@ class Root(nn.Module):
         return x * self.variance.sqrt()
 
 
-def test_a_commit_that_leads_to_nan_by_itself_is_told_as_that() -> None:
+def test_a_commit_that_leads_to_nan_again_is_reported_as_a_repetition() -> None:
     model = Root()
     heard = Events()
     algorithm = gm.DiLoCo(sync_every=10, fragments=1, overlap_steps=0, momentum_warmup=0)
@@ -378,7 +380,7 @@ def test_a_commit_that_leads_to_nan_by_itself_is_told_as_that() -> None:
     assert [event.again for event in told[:3]] == [False, True, True]
 
 
-def test_a_model_whose_unknown_attributes_raise_a_key_error():
+def test_a_model_whose_unknown_attributes_raise_a_key_error_trains_and_aligns():
     class Configured(nn.Linear):
         def __getattr__(self, name):
             try:

@@ -127,7 +127,7 @@ def test_opposite_ends_of_the_range_mix_without_an_infinity() -> None:
     assert model["w"].tolist() == [0.0, 0.0, float(np.float32(3e38))]
 
 
-def test_large_arrays_of_odd_layout_in_pieces() -> None:
+def test_large_arrays_of_odd_layout_are_copied_in_pieces() -> None:
     """More than fits into one buffer of the iterator, forwards and back."""
     model = {"w": draw(300, 400).T[::-1], "h": draw(70_000).astype(np.float16)[::-1]}
     parameters = BACKEND.bind(model)
@@ -183,7 +183,7 @@ def test_arithmetic_on_an_array_without_dimensions_gives_a_scalar_that_is_traine
     ],
     ids=["float64", "shape", "half", "list", "none"],
 )
-def test_an_array_of_another_kind_since_is_an_error(other: object, message: str) -> None:
+def test_an_array_that_changed_form_after_binding_is_an_error(other: object, message: str) -> None:
     model: Model = {"a": draw(2), "w": draw(4)}
     parameters = BACKEND.bind(model)
     arrays = captured(parameters)
@@ -197,7 +197,7 @@ def test_an_array_of_another_kind_since_is_an_error(other: object, message: str)
     assert same(model["a"], before)  # nothing is written when something cannot be
 
 
-def test_an_array_that_was_locked_since_is_an_error_and_nothing_is_written() -> None:
+def test_an_array_made_read_only_after_binding_is_an_error_and_nothing_is_written() -> None:
     model = {"a": draw(2), "w": draw(4)}
     parameters = BACKEND.bind(model)
     arrays = captured(parameters)
@@ -237,7 +237,7 @@ REFUSED: dict[str, tuple[Any, type[Exception], str]] = {
 
 
 @pytest.mark.parametrize(("value", "kind", "message"), REFUSED.values(), ids=REFUSED)
-def test_what_cannot_be_trained_is_an_error(
+def test_an_array_that_cannot_be_trained_is_an_error(
     value: Any, kind: type[Exception], message: str
 ) -> None:
     with pytest.raises(kind, match=message):
@@ -277,7 +277,7 @@ def test_two_names_over_one_memory_are_an_error_that_names_both() -> None:
         BACKEND.bind({"x": x, "y": y.copy()})
 
 
-def test_views_that_do_not_meet_are_fine() -> None:
+def test_views_that_do_not_overlap_are_accepted() -> None:
     """Also between each other's elements, as in one flat vector of all parameters."""
     flat = draw(40)
     model = {
@@ -302,7 +302,7 @@ def test_many_arrays_are_checked_quickly() -> None:
     assert len(BACKEND.bind(model).schema) == 20_000
 
 
-def test_what_is_loaded_anew_each_time_is_an_error(tmp_path: Any) -> None:
+def test_a_mapping_that_makes_a_new_array_on_every_access_is_an_error(tmp_path: Any) -> None:
     """A ``NpzFile`` is a mapping, and what is written into its arrays is lost."""
     np.savez(tmp_path / "model.npz", w=draw(3))
     with np.load(tmp_path / "model.npz") as stored:

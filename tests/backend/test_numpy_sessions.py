@@ -183,7 +183,7 @@ def test_nodes_agree_whatever_closes_their_rounds(
             assert contents(model) == contents(fresh[0])
 
 
-def test_nan_in_an_array_is_put_right(tmp_path: Path) -> None:
+def test_nan_in_an_array_is_repaired(tmp_path: Path) -> None:
     model = arrays(1)
     seen = Events()
     with gm.Session(

@@ -89,7 +89,7 @@ def _fabric(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
 @pytest.mark.one_case
-def test_wrappers_leave_no_trace(wrap: Callable[[nn.Module], nn.Module]) -> None:
+def test_wrappers_do_not_change_the_names(wrap: Callable[[nn.Module], nn.Module]) -> None:
     wrapped = wrap(model())
     assert names(wrapped) == PLAIN
     assert {id(place.tensor) for place in places(wrapped, "parameter")} == {

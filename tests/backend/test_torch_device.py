@@ -212,14 +212,14 @@ def alike(found: list[torch.Tensor], expected: list[torch.Tensor]) -> bool:
 @operations
 @dtypes
 @pytest.mark.usefixtures("small_pieces")
-def test_results_are_the_hosts(operation: Callable[..., Any], dtype: torch.dtype) -> None:
+def test_results_equal_those_of_the_host(operation: Callable[..., Any], dtype: torch.dtype) -> None:
     """On one processor the same operations give the same bits."""
     assert alike(operation(device_backend(), dtype), operation(TorchBackend(), dtype))
 
 
 @operations
 @pytest.mark.usefixtures("small_pieces")
-def test_what_returns_is_in_host_memory(operation: Callable[..., Any]) -> None:
+def test_results_are_in_host_memory_when_the_call_returns(operation: Callable[..., Any]) -> None:
     """And every copy was on the backend's own stream, with its device the current one."""
     cuda = Cuda()
     backend = device_backend(cuda)
@@ -261,7 +261,7 @@ def test_an_error_leaves_no_copy_under_way(monkeypatch: pytest.MonkeyPatch) -> N
 @dtypes
 @pytest.mark.parametrize("full_at", [0, 1, 2])
 @pytest.mark.usefixtures("small_pieces")
-def test_what_finds_no_room_is_computed_on_the_host(
+def test_an_operation_without_room_on_the_device_runs_on_the_host(
     monkeypatch: pytest.MonkeyPatch,
     operation: Callable[..., Any],
     dtype: torch.dtype,
@@ -305,7 +305,7 @@ def test_sums_are_float64(monkeypatch: pytest.MonkeyPatch, *, full: bool) -> Non
     assert found == pytest.approx((xx, xy, xy, yy), rel=1e-13)
 
 
-def test_nesterov_says_what_is_not_finite() -> None:
+def test_nesterov_reports_a_result_that_is_not_finite() -> None:
     big = torch.full((COUNT,), 3e38)
     out = [draw(1), draw(2)]
     backend = device_backend()
@@ -316,14 +316,14 @@ def test_nesterov_says_what_is_not_finite() -> None:
     assert finite is False
 
 
-def test_without_a_device_it_says_so() -> None:
+def test_a_missing_device_is_named() -> None:
     if torch.cuda.is_available():
         pytest.skip("there is a CUDA device")
     with pytest.raises(ValueError, match="cannot merge on 'cuda': PyTorch sees no CUDA device"):
         TorchDeviceBackend()
 
 
-def test_a_session_closes_rounds_with_it() -> None:
+def test_a_session_closes_rounds_on_the_device() -> None:
     """Every commit is what its deltas and the host's arithmetic give."""
     mailbox = Keeping()
     heard = Events()

@@ -33,7 +33,7 @@ def _draw(seed: int) -> torch.Tensor:
 
 @pytest.mark.parametrize("k", [0, 110, 112, 113, 114, 125, -110, -124, -126, -148])
 @pytest.mark.parametrize("block", [0, COUNT // BLOCK])
-def test_a_large_tensor_is_what_numpy_makes_of_it(k: int, block: int) -> None:
+def test_a_large_tensor_is_encoded_as_numpy_encodes_it(k: int, block: int) -> None:
     """Also when one block, the first or the last, is very large or very small."""
     x = _draw(1)
     x[block * BLOCK : (block + 1) * BLOCK] *= 2.0**k
@@ -46,7 +46,7 @@ def test_a_large_tensor_is_what_numpy_makes_of_it(k: int, block: int) -> None:
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("place", [0, COUNT - 1])
-def test_a_difference_that_is_not_finite(value: float, place: int) -> None:
+def test_a_difference_that_is_not_finite_is_reported(value: float, place: int) -> None:
     """Wherever it is, and whether or not another block is tiny."""
     for other in (1.0, 1e-40):
         x = _draw(2)
@@ -60,7 +60,7 @@ def test_a_difference_that_is_not_finite(value: float, place: int) -> None:
 
 
 @pytest.mark.parametrize("offset", [1, 2])
-def test_decodes_into_any_place(offset: int) -> None:
+def test_decoding_writes_to_any_offset(offset: int) -> None:
     """Two elements are written at a time only where that fits."""
     data, scale = _encoded(_draw(4))
     out = torch.empty(COUNT)

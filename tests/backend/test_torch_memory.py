@@ -78,7 +78,7 @@ def expanded_apart() -> Pair:
 
 
 @pytest.mark.parametrize("make", [tied, transposed, overlapping, of_two_dtypes, expanded])
-def test_what_shares_memory_is_refused_by_name(make: Callable[[], Pair]) -> None:
+def test_parameters_that_share_memory_are_refused_by_name(make: Callable[[], Pair]) -> None:
     model = Two(*make())
     with pytest.raises(ValueError, match="'a' and 'b' share memory"):
         TorchBackend().bind(model)
@@ -124,5 +124,5 @@ class NoMemory(torch.Tensor):
         raise NotImplementedError
 
 
-def test_tensors_without_memory_share_none() -> None:
+def test_tensors_without_memory_do_not_count_as_overlapping() -> None:
     check_memory({"a": NoMemory(), "b": NoMemory(), "c": torch.ones(4)})

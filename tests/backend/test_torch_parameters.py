@@ -100,7 +100,7 @@ def test_apply_writes_in_place() -> None:
 
 
 @pytest.mark.parametrize("mixing", [0.25, 0.5, 0.75])
-def test_apply_mixes(mixing: float) -> None:
+def test_apply_mixes_the_commit_with_the_local_values(mixing: float) -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
     before = captured(parameters)
@@ -140,7 +140,7 @@ def test_ties_and_optimizer_state_survive() -> None:
     optimizer.step()
 
 
-def test_autograd_does_not_notice() -> None:
+def test_an_exchange_leaves_the_autograd_graph_valid() -> None:
     """A graph made before an exchange still runs backward after it, and so does a new one."""
     model = nn.Linear(3, 3)
     parameters = BACKEND.bind(model)
@@ -167,7 +167,7 @@ def test_a_model_that_was_moved_is_still_the_one_exchanged() -> None:
     assert torch.equal(model.weight.detach(), moved(arrays)["weight"])
 
 
-def test_a_model_of_another_dtype_since_is_an_error() -> None:
+def test_a_model_whose_dtype_changed_after_binding_is_an_error() -> None:
     model = nn.Linear(3, 3)
     parameters = BACKEND.bind(model)
     arrays = host_arrays(parameters)

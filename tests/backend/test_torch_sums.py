@@ -11,7 +11,7 @@ from gradientmail.runtime.pool import PIECE, SMALL
 BACKEND = TorchBackend()
 
 
-def test_products_outside_fp32_of_both_signs() -> None:
+def test_products_that_overflow_fp32_with_both_signs_are_summed_correctly() -> None:
     """In fp32, one piece is inf, and the next -inf."""
     first = PIECE
     second = 500_000

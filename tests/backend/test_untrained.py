@@ -68,7 +68,7 @@ def test_constants_that_each_node_draws_are_named(make, names):
     assert differing(make(1), make(1), make(2)) == [[], [], names]
 
 
-def test_align_names_them_too(caplog):
+def test_align_names_differing_constants_too(caplog):
     differing(torch_model(1), box=(box := gm.MemoryMailbox()))
     gm.align(torch_model(1), box)
     assert "features" not in caplog.text
@@ -77,7 +77,7 @@ def test_align_names_them_too(caplog):
 
 
 @pytest.mark.parametrize("buffers", ["local", "average"])
-def test_what_training_changes_or_a_commit_sets_is_not_named(buffers):
+def test_tensors_that_training_changes_or_a_commit_sets_are_not_named(buffers):
     def trained(seed):
         torch.manual_seed(seed)
         normed = nn.utils.spectral_norm(nn.Linear(8, 8))

@@ -20,7 +20,7 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks" / "costs"
         ("nothing like it", []),
     ],
 )
-def test_a_part_of_a_name_chooses(
+def test_a_part_of_a_name_chooses_the_workloads(
     monkeypatch: pytest.MonkeyPatch, only: str | None, chosen: list[int]
 ) -> None:
     monkeypatch.setattr(sys, "path", [str(BENCHMARKS), *sys.path])

@@ -23,7 +23,7 @@ def check(nodes: int, seconds: int) -> None:
 
 
 @pytest.mark.full_size
-def test_a_hundred_nodes(monkeypatch) -> None:
+def test_a_hundred_nodes_take_part_and_know_each_other(monkeypatch) -> None:
     """Each node renews its lease twice, and knows all the others then."""
     heard = []
     monkeypatch.setattr("benchmarks.costs.world._ignore", heard.append)
@@ -34,6 +34,6 @@ def test_a_hundred_nodes(monkeypatch) -> None:
 @pytest.mark.soak
 @pytest.mark.full_size
 @pytest.mark.timeout(900)
-def test_a_thousand_nodes(sized) -> None:
+def test_a_thousand_nodes_take_part(sized) -> None:
     """Three rounds of the hour that ``benchmarks/costs/world.py`` runs."""
     check(sized(150, 1000), 500)

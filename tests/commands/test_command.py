@@ -50,14 +50,14 @@ def test_the_script_is_installed():
         "report run -o missing/run.html",
     ],
 )
-def test_a_wrong_command_line(line, recorded, cli):
+def test_a_wrong_command_line_is_refused(line, recorded, cli):
     ended = cli(line)
     assert (ended.status, ended.out) == (2, "")
     assert ended.err
 
 
 @pytest.mark.parametrize("command", READERS)
-def test_where_no_run_is_nothing_is_made(command, cli):
+def test_an_address_without_a_run_is_left_untouched(command, cli):
     Path("empty").mkdir()
     missing = cli(command_line("mistyped", command))
     empty = cli(command_line("empty", command))
@@ -75,7 +75,7 @@ def test_a_run_that_is_being_created_is_worth_another_try(command, cli):
     assert "try again later" in (ended.out + ended.err).lower()
 
 
-def test_a_store_that_does_not_answer_is_one_line(cli, monkeypatch):
+def test_a_store_that_does_not_answer_is_reported_in_one_line(cli, monkeypatch):
     async def away(*_, **__):
         raise gm.MailboxUnavailable("connection refused")
 
@@ -86,7 +86,7 @@ def test_a_store_that_does_not_answer_is_one_line(cli, monkeypatch):
     assert "connection refused" in ended.err
 
 
-def test_the_reader_of_the_output_may_go(recorded):
+def test_a_closed_pipe_ends_the_command_quietly(recorded):
     command = [sys.executable, "-m", "gradientmail", "status", "run"]
     pipe = subprocess.PIPE
     buffered = {**os.environ, "PYTHONUNBUFFERED": ""}
@@ -104,7 +104,7 @@ def test_closed_streams_are_no_error(recorded, cli, monkeypatch):
 
 
 @pytest.mark.parametrize(("encoding", "shown"), [("latin-1", rb"\u0434"), ("utf-8", "д".encode())])
-def test_it_prints_in_any_locale(encoding, shown, recorded, cli, monkeypatch):
+def test_the_command_prints_in_any_locale(encoding, shown, recorded, cli, monkeypatch):
     (recorded / "д").touch()
     with monkeypatch.context() as patch:
         patch.setattr(sys, "stdout", out := io.TextIOWrapper(io.BytesIO(), encoding))

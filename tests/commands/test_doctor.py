@@ -343,7 +343,7 @@ def test_a_file_is_no_store(cli):
     assert cli("doctor file").status == 1
 
 
-def test_the_keys_of_the_json(cli):
+def test_the_json_has_the_expected_keys(cli):
     estimates = cli("doctor --sync-every 4 --json").json
     found = cli(f"doctor memory://keys --sync-every 4 --json {QUICK}").json
     assert estimates.keys() == {
@@ -362,7 +362,7 @@ def test_the_keys_of_the_json(cli):
     "change",
     [{"sync_every": 400}, {"fragments": 5}, {"poll": 5.0}, {"nodes": 2}, {"delta_dtype": "F4"}],
 )
-def test_what_lowers_the_bill(change):
+def test_each_saving_lowers_the_bill(change):
     usual = Workload(nodes=4, parameters=350_000_000, fragments=10)
     dollars = [
         sum(monthly_dollars(x, Prices()).values()) for x in (replace(usual, **change), usual)
@@ -382,7 +382,7 @@ def test_what_lowers_the_bill(change):
         ("--params 4M --uplink 10 --step-seconds 2", [24, 5, 4], "delay"),
     ],
 )
-def test_a_link_gets_its_period(cli, flags, periods, limit):
+def test_the_period_follows_the_speed_of_the_link(cli, flags, periods, limit):
     found = cli(f"doctor --nodes 3 {flags} --json").json
     assert [choice["sync_every"] for choice in found["choices"]] == periods
     assert (found["plan"]["sync_every"], found["choices"][0]["limit"]) == (periods[0], limit)
@@ -441,7 +441,7 @@ def test_a_large_tensor_that_is_cut_does_not_lengthen_the_period(cli, monkeypatc
     assert uncut["fragments"] == 2
 
 
-def test_egress_is_what_the_nodes_read():
+def test_egress_counts_the_bytes_that_the_nodes_read():
     plan = Workload(nodes=4, parameters=350_000_000, fragments=10)
     # 3 followers read 140 MB of commits and the closer 3 deltas of 140 MB, every 10 s.
     dollars = monthly_dollars(plan, Prices(egress=0.09))["egress"]

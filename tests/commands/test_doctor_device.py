@@ -71,7 +71,9 @@ def fails(*_):
     ],
 )
 @pytest.mark.one_case
-def test_it_says_what_differs(cli, monkeypatch, method, broken, check, words):
+def test_a_device_with_other_results_fails_the_matching_check(
+    cli, monkeypatch, method, broken, check, words
+):
     on_the_gpu(monkeypatch, method, broken)
     with no_threads_left(), simulated("mps"):
         ended = cli("doctor --device mps --json")
@@ -103,7 +105,7 @@ def test_a_missing_device_is_a_fault(cli):
 
 
 @pytest.mark.parametrize("line", ["--device gpu", "--device ''", "run --device cpu"])
-def test_a_wrong_command_line(cli, line):
+def test_a_wrong_command_line_is_refused(cli, line):
     ended = cli(f"doctor {line}")
     assert (ended.status, ended.out) == (2, "")
     assert "--device" in ended.err

@@ -95,7 +95,7 @@ def test_export_and_align_name_missing_statistics(buffers, cli, caplog):
         assert ("running_mean" in said) == ("statistics" in said) == (buffers == "local")
 
 
-def test_an_earlier_round_while_it_is_kept(newest, cli):
+def test_an_earlier_round_can_be_exported_while_it_is_kept(newest, cli):
     assert cli("export run m.safetensors --round 10").status == 0
     found = load_file("m.safetensors")
     assert sorted(round(float((newest[n] - found[n]).max())) for n in found) == [0, 0, 2, 2]
@@ -115,7 +115,7 @@ def test_a_large_model_has_several_files_and_an_index(newest, cli, monkeypatch):
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
-def test_the_runs_of_releases(recorded, cli):
+def test_the_runs_of_releases_are_exported(recorded, cli):
     assert cli(f"export {recorded / 'run'} m.safetensors").status == 0
     found = load_file("m.safetensors")
     expected = json.loads((recorded / "reached.json").read_text())["newest"][1]
@@ -124,7 +124,7 @@ def test_the_runs_of_releases(recorded, cli):
         assert found[name].flatten().tolist() == pytest.approx(values, rel=1e-5), name
 
 
-def test_a_run_that_sweeps_meanwhile(newest, cli, monkeypatch):
+def test_a_run_that_sweeps_during_the_export_gives_its_newer_parameters(newest, cli, monkeypatch):
     shutil.copytree("run", "later")
     train(model := net(), 8, "later")
     gm.align(model, "later")
@@ -140,7 +140,7 @@ def test_a_run_that_sweeps_meanwhile(newest, cli, monkeypatch):
     assert_holds("out/model.safetensors", model.state_dict())
 
 
-def test_one_damaged_download_is_no_damaged_run(newest, cli, monkeypatch):
+def test_one_damaged_download_does_not_fail_the_export(newest, cli, monkeypatch):
     damaged = set()
 
     async def flaky(box, key, get=gm.FilesystemMailbox.get):
@@ -262,7 +262,9 @@ def test_an_old_checkpoint_has_other_names_for_layer_norm(cli):
     ],
     ids=["more", "a tied copy", "no head", "another head", "another shape"],
 )
-def test_a_folder_that_differs_from_the_run(changes, status, copied, newest, cli):
+def test_a_folder_that_differs_from_the_run_is_completed_or_refused(
+    changes, status, copied, newest, cli
+):
     saved = dict(net().state_dict())
     saved |= {name: saved[x].clone() if isinstance(x, str) else x for name, x in changes.items()}
     write({"like/model.safetensors": {name: x for name, x in saved.items() if x is not None}})

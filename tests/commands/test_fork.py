@@ -71,7 +71,7 @@ def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
         assert len(list(Path("run/blobs/rounds").glob("*/*"))) == 2 * len(kept) + 8
 
 
-def test_verify_misses_a_kept_version(cli):
+def test_verify_reports_a_damaged_kept_version(cli):
     trained()
     (lost,) = Path("run/blobs/rounds/0000000031").iterdir()
     lost.write_bytes(b"")

@@ -168,7 +168,7 @@ def test_the_last_loss_is_that_of_status(cli):
     assert float(facts["last loss"]) == cli("status run --json").json["status"]["loss"] == 2.5
 
 
-def test_the_page_has_what_the_records_say(cli):
+def test_the_page_has_the_figures_of_the_records(cli):
     history(4, learners=lambda number: "ab" if number % 2 else "a", loss=float)
     assert cli("report run").status == 0
     data = data_of(Path("run.html").read_text("utf-8"))
@@ -235,14 +235,14 @@ def test_a_sample_of_a_long_run_gives_the_figures_of_the_whole(cli, monkeypatch)
     assert reported("report run run")["table"] == table
 
 
-def test_text_stays_text():
+def test_text_from_the_run_is_escaped():
     page = as_html({"title": MARKUP})
     assert MARKUP not in page
     assert data_of(page) == {"title": MARKUP}
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
-def test_the_runs_of_releases(recorded, cli):
+def test_the_runs_of_releases_get_a_report(recorded, cli):
     assert cli(f"report {recorded / 'run'}").status == 0
     data = data_of(Path("run.html").read_text("utf-8"))
     assert data["rounds"]

@@ -75,7 +75,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert all(x in text for x in ("sync_every=20, delta_dtype='F16'", "360 rounds", "loss 2.615"))
 
 
-def test_the_records_and_leases_of_real_nodes():
+def test_status_reads_the_records_and_leases_of_real_nodes():
     async def main():
         world = World(gm.DiLoCo(sync_every=20, fragments=2, sync_warmup=0))
         a, b, c = (world.node(name, poll=1.0) for name in "abc")
@@ -122,7 +122,7 @@ def test_a_long_run_takes_few_requests(seen, monkeypatch):
         (range(30, 40), None, "left", 1.0, False),
     ],
 )
-def test_the_state_of_a_learner(rounds, beat, state, share, is_problem, seen):
+def test_each_learner_is_shown_in_its_state(rounds, beat, state, share, is_problem, seen):
     history(learners=lambda number: "ab" if number in rounds else "a", live="a")
     if beat is not None:
         lease("b", **beat)
@@ -194,7 +194,7 @@ def test_stale_leases_do_not_fill_the_screen(seen, cli):
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
-def test_the_runs_of_releases(recorded, cli):
+def test_the_runs_of_releases_have_a_status(recorded, cli):
     newest = json.loads((recorded / "reached.json").read_text())["newest"][0]
     ended = cli(f"status {recorded / 'run'}")
     assert (ended.status, f"round {newest}" in ended.out) == (1, True)
@@ -266,7 +266,7 @@ def test_watching_ends_if_the_keys_never_worked(watch):
         (None, "", 1, "finished"),
     ],
 )
-def test_the_share_that_is_done_and_the_time_left(total, live, status, shown, cli):
+def test_status_shows_the_progress_and_the_time_left(total, live, status, shown, cli):
     history(total=total, live=live)  # 6,400 samples, 16 a second
     found = cli("status run")
     assert found.status == status

@@ -26,7 +26,7 @@ def requests():
 @pytest.mark.parametrize("latency", [0.01, 0.4], ids=["commits in time", "commits a round late"])
 @pytest.mark.parametrize("when", [{}, {"at_round": 20}, {"at_samples": 2000}], ids=str)
 @pytest.mark.one_case
-def test_all_end_at_one_round(when, latency):
+def test_all_learners_end_at_the_same_round(when, latency):
     async def life(node):
         while node.learner.rounds_seen < (node.handoff.stop_round or 10**9):
             await node.train(1)
@@ -117,7 +117,7 @@ def test_a_request_replaces_the_one_before(first, second, request_left, is_late,
 
 
 @pytest.mark.parametrize("flag", ["--at-round 9", "--at-tokens 1600", "--at-tokens 1e40"])
-def test_a_point_that_the_run_cannot_reach(flag, cli):
+def test_a_stop_that_the_run_cannot_reach_is_refused(flag, cli):
     history(10)
     assert (cli(f"stop run {flag}").status, requests()) == (2, [])
 

@@ -130,7 +130,7 @@ def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem
     )
 
 
-def test_the_evaluations_of_such_a_node_are_not_the_runs():
+def test_the_evaluations_of_a_node_that_is_left_out_do_not_count_for_the_run():
     async def evaluating(node, steps):
         await node.join()
         await node.train(steps)
@@ -150,7 +150,7 @@ def test_the_evaluations_of_such_a_node_are_not_the_runs():
     ]
 
 
-def test_the_loss_of_such_a_node_is_not_the_runs():
+def test_the_loss_of_a_node_that_is_left_out_does_not_count_for_the_run():
     history(1)
     record = RoundRecord.from_bytes(Path("run", layout.round_key(0)).read_bytes())
     good, hot = record.participants

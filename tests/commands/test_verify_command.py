@@ -34,7 +34,7 @@ def test_a_recorded_run_holds_and_every_commit_is_computed_again(run, cli):
     assert ended.json["recomputed"] == ended.json["rounds"] > 4
 
 
-def test_damage_is_told_with_its_key_and_what_to_do_and_nothing_is_written(recorded, cli):
+def test_damage_is_reported_with_its_key_and_advice_and_nothing_is_written(recorded, cli):
     payload = min(recorded.glob("blobs/rounds/0000000004/*"))
     payload.write_bytes(payload.read_bytes()[:-1] + b"\x7f")
     (recorded / "rounds/0000000003.json").unlink()
@@ -85,7 +85,7 @@ def test_many_violations_are_summed_up(recorded, cli):
 
 
 @pytest.mark.parametrize(("since", "rounds"), [(4, 5), (9999, 1)])
-def test_options_that_check_less(since, rounds, recorded, cli):
+def test_flags_limit_the_rounds_and_turn_off_the_arithmetic(since, rounds, recorded, cli):
     found = cli(f"verify run --since {since} --backend none --json").json
     assert (found["holds"], found["rounds"], found["recomputed"]) == (True, rounds, 0)
     assert "without arithmetic" in cli("verify run --backend none").out
@@ -129,7 +129,7 @@ def test_a_live_run_is_read_again_and_again_without_a_false_alarm():
     assert run_virtual(main, limit_seconds=900) >= 5
 
 
-def test_a_run_that_could_never_delete_is_no_recording():
+def test_a_run_that_could_never_delete_has_leftovers_and_is_not_checked_whole():
     class Keeps(gm.MemoryMailbox):
         async def delete(self, keys):
             pass

@@ -86,7 +86,7 @@ class SlowUploads(WrappedMailbox):
         return await act()
 
 
-def test_uploads_slower_than_rounds_are_told_where_they_are_the_cause() -> None:
+def test_uploads_slower_than_rounds_are_reported_where_they_are_the_cause() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
         quick = world.node("quick")
@@ -107,7 +107,7 @@ def sick(model: object, local_step: int) -> None:
             parameter.fill_(float("nan"))
 
 
-def test_a_learner_whose_snapshots_are_all_rejected_is_told_of() -> None:
+def test_a_learner_whose_snapshots_are_all_rejected_is_reported() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2, quorum_size=2))
         nodes = [world.node("well"), world.node("sick", change=sick)]
@@ -123,7 +123,7 @@ def test_a_learner_whose_snapshots_are_all_rejected_is_told_of() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_a_round_held_up_by_one_that_does_nothing_is_told_of() -> None:
+def test_a_round_held_up_by_an_idle_learner_is_reported() -> None:
     """With a quorum of two no round closes at all, so that no record can tell."""
 
     async def main() -> None:
@@ -145,7 +145,7 @@ def test_a_round_held_up_by_one_that_does_nothing_is_told_of() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_a_node_alone_whose_snapshots_cannot_count_is_told_of() -> None:
+def test_a_lone_node_whose_snapshots_cannot_count_is_reported() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
         node = world.node("a", change=sick)
@@ -173,7 +173,7 @@ def test_a_node_that_nobody_joins_is_told_so(others: int) -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_whoever_has_joined_is_company_before_its_first_step() -> None:
+def test_a_node_is_not_alone_once_another_has_joined_even_without_a_step() -> None:
     """Eight rounds take less here than the time between two listings of leases."""
 
     async def main() -> None:
@@ -199,7 +199,7 @@ def stay(_model: object, _local_step: int) -> None:
 @pytest.mark.each_value
 @pytest.mark.parametrize("delta_dtype", [None, "F4"])
 @pytest.mark.parametrize("others", [0, 1])
-def test_a_model_that_nobody_trains_is_told_of(others: int, delta_dtype: str | None) -> None:
+def test_a_model_that_nobody_trains_is_reported(others: int, delta_dtype: str | None) -> None:
     """By its own node alone, after all fragments and three rounds, then twice as many."""
 
     async def main() -> None:
@@ -216,7 +216,7 @@ def test_a_model_that_nobody_trains_is_told_of(others: int, delta_dtype: str | N
     run_virtual(main, limit_seconds=2000)
 
 
-def test_a_model_that_moves_evenly_or_is_frozen_in_part_is_none() -> None:
+def test_a_model_that_moves_evenly_or_is_frozen_in_part_is_not_reported() -> None:
     def shift(model: object, _local_step: int) -> None:
         """The same delta in each round, and one tensor, which is a fragment, that stays."""
         assert isinstance(model, torch.nn.Module)

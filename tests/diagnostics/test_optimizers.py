@@ -17,7 +17,7 @@ from gradientmail.events import ParametersStayLocal
         ("in another session", []),
     ],
 )
-def test_a_head_beside_the_model(case, named):
+def test_a_trained_head_outside_the_model_is_named(case, named):
     model = net()
     head = torch.nn.Linear(5, 3, bias=False).requires_grad_(case != "frozen")
     groups = [[*model.parameters(), *head.parameters()]]

@@ -25,7 +25,7 @@ def defined_in(path: Path) -> set[str]:
     return found
 
 
-def test_what_the_page_names_is_there() -> None:
+def test_the_code_that_the_page_names_exists() -> None:
     assert len(STOPS) >= 5
     assert [stop for stop in STOPS if stop[0] not in defined_in(PACKAGE / stop[1])] == []
 

@@ -14,7 +14,7 @@ exec(STORE + CONTRACT, shown)
 TestSqliteMailbox = shown["TestSqliteMailbox"]
 
 
-def test_a_run_lives_there(tmp_path: Path) -> None:
+def test_a_run_trains_over_the_store_of_the_page(tmp_path: Path) -> None:
     mailbox = shown["SqliteMailbox"](str(tmp_path / "run.db"))
     algorithm = gm.DiLoCo(sync_every=2, fragments=1, overlap_steps=0)
     model = {"w": np.zeros(4, np.float32)}

@@ -109,7 +109,7 @@ def test_the_model_ends_with_a_trained_commit(page, heading, names):
     assert same(commit, names.get("committed", names["model"]))
 
 
-def test_the_loop_of_the_readme(names):
+def test_the_loop_of_the_readme_trains(names):
     exec(snippets("README.md")[""][0].replace("1_000_000", "16_000"), names)
     assert names["session"].progress == 1
     inputs, targets = names["held_out_set"][:]

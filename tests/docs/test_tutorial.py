@@ -21,7 +21,7 @@ def rounds():
     return ["".join(part["learner"] for part in record["participants"]) for record in records]
 
 
-def test_the_tutorial(tmp_path, monkeypatch, capsys):
+def test_the_tutorial_works_step_by_step(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (code,) = snippets("docs/tutorial.md")["The script"]
     (train := tmp_path / "train.py").write_text(code)

@@ -61,11 +61,13 @@ def test_every_event_is_a_frozen_value_that_is_logged_as_one_line_at_its_level(f
         (5 * 2**40, "5120.0 GiB"),
     ],
 )
-def test_a_size_is_never_shown_as_nothing(count: int, shown: str) -> None:
+def test_a_small_size_is_never_shown_as_zero(count: int, shown: str) -> None:
     assert shown_bytes(count) == shown
 
 
-def test_what_is_so_of_many_learners_is_one_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_same_event_for_many_learners_is_logged_as_one_line(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level("DEBUG", logger="gradientmail")
     learners = [f"spot-{number:04d}" for number in range(1000)]
     told = together(
@@ -82,7 +84,7 @@ def test_what_is_so_of_many_learners_is_one_line(caplog: pytest.LogCaptureFixtur
     assert together(few) == few
 
 
-def test_callbacks_are_called_in_order_and_one_that_raises_hurts_none(
+def test_callbacks_are_called_in_order_even_after_one_raises(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     calls: list[tuple[str, Event]] = []

@@ -39,7 +39,9 @@ def by_definition(layout: PayloadLayout, payload: bytes) -> bytes:
 
 
 @given(chosen=specs(), seed=st.integers(0, 2**16))
-def test_stored_form_is_the_definition(chosen: list[TensorSpec], seed: int) -> None:
+def test_the_stored_bytes_follow_the_definition_of_the_format(
+    chosen: list[TensorSpec], seed: int
+) -> None:
     layout = PayloadLayout(chosen)
     payload = bytes(own_bytes(layout, random_data(chosen, seed)))
     stored = compress(layout, payload, take)
@@ -142,7 +144,7 @@ def test_bytes_that_do_not_compress_still_fit() -> None:
 
 
 @pytest.mark.parametrize("dtype", ["F32", "F4"])
-def test_zeros_become_next_to_nothing(dtype: str) -> None:
+def test_zeros_compress_to_a_few_bytes(dtype: str) -> None:
     layout = PayloadLayout([TensorSpec("w", dtype, (2_000_000,))])
     payload = layout.header + bytes(layout.nbytes - len(layout.header))
     stored = compress(layout, payload, take)
@@ -168,7 +170,7 @@ SKIPPABLE = b"\x50\x2a\x4d\x18\x03\0\0\0abc"
 
 
 @pytest.mark.parametrize("stored", VALID.values(), ids=VALID)
-def test_other_frames_are_read(stored: bytes) -> None:
+def test_frames_of_other_writers_are_read(stored: bytes) -> None:
     assert decompress(LAYOUT, stored, take) == PAYLOAD
 
 
@@ -192,7 +194,7 @@ def raw_blocks(content: bytes, size: int, window_log: int = 21) -> bytes:
     return b"\x28\xb5\x2f\xfd" + b"\0" + bytes([window_log - 10 << 3]) + head
 
 
-def test_raw_blocks_are_read_but_not_very_many() -> None:
+def test_raw_blocks_are_read_up_to_a_limit() -> None:
     assert decompress(LAYOUT, raw_blocks(SHUFFLED, 100), take) == PAYLOAD
     with pytest.raises(PayloadCorrupt, match="too many blocks"):
         decompress(LAYOUT, raw_blocks(SHUFFLED, 3), take)
@@ -304,12 +306,12 @@ def accepts_or_refuses(stored: bytes) -> None:
 
 
 @given(stored=st.binary(max_size=100), magic=st.booleans())
-def test_arbitrary_bytes(stored: bytes, magic: bool) -> None:
+def test_arbitrary_bytes_are_read_or_refused(stored: bytes, magic: bool) -> None:
     accepts_or_refuses(b"\x28\xb5\x2f\xfd" * magic + stored)
 
 
 @given(data=st.data())
-def test_valid_frames_cut_and_changed(data: st.DataObject) -> None:
+def test_cut_and_changed_frames_are_read_or_refused(data: st.DataObject) -> None:
     stored = data.draw(st.sampled_from([STORED, *VALID.values()]))
     start = data.draw(st.integers(0, len(stored)) | st.integers(0, 20))
     stop = data.draw(st.integers(start, min(len(stored), start + 4)))

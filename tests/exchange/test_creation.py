@@ -37,7 +37,7 @@ class Denying(MemoryMailbox):
 
 
 @pytest.mark.parametrize("there", ["whole", "flipped", "cut", "longer", "nothing"])
-def test_a_payload_that_is_there_and_damaged_is_replaced(there: str) -> None:
+def test_an_existing_damaged_payload_is_replaced(there: str) -> None:
     """By the commit of a run that went back and took the same steps again, for one."""
     payload_layout = PayloadLayout([TensorSpec("w", "F32", (4,))])
     buffer = payload_layout.blank(lambda nbytes: memoryview(bytearray(nbytes)))
@@ -66,7 +66,7 @@ def test_a_payload_that_is_there_and_damaged_is_replaced(there: str) -> None:
 
 
 @pytest.mark.parametrize("keeps", [True, False])
-def test_a_view_that_was_kept_by_a_call_that_failed_counts_as_kept(*, keeps: bool) -> None:
+def test_a_buffer_that_a_failed_put_still_holds_is_not_exclusive(*, keeps: bool) -> None:
     """Else the commit made from a delta would be written over it under the store."""
     kept: list[Buffer] = []
 
@@ -98,13 +98,13 @@ def exchange(mailbox: MemoryMailbox) -> Exchange:
     return Exchange(mailbox, offload=inline, take=lambda nbytes: memoryview(bytearray(nbytes)))
 
 
-def test_a_record_that_is_not_there_was_not_created() -> None:
+def test_a_put_is_repeated_if_it_lost_to_a_record_that_does_not_exist() -> None:
     mailbox = Denying(CREATE_ATTEMPTS - 1)
     assert asyncio.run(exchange(mailbox).commit(RECORD)) is RECORD
     assert asyncio.run(mailbox.list("")) == (RECORD.key,)
 
 
-def test_a_record_that_can_neither_be_created_nor_read_is_told() -> None:
+def test_a_record_that_can_neither_be_created_nor_read_is_reported() -> None:
     with pytest.raises(ProtocolError, match=f"{RECORD.key} can neither be created nor read"):
         asyncio.run(exchange(Denying(10**6)).commit(RECORD))
 

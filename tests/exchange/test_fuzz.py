@@ -20,7 +20,7 @@ ROUNDS = 400
 
 
 @every_target
-def test_what_is_good_passes(name: str) -> None:
+def test_valid_inputs_are_decoded(name: str) -> None:
     found = [TARGETS[name](data) for data in seeds(name)]
     assert found
     if name != "stored":
@@ -59,7 +59,9 @@ json_values = st.recursive(
 @pytest.mark.parametrize("name", ["claim", "beat", "snapshot", "round", "manifest"])
 @given(data=st.data())
 @pytest.mark.one_case
-def test_records_with_any_json_in_any_place(name: str, data: st.DataObject) -> None:
+def test_records_with_any_json_in_any_place_are_read_or_refused(
+    name: str, data: st.DataObject
+) -> None:
     row = json.loads(data.draw(st.sampled_from(seeds(name)[:3])))
     places = [(row, key) for key in row]
     for value in row.values():
@@ -83,12 +85,12 @@ KEY_PARTS = st.sampled_from(
 
 
 @given(st.lists(KEY_PARTS, max_size=5))
-def test_keys_of_familiar_parts(parts: list[str]) -> None:
+def test_key_parsers_withstand_any_mix_of_known_parts(parts: list[str]) -> None:
     fuzzing.check_key_parsers("/".join(parts))
 
 
 @given(st.text(max_size=40))
-def test_keys_of_any_text(key: str) -> None:
+def test_key_parsers_withstand_any_text(key: str) -> None:
     fuzzing.check_key_parsers(key)
 
 

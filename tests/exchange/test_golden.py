@@ -95,7 +95,7 @@ def test_rounds_follow_their_arithmetic(run: str) -> None:
 
 
 @every_run
-def test_the_copy_is_the_recording(run: str) -> None:
+def test_the_golden_runs_equal_the_original_recordings(run: str) -> None:
     original = GOLDEN.parents[2] / "shared" / "fixtures" / run
     if not original.is_dir():
         pytest.skip("the recordings are not beside this clone")

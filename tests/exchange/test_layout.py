@@ -61,7 +61,7 @@ def test_keys_are_exactly_these(built: str, key: str) -> None:
 
 
 @given(r=rounds, p=st.integers(0, layout.MAX_COUNT), n=st.integers(1, layout.MAX_COUNT))
-def test_numbers_come_back(r: int, p: int, n: int) -> None:
+def test_numbers_are_parsed_back_from_their_keys(r: int, p: int, n: int) -> None:
     assert layout.parse_round_key(layout.round_key(r)) == r
     assert layout.parse_claim_key(layout.claim_key(r, n)) == (r, n)
     assert layout.parse_claim_key(layout.claim_key(None, n)) == (None, n)
@@ -70,7 +70,9 @@ def test_numbers_come_back(r: int, p: int, n: int) -> None:
 
 
 @given(r=rounds, n=rounds, learner=ids, sha=shas, ext=exts)
-def test_ids_come_back(r: int, n: int, learner: str, sha: str, ext: str) -> None:
+def test_ids_are_parsed_back_from_their_keys(
+    r: int, n: int, learner: str, sha: str, ext: str
+) -> None:
     assert layout.parse_snapshot_key(layout.snapshot_key(r, learner)) == (r, learner)
     assert layout.parse_beat_key(layout.beat_key(learner, n)) == (learner, n)
     for key, blob in (
@@ -82,7 +84,7 @@ def test_ids_come_back(r: int, n: int, learner: str, sha: str, ext: str) -> None
 
 @given(name=st.text(max_size=20), learner=ids)
 @example(name="\U0002f800", learner="a")
-def test_names_come_back_or_are_refused(name: str, learner: str) -> None:
+def test_names_are_parsed_back_from_their_keys_or_refused(name: str, learner: str) -> None:
     composed = unicodedata.normalize("NFC", name)
     try:
         assert layout.unit_key(name) == f"units/{composed}"
@@ -111,7 +113,7 @@ def rebuilt(key: str) -> str | None:
 
 
 @given(data=st.data())
-def test_whatever_parses_is_what_would_be_built(data: st.DataObject) -> None:
+def test_a_key_that_parses_is_rebuilt_exactly(data: st.DataObject) -> None:
     key = data.draw(st.sampled_from([key for _, key in KEYS if key != layout.MANIFEST]))
     position = data.draw(st.integers(0, len(key)))
     changed = (
@@ -187,7 +189,7 @@ def test_every_recorded_key_belongs_to_one_parser(run: str) -> None:
         "start/a",
     ],
 )
-def test_what_does_not_belong_is_nothing(key: str) -> None:
+def test_a_foreign_key_parses_to_none(key: str) -> None:
     assert [parse(key) for parse in PARSERS] == [None] * len(PARSERS)
 
 
@@ -236,7 +238,7 @@ def test_bad_ids_are_refused_by_name(learner: str) -> None:
         lambda: layout.round_blob_key(0, SHA, ".pt"),
     ],
 )
-def test_what_has_no_key_is_refused(build: Callable[[], str]) -> None:
+def test_values_that_no_key_can_hold_are_refused(build: Callable[[], str]) -> None:
     with pytest.raises(ValueError):
         build()
 

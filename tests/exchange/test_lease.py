@@ -51,7 +51,7 @@ def test_the_newer_of_two_processes_with_one_id_wins() -> None:
 
 
 @pytest.mark.parametrize("call", [0.2, 0.5, 0.6, 0.7, 0.8, 0.9, 1.2])
-def test_no_rhythm_of_renewals_keeps_out_who_begins(call: float) -> None:
+def test_a_new_process_gets_the_lease_however_the_old_one_times_its_renewals(call: float) -> None:
     """On a slow link, whose calls take that share of ``lease_every``."""
 
     async def begin(after: float) -> tuple[float, bool]:
@@ -86,7 +86,7 @@ def test_no_rhythm_of_renewals_keeps_out_who_begins(call: float) -> None:
 
 @pytest.mark.parametrize("renewed", [0, 1, 3])
 @pytest.mark.parametrize("waking", ["between", "ahead", "meanwhile", "losing"])
-def test_who_was_away_for_two_successors_is_older_than_the_second_too(
+def test_a_process_that_slept_through_two_successors_loses_to_the_second(
     renewed: int, waking: str
 ) -> None:
     """The first successor left and took all beats with it, so the second counts from 1 again.
@@ -133,7 +133,7 @@ class _FailingDeletes(MemoryMailbox):
         await super().delete(keys)
 
 
-def test_who_begins_while_an_older_one_wakes_goes_past_it() -> None:
+def test_a_new_process_wins_against_an_older_one_that_wakes_meanwhile() -> None:
     """The older one writes between the newer one's listing, which shows nobody, and its beat."""
 
     class Waking(MemoryMailbox):
@@ -163,7 +163,7 @@ def test_who_begins_while_an_older_one_wakes_goes_past_it() -> None:
 
 
 @pytest.mark.parametrize("body", [b"{}", b'{"token":"other"}'])
-def test_versions_that_do_not_say_whom_they_know_are_newer_if_their_beat_is(body: bytes) -> None:
+def test_a_beat_that_names_no_older_processes_wins_if_its_number_is_higher(body: bytes) -> None:
     async def main(number: int) -> tuple[bool, Sequence[str]]:
         mailbox = MemoryMailbox()
         lease = Lease(mailbox, "a", "token")
@@ -221,7 +221,7 @@ def test_beats_that_cannot_be_deleted_or_are_listed_too_long_stop_nobody() -> No
     assert lists <= 2 * MOST_LOOKS + 2
 
 
-def test_who_leaves_after_a_newer_one_came_and_went_leaves_the_newest_ones_beat() -> None:
+def test_a_replaced_process_does_not_delete_the_newest_beat_when_it_leaves() -> None:
     async def main() -> Sequence[str]:
         mailbox = MemoryMailbox()
         oldest, between, newest = (Lease(mailbox, "a", token) for token in ("old", "mid", "new"))
@@ -264,7 +264,7 @@ def test_a_beat_that_no_listing_shows_stops_nobody(token: str) -> None:
     )  # 1 and 3 were taken; one more is left free each time
 
 
-def test_who_finds_its_last_beat_by_key_has_not_been_replaced() -> None:
+def test_a_process_keeps_its_lease_if_its_beat_exists_but_is_not_listed() -> None:
     """A sleeper wakes, and the newest one's own beats are in no listing."""
 
     class Hiding(MemoryMailbox):
@@ -318,7 +318,7 @@ def test_beats_that_may_not_be_deleted_hold_up_no_renewal_and_no_restart() -> No
     assert asyncio.run(main()) == ([2, 3, 4], ["deletes are denied"] * 3)
 
 
-def test_junk_that_cannot_be_deleted_is_gone_past() -> None:
+def test_a_renewal_skips_junk_that_cannot_be_deleted() -> None:
     class Undeletable(MemoryMailbox):
         @override
         async def delete(self, keys: Iterable[str], /) -> None:
@@ -369,7 +369,7 @@ def test_a_beat_names_the_newest_of_the_older_processes() -> None:
     assert asyncio.run(main()) == Beat(f"t{last}", named)
 
 
-def test_of_two_that_were_swept_the_newer_wins_whoever_wakes_first() -> None:
+def test_the_newer_of_two_swept_processes_wins_whichever_wakes_first() -> None:
     async def main(first: int) -> list[bool]:
         mailbox = MemoryMailbox()
         hours = [0.0]
@@ -389,7 +389,7 @@ def test_of_two_that_were_swept_the_newer_wins_whoever_wakes_first() -> None:
     assert asyncio.run(main(1)) == [True, False, True]
 
 
-def test_what_was_swept_since_of_another_learner_does_not_make_a_sleeper_the_newer_one() -> None:
+def test_sweeping_another_learner_does_not_let_a_replaced_process_win() -> None:
     """One sleeps and is swept, one with its id begins; then a learner that had come further is."""
 
     async def main() -> list[bool]:
@@ -419,7 +419,7 @@ def test_what_was_swept_since_of_another_learner_does_not_make_a_sleeper_the_new
     ],
 )
 @pytest.mark.parametrize("first", [0, 1])
-def test_who_was_away_for_two_successors_knows_when_it_was_not_swept(
+def test_a_process_that_slept_through_two_successors_loses_despite_other_sweeps(
     swept: str, minutes: float, first: int
 ) -> None:
     """Beats of another learner were, which had come further, so that a note covers its own.
@@ -458,7 +458,7 @@ def test_who_was_away_for_two_successors_knows_when_it_was_not_swept(
     assert asyncio.run(main()) == [False, True]
 
 
-def test_a_beat_whose_answer_was_lost_goes_with_the_others() -> None:
+def test_release_deletes_a_beat_whose_answer_was_lost() -> None:
     class Unheard(MemoryMailbox):
         unheard = False
 
@@ -529,7 +529,7 @@ def test_a_renewal_reads_few_beats_however_many_there_are() -> None:
     assert left == (layout.beat_key("a", 1001),)
 
 
-def test_who_finds_its_last_beat_deleted_and_nobody_there_goes_on() -> None:
+def test_a_process_whose_beat_was_deleted_goes_on_if_it_has_no_successor() -> None:
     """By a person, say; what is there is no beat, or one of its own that was not deleted."""
 
     async def main() -> tuple[bool, tuple[str, ...]]:
@@ -546,7 +546,7 @@ def test_who_finds_its_last_beat_deleted_and_nobody_there_goes_on() -> None:
     assert asyncio.run(main()) == (True, (layout.beat_key("a", 6),))
 
 
-def test_who_was_swept_goes_on_and_its_next_process_is_newer_all_the_same() -> None:
+def test_a_swept_process_loses_to_its_successor_which_survives_a_sweep() -> None:
     """One sleeps so long that its beat is swept, one with its id begins, the first wakes up."""
 
     async def main() -> tuple[bool, bool, bool, tuple[str, ...]]:
@@ -572,7 +572,7 @@ def test_who_was_swept_goes_on_and_its_next_process_is_newer_all_the_same() -> N
 
 
 @pytest.mark.parametrize(("noted", "deleted"), [(0, 0), (0, 1), (0, 2), (1, 1), (1, 2), (2, 2)])
-def test_a_beginner_sees_what_a_sweep_leaves_however_they_interleave(
+def test_a_new_process_counts_on_from_swept_beats_however_the_sweep_interleaves(
     noted: int, deleted: int
 ) -> None:
     """A sweep notes, then deletes; who begins lists its own beats, then what was noted.
@@ -602,7 +602,7 @@ def test_a_beginner_sees_what_a_sweep_leaves_however_they_interleave(
     assert asyncio.run(main()) == 6
 
 
-def test_a_sweep_notes_before_it_deletes() -> None:
+def test_a_sweep_records_the_beat_number_before_it_deletes() -> None:
     class Deleting(MemoryMailbox):
         noted: tuple[Sequence[str], ...] = ()
 
@@ -621,7 +621,7 @@ def test_a_sweep_notes_before_it_deletes() -> None:
 
 
 @pytest.mark.parametrize("writes", range(6))
-def test_who_is_killed_in_a_sweep_leaves_nothing_that_the_next_sweep_does_not_find(
+def test_the_next_sweep_finishes_a_sweep_that_was_killed(
     writes: int,
 ) -> None:
     """SIGKILL after so many of the sweep's writes, each deleted key being one, as in a folder."""
@@ -693,7 +693,7 @@ def test_sweeps_note_only_the_furthest_beat_and_no_garbage() -> None:
     }
 
 
-def test_silence_is_what_was_listened_to() -> None:
+def test_only_observed_time_counts_as_silence() -> None:
     """An hour in which nobody could look is none in which anybody was silent."""
     book = LeaseBook(120.0)
     keys = [layout.beat_key("a", 1), layout.beat_key("b", 1)]

@@ -149,7 +149,7 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
 
 @pytest.mark.parametrize("first", [0, 100, 200, *full_size(*range(300, 800, 100))])
 @pytest.mark.one_case
-def test_the_newest_goes_on_and_all_others_end(first: int) -> None:
+def test_the_newest_process_goes_on_and_all_others_end(first: int) -> None:
     for seed in range(first, first + 100):
         lives, left = asyncio.run(history(seed))
         going = [life for life in lives if not life.done]

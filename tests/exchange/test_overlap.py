@@ -42,7 +42,7 @@ def blob(data: memoryview, claimed: bytes | None = None) -> Ref:
 
 
 @pytest.mark.parametrize("corrupt", [False, True])
-def test_a_payload_is_looked_at_while_its_hash_is_checked(corrupt: bool) -> None:
+def test_a_payload_is_examined_while_its_hash_is_checked(corrupt: bool) -> None:
     async def run() -> None:
         began = asyncio.Event()
         looked = asyncio.Event()
@@ -76,7 +76,7 @@ def test_a_payload_is_looked_at_while_its_hash_is_checked(corrupt: bool) -> None
     asyncio.run(run())
 
 
-def test_a_payload_that_is_not_as_expected_is_looked_at_after_its_check() -> None:
+def test_an_unexpected_payload_is_examined_only_after_its_check() -> None:
     """Another header may move the tensors anywhere: only a whole payload is taken apart."""
 
     async def run() -> None:
@@ -107,7 +107,7 @@ def test_a_payload_that_is_not_as_expected_is_looked_at_after_its_check() -> Non
     asyncio.run(run())
 
 
-def test_an_error_of_looking_is_raised_and_nothing_is_held() -> None:
+def test_an_error_while_examining_is_raised_and_no_memory_is_held() -> None:
     async def run() -> None:
         async def look(payload: Payload) -> None:
             raise ZeroDivisionError(payload.ref.key)
@@ -122,7 +122,7 @@ def test_an_error_of_looking_is_raised_and_nothing_is_held() -> None:
     asyncio.run(run())
 
 
-def test_a_step_that_fails_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_outer_step_is_repeated_correctly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever it had written over."""
     whole = OuterStep.__call__
     calls = itertools.count()
@@ -169,7 +169,7 @@ def test_commits_are_right_whatever_the_parameters_are_called() -> None:
     assert report.recomputed >= 3
 
 
-def test_how_a_payload_is_stored_is_what_its_key_says() -> None:
+def test_the_key_of_a_payload_names_its_encoding() -> None:
     """Plain bytes under a key of compressed ones are damage to whoever fetches them: here, too."""
 
     async def run() -> None:
@@ -218,7 +218,7 @@ def test_no_payload_waits_for_the_garbage_collector_after_an_error(where: str) -
         gc.enable()
 
 
-def test_a_call_that_fails_lets_go_of_what_was_passed() -> None:
+def test_a_failed_call_releases_its_arguments() -> None:
     class Large:
         pass
 
@@ -239,7 +239,7 @@ def test_a_call_that_fails_lets_go_of_what_was_passed() -> None:
         gc.enable()
 
 
-def test_an_upload_that_fails_lets_go_of_the_others() -> None:
+def test_a_failed_upload_releases_the_other_payloads() -> None:
     seen: list[weakref.ref[Payload]] = []
 
     async def stored() -> Payload:

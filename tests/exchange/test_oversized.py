@@ -46,7 +46,7 @@ def exchange_over(folder: Path) -> Exchange:
     return Exchange(box, offload=inline, take=take)
 
 
-def test_what_must_be_read_says_that_it_cannot_be(tmp_path: Path) -> None:
+def test_an_oversized_manifest_record_or_payload_is_an_error(tmp_path: Path) -> None:
     exchange = exchange_over(tmp_path)
     said = "{} has " + f"{HUGE} bytes, more than the"
     with pytest.raises(ProtocolError, match=said.format(layout.MANIFEST)):
@@ -57,7 +57,7 @@ def test_what_must_be_read_says_that_it_cannot_be(tmp_path: Path) -> None:
         asyncio.run(exchange.fetch(Ref(BLOB, SHA, LAYOUT.nbytes), LAYOUT))
 
 
-def test_snapshots_claims_and_beats_are_none(tmp_path: Path) -> None:
+def test_oversized_snapshots_claims_and_beats_count_as_junk(tmp_path: Path) -> None:
     async def main() -> None:
         exchange = exchange_over(tmp_path)
         assert await exchange.snapshot(3, "a") == b""

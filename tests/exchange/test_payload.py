@@ -56,7 +56,7 @@ def test_the_order_given_does_not_matter(chosen: list[TensorSpec]) -> None:
     assert turned.specs == tuple(chosen[::-1])
 
 
-def test_a_header_written_out() -> None:
+def test_the_header_has_exactly_these_bytes() -> None:
     text = (
         '{"b":{"dtype":"F32","shape":[2,3],"data_offsets":[0,24]},'
         '"scalar":{"dtype":"F32","shape":[],"data_offsets":[24,28]},'
@@ -79,7 +79,7 @@ def test_tensors_are_aligned_to_their_elements(chosen: list[TensorSpec]) -> None
         assert slot.start % {"F32": 4, "F16": 2, "BF16": 2}.get(slot.dtype, 1) == 0
 
 
-def test_the_library_reads_it() -> None:
+def test_the_safetensors_library_reads_a_payload() -> None:
     read = {name: info["data"] for name, info in safetensors.deserialize(bytes(own()))}
     assert {name: bytes(data) for name, data in read.items()} == DATA
 
@@ -89,7 +89,7 @@ def own() -> memoryview:
     return own_bytes(LAYOUT, DATA)
 
 
-def test_blank_writes_into_what_it_takes() -> None:
+def test_blank_writes_into_the_buffer_that_it_takes() -> None:
     pool = BufferPool()
     buffer = LAYOUT.blank(pool.take)
     assert buffer.nbytes == LAYOUT.nbytes
@@ -108,7 +108,7 @@ def test_blank_writes_into_what_it_takes() -> None:
         [TensorSpec("a", "F4", ())],
     ],
 )
-def test_what_no_payload_can_hold_is_refused(bad: list[TensorSpec]) -> None:
+def test_tensors_that_no_payload_can_hold_are_refused(bad: list[TensorSpec]) -> None:
     with pytest.raises(ValueError):
         PayloadLayout(bad)
 
@@ -210,7 +210,7 @@ def offsets(**intervals: list[int]) -> Callable[[dict[str, Any]], object]:
         (offsets(), -1, "its header describes"),
     ],
 )
-def test_data_is_tiled_exactly(
+def test_tensors_must_cover_the_data_without_gaps_or_overlaps(
     change: Callable[[dict[str, Any]], object], more: int, why: str
 ) -> None:
     body = len(foreign_bytes(SPECS, DATA)) - 53
@@ -290,12 +290,12 @@ def test_arbitrary_bytes_are_refused(buffer: bytes) -> None:
         LAYOUT.check(buffer)
 
 
-def test_hash_is_of_all_bytes() -> None:
+def test_the_hash_covers_all_bytes() -> None:
     assert sha256_hex(own()) == hashlib.sha256(bytes(own())).hexdigest()
     assert sha256_hex(b"") == "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 
 
-def test_take_is_asked_once_for_the_exact_size_and_its_way_to_a_cache_line() -> None:
+def test_blank_takes_one_buffer_of_its_size_plus_padding_to_a_cache_line() -> None:
     asked: list[int] = []
 
     def taking(nbytes: int) -> memoryview:

@@ -59,7 +59,7 @@ SHA = "0" * 64
 
 @pytest.mark.parametrize("run", RUNS)
 @pytest.mark.parametrize("kind", PATTERNS)
-def test_recorded_bytes_come_out_again(run: str, kind: str) -> None:
+def test_recorded_records_are_written_back_byte_for_byte(run: str, kind: str) -> None:
     for key, data in recorded(run, PATTERNS[kind]).items():
         record = DECODERS[kind](data)
         assert record.to_bytes() == data, key
@@ -151,7 +151,7 @@ def test_unknown_members_are_ignored(kind: str) -> None:
     ],
     ids=lambda data: repr(data[:20]),
 )
-def test_what_is_no_record_is_a_protocol_error(kind: str, data: bytes) -> None:
+def test_bytes_that_are_no_record_are_a_protocol_error(kind: str, data: bytes) -> None:
     with pytest.raises(ProtocolError, match=kind):
         DECODERS[kind](data)
 
@@ -296,7 +296,7 @@ BAD: list[tuple[str, tuple[str | int, ...], object]] = [
 
 
 @pytest.mark.parametrize(("kind", "path", "new"), BAD)
-def test_what_does_not_fit_is_refused(kind: str, path: tuple[str | int, ...], new: object) -> None:
+def test_invalid_values_are_refused(kind: str, path: tuple[str | int, ...], new: object) -> None:
     with pytest.raises(ProtocolError, match=kind) as caught:
         DECODERS[kind](changed(kind, path, new))
     assert len(str(caught.value)) < 1000
@@ -336,7 +336,7 @@ def test_an_overflowing_float_is_refused() -> None:
         ("manifest", ("algorithm",), {"new": {"deep": [1, 2.0, None, "é"]}}),
     ],
 )
-def test_what_a_correct_node_may_write_is_kept(
+def test_unusual_values_that_a_correct_node_may_write_are_kept(
     kind: str, path: tuple[str | int, ...], new: object
 ) -> None:
     data = changed(kind, path, new)
@@ -372,13 +372,13 @@ def accepts_or_refuses(kind: str, data: bytes) -> None:
 
 @every_kind
 @given(data=st.binary(max_size=200))
-def test_arbitrary_bytes(kind: str, data: bytes) -> None:
+def test_arbitrary_bytes_are_read_or_refused(kind: str, data: bytes) -> None:
     accepts_or_refuses(kind, data)
 
 
 @every_kind
 @given(data=st.data())
-def test_valid_bytes_cut_and_changed(kind: str, data: st.DataObject) -> None:
+def test_cut_and_changed_records_are_read_or_refused(kind: str, data: st.DataObject) -> None:
     valid = EXAMPLES[kind]
     start = data.draw(st.integers(0, len(valid)))
     stop = data.draw(st.integers(start, min(len(valid), start + 8)))
@@ -397,6 +397,8 @@ json_values = st.recursive(
 @pytest.mark.parametrize("kind", EXAMPLES)
 @given(data=st.data())
 @pytest.mark.one_case
-def test_valid_records_with_any_value_in_a_place(kind: str, data: st.DataObject) -> None:
+def test_records_with_any_value_in_one_place_are_read_or_refused(
+    kind: str, data: st.DataObject
+) -> None:
     path = data.draw(st.sampled_from(places(json.loads(EXAMPLES[kind]))))
     accepts_or_refuses(kind, changed(kind, path, data.draw(json_values)))

@@ -104,7 +104,7 @@ def test_commits_enter_in_the_middle_of_an_epoch(waits, steps):
 
 
 @pytest.mark.parametrize(("accumulation", "at_once"), [(2, 1), (None, 4)])
-def test_steps_are_the_optimizers(accumulation, at_once, steps):
+def test_steps_are_counted_as_the_optimizer_counts_them(accumulation, at_once, steps):
     if at_once > 1 and keras.backend.backend() == "torch" and keras.version() < "3.14":
         pytest.skip("this Keras has no steps_per_execution on PyTorch")
     optimizer = SGD(gradient_accumulation_steps=accumulation)
@@ -117,7 +117,7 @@ def test_steps_are_the_optimizers(accumulation, at_once, steps):
     [{}, {"epochs": 4, "steps_per_epoch": 5, "validation_data": (X, Y), "validation_freq": [2, 3]}],
     ids=["of unknown length", "shorter than promised"],
 )
-def test_data_that_runs_out(options, steps):
+def test_data_that_runs_out_ends_the_training_with_the_commit(options, steps):
     model = new_model()
     batches = ((X[:8], Y[:8]) for _ in range(7))
     done = []

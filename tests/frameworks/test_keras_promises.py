@@ -5,5 +5,5 @@ from tests.promises.interface import RELEASES, broken_promises
 
 
 @pytest.mark.parametrize("release", RELEASES[3:])
-def test_every_name_is_there_and_takes_what_it_took(release):
+def test_every_released_name_exists_and_takes_the_same_arguments(release):
     assert broken_promises(release, "frameworks") == []

@@ -35,7 +35,7 @@ def test_jax_ends_with_the_run():
     assert loss_of(commit.value) == loss_of(names["params"]) < loss_of(new_params()) / 4
 
 
-def test_nnx():
+def test_the_snippet_for_nnx_trains():
     @nnx.jit
     def train_step(model, optimizer, batch):
         loss, grads = nnx.value_and_grad(Net.__call__, argnums=nnx.DiffState(0, nnx.LoRAParam))(
@@ -58,7 +58,7 @@ def test_nnx():
     assert commit() < Net(0)()
 
 
-def test_mlx_lm():
+def test_the_snippet_for_mlx_lm_trains():
     from mlx_lm.models import llama
     from mlx_lm.tuner import TrainingArgs, linear_to_lora_layers
     from mlx_lm.tuner.trainer import evaluate

@@ -29,7 +29,7 @@ IDS = torch.ones(3, 4, dtype=torch.long)
         ({"prompt_ids": IDS, "completion_mask": IDS.triu()}, 9),
     ],
 )
-def test_counts(batch, count):
+def test_tokens_and_samples_are_counted_in_each_form_of_batch(batch, count):
     assert tokens_or_samples_in(batch) == count
 
 

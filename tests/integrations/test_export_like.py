@@ -59,7 +59,7 @@ def assert_same(loaded, model):
         "ViTForImageClassification",
     ],
 )
-def test_also_models_whose_names_differ_on_disk(name, held, capsys):
+def test_a_model_whose_names_differ_on_disk_loads_as_trained(name, held, capsys):
     model = saved(name)
     next(model.parameters()).requires_grad_(not held)
     assert train_and_export(torch.nn.ModuleDict({"net": model}) if held else model) == 0
@@ -68,7 +68,7 @@ def test_also_models_whose_names_differ_on_disk(name, held, capsys):
 
 
 @pytest.mark.parametrize("base", ["BertForMaskedLM", "BertModel"])
-def test_a_new_head(base):
+def test_a_model_with_a_new_head_loads_as_trained(base):
     """A folder with another head is refused, since that may be the run's under other names."""
     from transformers import BertForSequenceClassification
 
@@ -81,7 +81,7 @@ def test_a_new_head(base):
     assert_same(type(model).from_pretrained("out"), model)
 
 
-def test_an_adapter_is_written_as_one(capsys):
+def test_an_adapter_is_exported_as_an_adapter(capsys):
     import peft
 
     base = saved("LlamaForCausalLM")

@@ -40,7 +40,7 @@ def lines(*rows):
     return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
 
-def test_it_says_what_reaches_the_trainer(example, capsys):
+def test_the_example_says_what_reaches_the_trainer(example, capsys):
     rows = [{"prompt": "a " * (2 if n < 17 else 30), "completion": "b "} for n in range(40)]
     Path("a.jsonl").write_text(lines(*rows))
     assert example.run("--dataset=a.jsonl", "--max-length=8", "--batch-size=1", "--name=desk") == 0
@@ -53,7 +53,9 @@ def test_it_says_what_reaches_the_trainer(example, capsys):
 
 
 @pytest.mark.parametrize("nodes", [1, 4])
-def test_it_evaluates_at_first_and_after_each_tenth(nodes, example, steps, capsys, monkeypatch):
+def test_the_example_evaluates_at_the_start_and_after_each_tenth(
+    nodes, example, steps, capsys, monkeypatch
+):
     """This node makes 20 of the run's steps. The real progress depends on when commits arrive."""
     monkeypatch.setattr(gm.Session, "progress", property(lambda _: len(steps) / 20))
     monkeypatch.setattr(gm.Session, "stopping", property(lambda _: len(steps) == 20))
@@ -148,7 +150,7 @@ def test_the_precision_fits_the_machine(machine, mixed, frozen, lora, example, m
         ({"CUDA_VISIBLE_DEVICES": "2,3", "LOCAL_RANK": "1"}, "2,3"),
     ],
 )
-def test_without_a_launcher_it_sees_one_gpu(given, seen, monkeypatch):
+def test_without_a_launcher_the_example_sees_one_gpu(given, seen, monkeypatch):
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
     monkeypatch.delenv("LOCAL_RANK", raising=False)
     for name, value in given.items():

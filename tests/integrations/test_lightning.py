@@ -117,7 +117,7 @@ def test_raw_optimizers_count_and_a_loss_may_be_a_vector(steps, wrapped):
     assert steps == [(4, 1.5)]
 
 
-def test_a_submodule_is_a_name_or_none():
+def test_the_submodule_must_be_a_name_or_none():
     fitted(GradientMailCallback(RUN, submodule=None, **LOCKSTEP))
     with pytest.raises(TypeError, match='submodule must be the name of an attribute, such as "'):
         GradientMailCallback(RUN, submodule=Module())
@@ -474,7 +474,7 @@ def test_the_callback_can_be_sent_to_a_spawned_process():
     assert [part["steps"] for part in kit.participants()] == [4, 2]
 
 
-def test_the_package_pytorch_lightning():
+def test_the_callback_for_the_package_pytorch_lightning_trains():
     import pytorch_lightning as pl
 
     from gradientmail.integrations.pytorch_lightning import GradientMailCallback

@@ -14,7 +14,7 @@ import gradientmail as gm
 LOCKSTEP = gm.DiLoCo(2, 1, overlap_steps=0)
 
 
-def test_lora_on_multihead_attention():
+def test_lora_on_multihead_attention_is_exchanged():
     def make():
         torch.manual_seed(0)
         layer = torch.nn.TransformerEncoderLayer(8, 2, 8, dropout=0.0)

@@ -276,7 +276,9 @@ def three_nodes(monkeypatch):
         (lightning, {"val_check_interval": 0.5}, [3, 5, 7, 9, 11, 12]),
     ],
 )
-def test_one_of_three_nodes_has_all_epochs(train, arguments, evaluations, total):
+def test_a_node_that_makes_a_third_of_the_steps_goes_through_all_epochs(
+    train, arguments, evaluations, total
+):
     plain = train(Script(), **arguments)
     third = train(node(total_samples=total), **arguments)
     assert third.rates == plain.rates[::3]

@@ -11,7 +11,7 @@ SINCE_THE_COMMAND = RELEASES[RELEASES.index("0.6.0") :]
 
 
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_every_name_is_there_and_takes_what_it_took(release):
+def test_every_released_name_exists_and_takes_the_same_arguments(release):
     assert broken_promises(release, "trainers") == []
 
 

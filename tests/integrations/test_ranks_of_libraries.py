@@ -33,5 +33,5 @@ def wrapped(library, folder):
 
 
 @pytest.mark.parametrize("library", ["accelerate", "fabric"])
-def test_wrappers_of_libraries(library, tmp_path):
+def test_ranks_wrapped_by_a_library_commit_what_one_process_commits(library, tmp_path):
     assert_as_one_process(on_ranks(2, wrapped, library, tmp_path / "ranks"), tmp_path, lockstep())

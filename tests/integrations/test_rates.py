@@ -64,7 +64,7 @@ def test_only_the_trainers_own_length_is_a_shared_job(train, total, expected):
 @pytest.mark.parametrize(
     ("word", "expected"), [("1", 1), ("none", 1), ("1.5", 1.5), ("sqrt", "sqrt")]
 )
-def test_the_command_has_a_flag(word, expected, launch):  # noqa: F811
+def test_the_command_has_a_flag_for_the_rate_factor(word, expected, launch):  # noqa: F811
     assert launch("--rate-factor", word).read_arguments()["algorithm"].rate_factor == expected
 
 

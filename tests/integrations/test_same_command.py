@@ -97,7 +97,7 @@ def test_the_schedule_waits_for_a_run_that_is_longer_than_the_trainer(script):
 
 
 @in_both_trainers
-def test_without_a_length_a_second_start_is_warned_of_both(script, caplog):
+def test_without_a_length_a_second_start_is_warned_of_its_rate_and_its_batches(script, caplog):
     first = script(Node(None))
     second = script(Node(None, "b"))
     assert (first.batches, first.rates) == (second.batches, list(range(20, 0, -1)))

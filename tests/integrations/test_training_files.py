@@ -122,7 +122,7 @@ def test_quotes_are_text_in_a_file_that_was_joined_with_tabs():
     assert read("a.tsv") == chats(*pairs)
 
 
-def test_spaces_after_the_commas_of_a_typed_table():
+def test_a_table_may_have_spaces_after_its_commas():
     assert read(write("a.csv", 'prompt, completion\na, "b, c"')) == chats(("a", "b, c"))
 
 
@@ -157,7 +157,7 @@ def test_tools_and_their_calls_keep_their_own_keys():
     ]
 
 
-def test_parquet_text_and_a_data_set():
+def test_parquet_plain_text_and_a_data_set_are_read():
     dataset = Dataset.from_list([{"q": 72, "due": date(2015, 3, 14), "talk": SHAREGPT}])
     dataset.to_parquet("a.parquet")
     for source in (dataset, Path("a.parquet").rename("a [1].parquet")):

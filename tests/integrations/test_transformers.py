@@ -292,7 +292,7 @@ def test_wrong_options_are_refused_before_the_training():
 
 
 @pytest.mark.parametrize("kind", ["SFT", "DPO", "GRPO"])
-def test_trainers_of_trl(kind, steps):
+def test_the_trainers_of_trl_commit_rounds_and_count_their_samples(kind, steps):
     import trl
 
     def reward(completions, **_):
@@ -349,7 +349,7 @@ def test_the_model_decides_the_merge_whatever_the_trainer(trainer, adapts, kind)
     assert json.loads(Path(RUN, "manifest.json").read_bytes())["algorithm"]["merge"]["kind"] == kind
 
 
-def test_an_old_accelerate_whose_eval_needs_a_schedule_free_optimizer(monkeypatch):
+def test_an_old_accelerate_whose_eval_needs_a_schedule_free_optimizer_works(monkeypatch):
     wrapper = "accelerate.optimizer.AcceleratedOptimizer"
     monkeypatch.setattr(f"{wrapper}.eval", lambda self: self.optimizer.eval())  # as in 0.33
     trainer = trainer_with(GradientMailCallback(RUN, **LOCKSTEP))

@@ -69,7 +69,7 @@ def as_sharegpt(pairs):
 @pytest.mark.timeout(600)
 @pytest.mark.one_case
 @pytest.mark.parametrize("save", [as_excel_saves_it, as_sharegpt])
-def test_from_a_file_over_two_nodes_to_a_model_that_generates(save, monkeypatch):
+def test_two_nodes_turn_a_file_into_a_model_that_generates(save, monkeypatch):
     monkeypatch.setenv("HF_DATASETS_CACHE", str(Path("cache").absolute()))
     monkeypatch.setenv("PYTHONPATH", str(kit.ROOT / "src"))
     shutil.copy(kit.ROOT / "examples/finetune.py", ".")
@@ -102,7 +102,7 @@ def test_from_a_file_over_two_nodes_to_a_model_that_generates(save, monkeypatch)
     assert not kit.same(early, last)
 
 
-def test_the_callback_of_the_readme():
+def test_the_callback_of_the_readme_trains():
     arguments = TrainingArguments("out", max_steps=3, use_cpu=True, report_to="none")
     trainer = Trainer(kit.language_model(), arguments, train_dataset=kit.rows(32))
     exec(snippets("README.md")[""][1], {"trainer": trainer})

@@ -65,7 +65,7 @@ def test_an_object_and_a_folder_cannot_share_a_name(box, tmp_path):
     assert (keys(box), names(tmp_path / ".tmp")) == (["empty", "folder/object", "object"], [])
 
 
-def test_keys_that_a_folder_cannot_hold(box):
+def test_keys_that_a_folder_cannot_hold_are_refused(box):
     for key in ("k" * 256, "folder/" + "é" * 128, "k" * 256 + "/object", ".tmp", ".TMP/file"):
         with pytest.raises(ValueError, match=r"too long|reserves"):
             put(box, key)
@@ -125,7 +125,7 @@ def test_two_dots_after_a_link_lead_where_they_do_for_other_programs(tmp_path):
         ("missing", False, FileNotFoundError),
     ],
 )
-def test_a_root_that_cannot_be_used(tmp_path, monkeypatch, path, create, error):
+def test_an_unusable_root_is_refused(tmp_path, monkeypatch, path, create, error):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "file").touch()
     with pytest.raises(error):
@@ -140,7 +140,7 @@ def test_a_reader_changes_nothing(tmp_path):
     assert names(tmp_path) == ["key"]
 
 
-def test_a_large_object_is_not_copied_and_its_buffer_is_let_go(box):
+def test_a_large_object_is_not_copied_and_its_buffer_is_released(box):
     async def main():
         await box.put_if_absent("key", data)
         found = await box.get("key")

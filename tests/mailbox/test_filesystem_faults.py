@@ -69,7 +69,7 @@ def test_a_bad_sector_may_be_damage(box, monkeypatch):
         get(box, "a/key")
 
 
-def test_putting_what_exists_needs_no_space(box, monkeypatch):
+def test_putting_an_existing_key_needs_no_space(box, monkeypatch):
     monkeypatch.setattr(os, "write", refuse(errno.ENOSPC))
     assert put(box, "a/key") is False
 

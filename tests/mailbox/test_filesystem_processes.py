@@ -79,7 +79,9 @@ def test_one_of_16_processes_wins_each_key(
 
 @both_ways
 @pytest.mark.one_case
-def test_killed_before_each_system_call(tmp_path: Path, processes: Processes, links: str) -> None:
+def test_a_put_killed_before_any_system_call_leaves_no_partial_object(
+    tmp_path: Path, processes: Processes, links: str
+) -> None:
     """``store_process.steps`` looks after each kill; here: it did meet every kind of them."""
     [seen] = processes.finish(processes.start("steps", tmp_path / "run", links))
     assert seen["steps"] > 15
@@ -125,18 +127,22 @@ def kill_writers(root: Path, processes: Processes, links: str, seed: int, kills:
 
 @both_ways
 @pytest.mark.one_case
-def test_writers_killed_at_random_moments(tmp_path: Path, processes: Processes, links: str) -> None:
+def test_writers_killed_at_random_moments_leave_no_partial_object(
+    tmp_path: Path, processes: Processes, links: str
+) -> None:
     kill_writers(tmp_path, processes, links, seed=11, kills=3)
 
 
 @pytest.mark.full_size
 @pytest.mark.soak
-def test_many_writers_killed(tmp_path: Path, processes: Processes) -> None:
+def test_many_killed_writers_leave_no_partial_object(tmp_path: Path, processes: Processes) -> None:
     kill_writers(tmp_path, processes, "links", seed=12, kills=5)
 
 
 @both_ways
-def test_file_size_limit(tmp_path: Path, processes: Processes, links: str) -> None:
+def test_a_put_over_the_file_size_limit_fails_and_leaves_nothing(
+    tmp_path: Path, processes: Processes, links: str
+) -> None:
     """The limit strikes in the middle of the file, and what had been written is gone."""
     [(code, message, left)] = processes.finish(processes.start("limit", tmp_path, links))
     assert (code, left) == (errno.EFBIG, [])
@@ -144,7 +150,7 @@ def test_file_size_limit(tmp_path: Path, processes: Processes, links: str) -> No
     assert str(tmp_path / "too/large") in message
 
 
-def test_full_disk(tmp_path: Path) -> None:
+def test_a_put_on_a_full_disk_fails_and_leaves_nothing(tmp_path: Path) -> None:
     """A real file system of 4 MB."""
     mounted = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", str(tmp_path)],

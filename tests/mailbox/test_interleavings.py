@@ -89,7 +89,9 @@ def test_one_of_three_writers_wins(make_world: Callable[[int], World], sized) ->
 
 
 @pytest.mark.one_case
-def test_deleting_between_writers(make_world: Callable[[int], World], sized) -> None:
+def test_a_delete_between_writers_lets_no_object_be_replaced(
+    make_world: Callable[[int], World], sized
+) -> None:
     """Nothing is replaced (``SteppedOs`` looks), and what is there at the end was put."""
     for seed in range(sized(50, 1000)):
         print("seed", seed)
@@ -107,7 +109,9 @@ def test_deleting_between_writers(make_world: Callable[[int], World], sized) -> 
 
 
 @pytest.mark.one_case
-def test_folders_come_and_go(make_world: Callable[[int], World], sized) -> None:
+def test_a_put_succeeds_while_its_folder_is_being_removed(
+    make_world: Callable[[int], World], sized
+) -> None:
     """Deleting the last object of a folder while another is put there."""
     for seed in range(sized(50, 1000)):
         print("seed", seed)

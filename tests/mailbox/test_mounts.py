@@ -32,7 +32,7 @@ def turn_of(root, key):
 @pytest.mark.parametrize(
     ("call", "code"), [("link", errno.EEXIST), ("link", errno.EIO), ("rename", errno.EIO)]
 )
-def test_a_name_that_was_given_without_an_answer_is_a_win(tmp_path, monkeypatch, call, code):
+def test_a_link_whose_answer_was_lost_counts_as_created(tmp_path, monkeypatch, call, code):
     box = FilesystemMailbox(tmp_path) if call == "link" else without_links(tmp_path, monkeypatch)
 
     def unheard(source, target, real=getattr(os, call)):  # noqa: B008
@@ -90,7 +90,9 @@ def test_sshfs_says_not_permitted_of_a_name_that_exists(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("call", ["fstat", "readv"])
-def test_a_file_that_another_machine_deletes_while_it_is_open(box, tmp_path, monkeypatch, call):
+def test_a_read_copes_with_a_file_that_another_machine_deletes_while_it_is_open(
+    box, tmp_path, monkeypatch, call
+):
     def deleted(*_):
         monkeypatch.undo()
         (tmp_path / "key").unlink()
@@ -101,7 +103,7 @@ def test_a_file_that_another_machine_deletes_while_it_is_open(box, tmp_path, mon
     assert get(box, "key") is None
 
 
-def test_a_size_that_the_mount_corrects_during_the_read(box, tmp_path, monkeypatch):
+def test_a_read_copes_with_a_size_that_the_mount_corrects_meanwhile(box, tmp_path, monkeypatch):
     def read(descriptor, buffers, real=os.readv):
         count = real(descriptor, buffers)
         os.truncate(tmp_path / "key", 2)
@@ -112,7 +114,7 @@ def test_a_size_that_the_mount_corrects_during_the_read(box, tmp_path, monkeypat
     assert get(box, "key") == b"{}"
 
 
-def test_a_write_that_fails_in_silence_is_not_published(box, monkeypatch):
+def test_a_write_that_fails_silently_is_not_published(box, monkeypatch):
     monkeypatch.setattr(os, "fdatasync", lambda descriptor: os.ftruncate(descriptor, 2))
     with pytest.raises(MailboxUnavailable):
         put(box, "key", b"whole")
@@ -144,7 +146,7 @@ def test_a_writer_without_hard_links_is_safe_against_one_that_has_them(box, tmp_
 
 @pytest.mark.parametrize(("name", "winner"), [("dead", b"theirs"), ("._companion", b"mine")])
 @pytest.mark.parametrize("code", [errno.ENOTEMPTY, errno.EPERM])
-def test_a_turn_that_nobody_ends_is_no_hindrance(tmp_path, monkeypatch, name, winner, code):
+def test_an_abandoned_turn_does_not_block_a_put(tmp_path, monkeypatch, name, winner, code):
     box = without_links(tmp_path, monkeypatch)
     turn = turn_of(tmp_path, "key")
     turn.mkdir()

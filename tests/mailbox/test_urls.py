@@ -20,7 +20,7 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def test_paths_of_file_urls():
+def test_a_file_url_opens_its_path():
     for url, path in {
         "FILE:///data/run": "/data/run",
         "file://localhost/data/run": "/data/run",
@@ -31,7 +31,7 @@ def test_paths_of_file_urls():
         assert path_of(url) == path
 
 
-def test_arguments_of_s3_urls():
+def test_an_s3_url_gives_the_arguments_of_its_mailbox():
     for url, arguments in {
         "S3://b/x/": {},
         "s3://b/x?": {},
@@ -53,7 +53,7 @@ def test_arguments_of_s3_urls():
         assert isinstance(gm.open_mailbox(url), gm.S3Mailbox)
 
 
-def test_addresses_of_google_and_azure():
+def test_urls_of_google_and_azure_open_their_stores():
     for url, address in {
         "GS://my.bucket_1/a%20b/c/": Address("gs", "my.bucket_1", "a b/c"),
         "gs://b/x?endpoint=http://h:1": Address("gs", "b", "x", endpoint="http://h:1"),
@@ -72,7 +72,7 @@ def test_a_plain_path_is_taken_literally(tmp_path):
             assert gm.open_mailbox(given).path == str(tmp_path / path)
 
 
-def test_memory_is_one_store_a_name():
+def test_memory_urls_with_the_same_name_share_a_store():
     first, same, other = (gm.open_mailbox(f"memory://{name}") for name in ("t-1", "t-1", "t-2"))
     assert isinstance(first, gm.MemoryMailbox)
     assert first is same is not other
@@ -134,7 +134,7 @@ def test_a_malformed_url_opens_nothing_and_shows_no_secret(kind, tmp_path):
 
 
 @pytest.mark.parametrize("url", [b"run", None, gm.MemoryMailbox()])
-def test_what_is_no_text_is_refused(url):
+def test_an_address_that_is_not_text_is_refused(url):
     with pytest.raises(TypeError):
         gm.open_mailbox(url)
 

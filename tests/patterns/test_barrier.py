@@ -52,7 +52,7 @@ def barrier(box: gm.Mailbox, learner: str) -> Barrier:
     return Barrier(mailbox=box, learner_id=learner, poll_interval=0.01)
 
 
-def test_all_pass_when_all_have_come() -> None:
+def test_all_nodes_pass_when_all_have_arrived() -> None:
     box = gm.MemoryMailbox()
     waits = [started(lambda i=i: barrier(box, f"n{i}").wait("warm", parties=3)) for i in range(2)]
     until(lambda: len(keys(box)) == 2)
@@ -64,7 +64,7 @@ def test_all_pass_when_all_have_come() -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_coming_again_counts_once_and_who_is_late_passes_at_once() -> None:
+def test_a_second_arrival_counts_once_and_a_late_node_passes_at_once() -> None:
     box = gm.MemoryMailbox()
     assert barrier(box, "a").wait("x", parties=1) == {"a"}
     for _ in range(2):  # the second as after a restart: another object of the same id
@@ -85,7 +85,7 @@ def test_an_arrival_stays_after_a_timeout() -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_what_does_not_belong_is_not_counted() -> None:
+def test_foreign_keys_are_not_counted_as_arrivals() -> None:
     box = gm.MemoryMailbox()
     for junk in ("NOT-AN-ID", ".DS_Store", "b/c", "notes.txt"):
         asyncio.run(box.put_if_absent(f"barriers/x/{junk}", b""))
@@ -139,7 +139,7 @@ def test_timeouts_may_be_long(timeout: float | None) -> None:
 
 @pytest.mark.parametrize("strike", ["before", "after"])
 @pytest.mark.parametrize("operation", ["put_if_absent", "list"])
-def test_a_failure_for_now_is_repeated(strike: Any, operation: Any) -> None:
+def test_a_transient_failure_is_retried(strike: Any, operation: Any) -> None:
     async def main() -> bool:
         inner = gm.MemoryMailbox()
         clock = VirtualClock()
@@ -166,7 +166,7 @@ class Saying(WrappedMailbox):
         return await act()
 
 
-def test_a_store_that_is_away_is_waited_for_and_told(caplog, monkeypatch) -> None:
+def test_an_outage_is_waited_out_and_reported(caplog, monkeypatch) -> None:
     box = Saying(gm.MemoryMailbox(), MailboxUnavailable("the link is down"))
     grace_begins_when(lambda: caplog.records, monkeypatch)
     with pytest.raises(TimeoutError, match=r"0 of 1 .* may not have been written.*link is down"):
@@ -180,7 +180,7 @@ def test_a_store_that_is_away_is_waited_for_and_told(caplog, monkeypatch) -> Non
 
 
 @pytest.mark.parametrize("error", [PermissionError("not yours"), TimeoutError("its own")])
-def test_what_repeating_does_not_mend_is_raised_as_it_is(error: Exception) -> None:
+def test_a_permanent_error_is_raised_unchanged(error: Exception) -> None:
     box = Saying(gm.MemoryMailbox(), error)
     with pytest.raises(type(error), match=str(error)):
         barrier(box, "a").wait("x", parties=1, timeout=600)
@@ -211,7 +211,7 @@ def test_a_timeout_says_that_the_last_listing_is_old(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_many_nodes_over_bad_links_under_virtual_time(seed: int) -> None:
+def test_many_nodes_pass_over_bad_links_and_none_too_early(seed: int) -> None:
     """Nobody passes before enough have come, all pass in the end, each counted once."""
     print("seed", seed)
     random = Random(seed)
@@ -266,7 +266,7 @@ def test_a_timeout_is_on_the_clock_and_the_last_look_is_at_its_end() -> None:
     assert run_virtual(main) == (False, True, 10.0)
 
 
-def test_inside_a_running_loop() -> None:
+def test_a_barrier_works_inside_a_running_event_loop() -> None:
     async def cell() -> frozenset[str]:
         return barrier(gm.MemoryMailbox(), "a").wait("x", parties=1)
 
@@ -313,7 +313,7 @@ PROGRAM = textwrap.dedent(
 )
 
 
-def test_processes_over_a_folder_one_killed_and_started_again(tmp_path: Path) -> None:
+def test_processes_pass_although_one_is_killed_and_restarted(tmp_path: Path) -> None:
     def start(learner: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-W", "error", "-c", PROGRAM, str(tmp_path), learner, "4"]
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -345,7 +345,7 @@ def test_a_mount_that_hangs_at_the_first_look_does_not_outlast_the_timeout(tmp_p
         answers.set()
 
 
-def test_a_long_wait_is_logged_with_who_has_arrived(tmp_path, monkeypatch, caplog):
+def test_a_long_wait_is_logged_with_the_nodes_that_have_arrived(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("gradientmail.patterns.barrier.WARN_SECONDS", 0.01)
     caplog.set_level("INFO", "gradientmail")
     box = gm.FilesystemMailbox(tmp_path)

@@ -49,7 +49,7 @@ def test_a_crash_frees_the_read_units_whose_steps_no_commits_hold(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["a", "reader"])
-def test_a_queue_around_its_session(name):
+def test_a_queue_opened_before_its_session_counts_units_by_the_commits(name):
     with queue_of(box := gm.MemoryMailbox(), name, 6) as units:
         until(lambda: keys(box, "units/"))
         with (node := Node(box)).session:

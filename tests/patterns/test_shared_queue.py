@@ -49,7 +49,7 @@ def holder(box: gm.Mailbox, unit: str) -> str:
     return bytes(asyncio.run(box.get(f"units/{unit}")) or b"").decode()
 
 
-def test_one_node_gets_all_in_the_order_of_the_mapping() -> None:
+def test_a_lone_node_gets_all_units_in_the_order_of_the_mapping() -> None:
     box = gm.MemoryMailbox()
     loaded_on = set[str]()
 
@@ -82,7 +82,7 @@ def test_each_unit_goes_to_one_of_many_nodes() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_one_winner_of_each_unit_over_bad_links_under_virtual_time(seed: int) -> None:
+def test_each_unit_has_one_winner_over_bad_links(seed: int) -> None:
     """Whatever answers are lost: the claim that is there is the one that its node knows of."""
     print("seed", seed)
     store = SimulatedStore(seed=seed)
@@ -151,7 +151,7 @@ def test_a_restarted_node_gets_its_own_units_again_and_no_others() -> None:
 
 
 @pytest.mark.parametrize("prefetch", [1, 3])
-def test_so_many_units_are_claimed_ahead_and_no_more(prefetch: int) -> None:
+def test_prefetching_claims_no_more_units_than_asked_for(prefetch: int) -> None:
     box = gm.MemoryMailbox()
     loading = 0
     most = 0
@@ -176,7 +176,7 @@ def test_so_many_units_are_claimed_ahead_and_no_more(prefetch: int) -> None:
 # Failures
 
 
-def test_a_loaders_failure_comes_after_the_items_before_it_and_again() -> None:
+def test_a_loaders_failure_is_raised_after_the_earlier_items_and_on_every_later_call() -> None:
     def load(value: int) -> int:
         if value == 2:
             raise OSError("shard 2 cannot be read")
@@ -320,7 +320,7 @@ def test_closing_races_with_claiming() -> None:
 # Use
 
 
-def test_it_is_read_inside_its_block_and_serves_once() -> None:
+def test_a_queue_is_read_only_inside_its_block_and_entered_only_once() -> None:
     queue = sharing(gm.MemoryMailbox())
     with pytest.raises(RuntimeError, match="inside its `with` block"):
         next(queue)
@@ -355,12 +355,12 @@ def test_a_bad_argument_is_named(changes: dict[str, Any], kind: type[Exception],
     assert keys(box) == []
 
 
-def test_no_units_are_no_error() -> None:
+def test_an_empty_queue_is_no_error() -> None:
     with sharing(gm.MemoryMailbox(), count=0) as items:
         assert list(items) == []
 
 
-def test_inside_a_running_loop_with_a_loader_that_runs_one() -> None:
+def test_a_queue_works_inside_an_event_loop_with_a_loader_that_runs_its_own() -> None:
     async def ask(value: int) -> int:
         await asyncio.sleep(0)
         return value
@@ -422,7 +422,7 @@ PROGRAM = textwrap.dedent(
 )
 
 
-def test_processes_over_a_folder_one_killed_and_started_again(tmp_path: Path) -> None:
+def test_processes_finish_every_unit_although_one_is_killed_and_restarted(tmp_path: Path) -> None:
     """Each unit is done by one learner id; by the killed one perhaps twice."""
 
     def start(learner: str, pause: float) -> subprocess.Popen[str]:
@@ -446,7 +446,7 @@ def test_processes_over_a_folder_one_killed_and_started_again(tmp_path: Path) ->
     assert got[0][:3] == ["0", "1", "2"]
 
 
-def test_a_claim_far_too_large_is_another_s_and_never_read(tmp_path: Path) -> None:
+def test_an_oversized_claim_counts_as_another_nodes_and_is_never_read(tmp_path: Path) -> None:
     (tmp_path / "units").mkdir()
     with (tmp_path / "units" / "u1").open("wb") as file:
         os.truncate(file.fileno(), 2**42)  # sparse: reading it would take all memory
@@ -456,7 +456,7 @@ def test_a_claim_far_too_large_is_another_s_and_never_read(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("claimed_by", ["this version", "version 0.1.0"])
-def test_a_unit_is_one_however_two_systems_spell_it(claimed_by: str) -> None:
+def test_two_unicode_spellings_of_an_id_are_the_same_unit(claimed_by: str) -> None:
     """An umlaut is one character or two; version 0.1.0 claimed a unit as it was spelled."""
     composed, decomposed = (unicodedata.normalize(form, "größe") for form in ("NFC", "NFD"))
 

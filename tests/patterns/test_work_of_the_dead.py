@@ -48,7 +48,7 @@ def test_leaving_the_block_frees_the_unit_in_hand_and_the_prefetched(heir):
     assert all_of(box, "c") == all_of(box, "a") == keys(box, "queue/open/") == []
 
 
-def test_a_node_waits_for_a_live_holder_and_gets_what_that_gives_up():
+def test_a_node_waits_for_a_live_holder_and_gets_the_units_that_it_gives_up():
     box = gm.MemoryMailbox()
     with joined(box, "a"):
         with queue_of(box, "a") as units:
@@ -87,7 +87,7 @@ def test_a_node_publishes_its_steps_before_it_waits(flushes):
     assert [values[0] for values in other.result(90).values()] == [3, 3, 3]
 
 
-def test_the_units_of_the_dead_go_to_one_node_each():
+def test_each_unit_of_a_dead_node_goes_to_exactly_one_other():
     """``x``, of version 0.2.0, died with a claim, before one, after a lost one, and when done."""
     box = gm.MemoryMailbox()
     joined(box, "x").close()

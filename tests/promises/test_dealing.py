@@ -14,7 +14,7 @@ pytestmark = [
 ]
 
 
-def test_a_recorded_cursor_goes_on_as_it_did(recorded, kind, tmp_path):
+def test_a_recorded_cursor_gives_the_same_batches_as_in_its_release(recorded, kind, tmp_path):
     check_goes_on(recorded, kind, tmp_path)
 
 

@@ -5,11 +5,11 @@ from tests.promises.interface import RELEASES, broken_promises, described, lacki
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_every_name_and_flag_is_there_and_takes_what_it_took(release):
+def test_every_released_name_and_flag_exists_and_takes_the_same_arguments(release):
     assert broken_promises(release) == []
 
 
-def test_a_change_would_be_noticed():
+def test_the_comparison_notices_a_changed_interface():
     def before(a, b=1, *, c): ...
 
     def more(a, b=1, d=2, *, c=3): ...

@@ -11,7 +11,7 @@ from gradientmail.exchange import layout
 
 
 @pytest.mark.parametrize("tensors", [1, 4, 8])
-def test_they_join_with_any_number_of_tensors(tensors):
+def test_stored_options_join_with_any_number_of_tensors(tensors):
     box = gm.MemoryMailbox()
     model = {f"w{n}": np.ones(2, "f") for n in range(tensors)}
     gm.Session(model, box, algorithm=gm.DiLoCo(100, tensors, momentum_warmup=0)).close()

@@ -28,7 +28,7 @@ def reached(recorded):
 
 
 @every_run
-def test_it_opens_whole(recorded, run):
+def test_a_recorded_run_opens_with_all_its_values(recorded, run):
     newest, values = PROGRAMS[recorded.name].aligned(run)
     assert [newest, values] == reached(recorded)["newest"]
     assert main(["verify", str(run), "--backend", "torch"]) == 0
@@ -37,7 +37,7 @@ def test_it_opens_whole(recorded, run):
 @every_run
 @pytest.mark.parametrize("way", ["went on", "resumed"])
 @pytest.mark.each_value
-def test_it_goes_on_as_it_did(way, recorded, run):
+def test_a_recorded_run_continues_as_it_did_in_its_release(way, recorded, run):
     program = PROGRAMS[recorded.name]
     state = torch.load(recorded / "state.pt", weights_only=True) if way == "resumed" else None
     as_node(program, one_learner, run, state)

@@ -154,7 +154,7 @@ def test_a_buffer_outlives_its_pool(make: Callable[[], BufferPool]) -> None:
 
 
 @each_pool
-def test_a_pool_in_a_cycle_with_its_buffers_ends(make: Callable[[], BufferPool]) -> None:
+def test_a_pool_in_a_cycle_with_its_buffers_is_collected(make: Callable[[], BufferPool]) -> None:
     lent = len(buffers._checkouts)
     for _ in range(3):
         cycle: list[Any] = [make()]
@@ -167,7 +167,7 @@ def test_a_pool_in_a_cycle_with_its_buffers_ends(make: Callable[[], BufferPool])
 
 
 @each_pool
-def test_several_threads_at_once(make: Callable[[], BufferPool]) -> None:
+def test_several_threads_may_take_buffers_at_once(make: Callable[[], BufferPool]) -> None:
     pool = make()
     errors: list[int] = []
 
@@ -204,7 +204,7 @@ def test_the_pool_does_not_grow_while_sizes_recur() -> None:
     assert len(calls) == 3
 
 
-def test_what_is_shown_is_read_only_and_known_to_end() -> None:
+def test_a_shown_view_is_read_only_and_its_release_can_be_observed() -> None:
     memory = memoryview(bytearray(b"hello"))
     view, ended = show(memory)
     part = view[1:3]
@@ -218,7 +218,7 @@ def test_what_is_shown_is_read_only_and_known_to_end() -> None:
     memory[0] = 0  # the owner's own view is as it was
 
 
-def test_what_is_shown_may_outlive_its_class_in_silence() -> None:
+def test_a_shown_view_may_outlive_its_class_without_an_error() -> None:
     """At the interpreter's end all may go at once, the class before the view."""
     script = (
         "from gradientmail.runtime import buffers\n"
@@ -314,7 +314,7 @@ def test_memory_that_nobody_needs_for_long_is_given_back() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_never_has_the_pool_more_memory_than_was_lent_at_a_time(seed: int) -> None:
+def test_the_pool_never_holds_more_memory_than_was_lent_at_one_time(seed: int) -> None:
     """However gaps lie between what is in use: what splits is no reason to grow."""
     print(f"seed {seed}")
     random = Random(seed)
@@ -333,7 +333,7 @@ def test_never_has_the_pool_more_memory_than_was_lent_at_a_time(seed: int) -> No
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.one_case
-def test_what_counts_as_warm_has_pages_and_nothing_else(seed: int) -> None:
+def test_exactly_the_memory_that_counts_as_warm_has_pages(seed: int) -> None:
     """As the system sees it: what was given back is zero, all other idle memory as it was left."""
     print(f"seed {seed}")
     random = Random(seed)
@@ -356,7 +356,7 @@ def test_what_counts_as_warm_has_pages_and_nothing_else(seed: int) -> None:
         assert bytes(block.memory[:end]) == expected
 
 
-def test_memory_that_is_warm_goes_before_a_smaller_gap_that_is_not() -> None:
+def test_warm_memory_is_preferred_to_a_smaller_cold_gap() -> None:
     pool = BufferPool()
     views = [pool.take(count * BIG) for count in (20, 1, 10, 1)]
     views[2] = views[3]

@@ -14,7 +14,7 @@ def own_threads(name: str) -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name.startswith(f"{name}-")]
 
 
-def test_threads_without_a_call_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_threads_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody closes a mailbox, and an evaluation may make one for each look."""
     monkeypatch.setattr(lanes, "IDLE_SECONDS", 0.05)
     pool = Lanes(8, "ending")

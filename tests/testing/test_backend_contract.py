@@ -342,11 +342,11 @@ def fails(backend: type[Backend], part: str) -> bool:
 @pytest.mark.parametrize(
     ("broken", "part"), BROKEN.items(), ids=lambda x: getattr(x, "__name__", x)
 )
-def test_a_wrong_one_is_found(broken: type[Backend], part: str) -> None:
+def test_the_suite_fails_a_broken_backend(broken: type[Backend], part: str) -> None:
     assert fails(broken, part)
 
 
-def test_a_right_one_passes_the_tests_that_find_them() -> None:
+def test_a_correct_backend_passes_the_tests_that_fail_the_broken_ones() -> None:
     for part in ("f4_decodes", "no_number", "opposites", "outside", "moment", "mixes", "schema"):
         assert not fails(NumpyBackend, part), part
 

@@ -46,7 +46,7 @@ class TestSimulatedViews(MailboxContract):
         return SimulatedStore(seed=1).view
 
 
-def test_strikes_before_and_after() -> None:
+def test_a_fault_strikes_before_or_after_the_call() -> None:
     async def main() -> None:
         store = MemoryMailbox()
         faulty = FaultyMailbox(store, fail_nth(2, "before", "put_if_absent"))
@@ -65,7 +65,7 @@ def test_strikes_before_and_after() -> None:
     asyncio.run(main())
 
 
-def test_decide_hears_every_operation_and_key() -> None:
+def test_decide_is_called_with_every_operation_and_key() -> None:
     heard: list[tuple[str, str]] = []
 
     def decide(operation: str, key: str) -> None:
@@ -100,7 +100,7 @@ def test_random_failures_have_their_probability() -> None:
     assert {never("get", "key") for _ in range(1000)} == {None}
 
 
-def test_hanging_until_released() -> None:
+def test_a_call_hangs_until_it_is_released() -> None:
     async def main() -> None:
         store = MemoryMailbox()
         mailbox = HangingMailbox(store)
@@ -118,7 +118,7 @@ def test_hanging_until_released() -> None:
     run_virtual(main)
 
 
-def test_counts() -> None:
+def test_the_counting_mailbox_counts_its_calls() -> None:
     async def main() -> None:
         counting = CountingMailbox(MemoryMailbox())
         await counting.put_if_absent("key", b"12345")

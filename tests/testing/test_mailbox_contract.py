@@ -192,10 +192,10 @@ def failures(make: type[MemoryMailbox]) -> Iterator[str]:
                 yield name
 
 
-def test_a_right_one_passes() -> None:
+def test_the_suite_passes_a_correct_mailbox() -> None:
     assert list(failures(MemoryMailbox)) == []
 
 
 @pytest.mark.parametrize("broken", BROKEN)
-def test_a_wrong_one_is_found(broken: type[MemoryMailbox]) -> None:
+def test_the_suite_fails_a_broken_mailbox(broken: type[MemoryMailbox]) -> None:
     assert next(failures(broken), None) is not None

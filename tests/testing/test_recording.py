@@ -80,7 +80,7 @@ async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool)
 
 @pytest.mark.parametrize("compressed", [False, True])
 @pytest.mark.parametrize("dtype", [None, "F32", "F16", "BF16", "F8_E4M3", "F4"])
-def test_a_delta_that_is_not_finite_is_told_whatever_its_format(
+def test_a_delta_that_is_not_finite_is_reported_whatever_its_format(
     dtype: str | None, compressed: bool
 ) -> None:
     nan = b"\xff" if dtype == "F4" else NAN[dtype or "F32"]

@@ -13,7 +13,7 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def test_latency_and_bandwidth() -> None:
+def test_a_call_takes_the_time_of_its_latency_and_bandwidth() -> None:
     async def main() -> None:
         store = SimulatedStore(seed=1)
         node = store.view(Connection(latency_seconds=0.5, bytes_per_second=1000))
@@ -59,7 +59,7 @@ def history(seed: int) -> list[tuple[float, str]]:
     return log
 
 
-def test_seeded_faults_and_jitter() -> None:
+def test_faults_and_jitter_follow_the_seed() -> None:
     seed = 4
     print("seed", seed)
     log = history(seed)

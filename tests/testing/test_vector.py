@@ -31,7 +31,9 @@ class Checked(BackendFormats):
 
 @pytest.mark.parametrize("dtype", [*PLAIN, "F8_E4M3", "F4"])
 @pytest.mark.parametrize("values", SMALL.values(), ids=SMALL)
-def test_every_byte_is_the_tables(dtype: str, values: Callable[[], Floats]) -> None:
+def test_every_encoded_byte_agrees_with_the_tables(
+    dtype: str, values: Callable[[], Floats]
+) -> None:
     Checked().check(values(), dtype)
 
 
@@ -53,7 +55,7 @@ def test_half_formats_round_to_even_and_to_infinity(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("code", [127, 255])
-def test_codes_that_are_no_number(code: int) -> None:
+def test_the_codes_for_nan_decode_to_nan(code: int) -> None:
     backend = VectorBackend()
     out = blank(backend, "F32", (2,))
     data = put_bytes(backend, bytes([code, 0x38]), "F8_E4M3", (2,))
@@ -100,7 +102,7 @@ def moved(backend: Backend, dtypes: tuple[str, ...]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("dtypes", list(itertools.product(PLAIN, repeat=3)), ids="-".join)
-def test_its_arithmetic_has_numpys_bytes(dtypes: tuple[str, ...]) -> None:
+def test_the_arithmetic_gives_the_same_bytes_as_numpy(dtypes: tuple[str, ...]) -> None:
     assert moved(VectorBackend(), dtypes) == moved(NumpyBackend(), dtypes)
 
 

@@ -33,7 +33,7 @@ def test_time_jumps_to_each_timer_exactly() -> None:
     assert run_virtual(main) == pytest.approx([36.0 * n for n in range(1, 1001)], abs=1e-6)
 
 
-def test_long_and_tiny_sleeps() -> None:
+def test_very_long_and_very_short_sleeps_are_exact() -> None:
     """More than the day that a selector waits at most, and a nanosecond after it."""
 
     async def main() -> None:
@@ -77,7 +77,7 @@ def test_timers_of_one_moment_ring_in_the_order_in_which_they_were_set() -> None
     assert run_virtual(main) == list(range(100))
 
 
-def test_what_sleeps_for_ever_is_a_deadlock_and_cancelled_sleeps_take_no_time() -> None:
+def test_an_endless_sleep_is_a_deadlock_and_cancelled_sleeps_take_no_time() -> None:
     async def main() -> None:
         slept = asyncio.ensure_future(asyncio.sleep(50))
         passed = asyncio.ensure_future(passing(60))
@@ -147,7 +147,7 @@ def test_the_same_seed_gives_the_same_world() -> None:
     assert trace(1) != trace(2)
 
 
-def test_result_and_error_come_out() -> None:
+def test_the_result_is_returned_and_an_error_is_raised() -> None:
     async def result() -> str:
         return "result"
 
@@ -175,7 +175,7 @@ def test_deadlock_is_an_error_and_tasks_are_cancelled() -> None:
     assert ended == [5]
 
 
-def test_time_limit() -> None:
+def test_passing_the_time_limit_is_an_error() -> None:
     async def main() -> None:
         for _ in range(100):
             await asyncio.sleep(7)

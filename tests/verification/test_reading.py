@@ -111,7 +111,7 @@ def test_records_that_a_slow_listing_has_missed_are_not_missing():
 
 
 @pytest.mark.parametrize(("at", "consistent"), [("blobs/", 0), (layout.round_key(0), 2)])
-def test_a_run_that_goes_on_meanwhile_holds_and_is_not_followed(at, consistent):
+def test_a_live_run_holds_and_its_new_rounds_are_not_followed(at, consistent):
     """The newest commits are checked before the old records, or a live run would sweep them."""
     later = long_run(1000)
 

@@ -228,7 +228,7 @@ DAMAGES: list[tuple[Callable[[Objects], None], str]] = [
 
 
 @pytest.mark.parametrize(("damage", "invariant"), DAMAGES, ids=lambda x: getattr(x, "__name__", x))
-def test_each_damage_is_told_by_its_invariant(
+def test_each_damage_is_reported_under_its_invariant(
     live: Objects, damage: Callable[[Objects], None], invariant: str
 ) -> None:
     objects = dict(live)
@@ -289,7 +289,9 @@ def leave_a_contribution_out(objects: Objects) -> None:
         (change_a_cosine, "participants"),
     ],
 )
-def test_what_the_deltas_show(run: str, damage: Callable[[Objects], None], invariant: str) -> None:
+def test_damage_that_only_the_deltas_reveal_is_reported(
+    run: str, damage: Callable[[Objects], None], invariant: str
+) -> None:
     objects = recorded(run, "**/*.*")
     damage(objects)
     assert invariant in {
@@ -365,7 +367,7 @@ def test_snapshots_of_the_open_round_need_their_payloads(live: Objects) -> None:
     assert violation.invariant in INVARIANTS
 
 
-def test_strays_are_named_and_no_violation(live: Objects) -> None:
+def test_stray_objects_are_named_but_are_no_violation(live: Objects) -> None:
     strays = {
         "rounds/notes.txt": b"x",
         ".DS_Store": b"x",

@@ -228,5 +228,5 @@ def engine_with_experts(model):
     return deepspeed.initialize(model=model, config=config)[0]
 
 
-def test_what_would_lose_commits_is_refused(on_ranks):
+def test_an_engine_that_would_lose_commits_is_refused(on_ranks):
     on_ranks(refuses)

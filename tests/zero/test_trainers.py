@@ -106,7 +106,7 @@ def check_restored(events):
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_transformers(on_ranks, schedule):
+def test_transformers_joins_saves_and_resumes(on_ranks, schedule):
     on_ranks(with_transformers, SCHEDULES[schedule])
 
 
@@ -173,5 +173,5 @@ def with_lightning():
     torch.testing.assert_close(saved["module"], creator.state_dict(), rtol=0, atol=0)
 
 
-def test_lightning(on_ranks):
+def test_lightning_joins_saves_and_resumes(on_ranks):
     on_ranks(with_lightning)

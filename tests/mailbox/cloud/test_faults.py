@@ -139,7 +139,7 @@ def test_a_large_record_is_created_once(box, large):
     assert get(box, "record") == bodies[won.index(True)]
 
 
-def test_a_writer_that_another_overtakes_with_the_same_payload_has_lost(box, url, proxy, large):
+def test_a_writer_loses_if_another_stores_the_same_payload_first(box, url, proxy, large):
     def decide(request):
         if "blocklist" in request.path or (request.method == "POST" and "uploadId" in request.path):
             with ThreadPoolExecutor(1) as pool:
@@ -166,7 +166,7 @@ def test_a_broken_download_goes_on_in_the_callers_buffer(box, proxy, large):
     assert len(proxy.requests) == 1
 
 
-def test_a_damaged_payload_can_be_told(box):
+def test_an_empty_payload_is_read_and_an_oversized_one_is_refused(box):
     key, data = payload(100_000)
     assert put(box, key, b"")
     assert get(box, key) == b""

@@ -48,7 +48,7 @@ def test_a_run_from_a_folder_goes_on_and_outlives_a_kill(url, tmp_path, capsys):
     assert main(["verify", url]) == 0, capsys.readouterr().out
 
 
-def test_the_doctor_finds_it_fit_and_leaves_it_as_it_was(url, sized, capsys, monkeypatch):
+def test_the_doctor_finds_the_store_fit_and_leaves_it_unchanged(url, sized, capsys, monkeypatch):
     monkeypatch.setattr("gradientmail.commands.stores.checks.RACES", sized(1, 6))
     sizes = ["--large", sized("1", "64"), "--keys", sized("20", "1100"), "--samples", "2"]
     run = ["--nodes", "8", "--params", "350M", "--sync-every", "200", "--step-seconds", "0.5"]
@@ -84,7 +84,7 @@ def test_copies_reach_the_same_objects(url):
         assert get(pickle.loads(pickle.dumps(box)), "a") == get(copy.deepcopy(box), "a") == b"1"
 
 
-def test_wrong_arguments_and_a_missing_extra(monkeypatch):
+def test_wrong_arguments_and_a_missing_extra_are_named(monkeypatch):
     with pytest.raises(TypeError, match="open_mailbox"):
         gm.CloudMailbox("gs://bucket/run")
     with pytest.raises(ValueError, match="max_concurrency"):

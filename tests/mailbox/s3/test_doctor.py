@@ -53,7 +53,7 @@ def test_a_server_is_fit_and_left_as_it_was(
     assert (box.bucket, box.prefix, box.endpoint_url) == (BUCKET, f"{prefix}/deep", endpoint)
 
 
-def test_what_is_wrong_is_said(moto: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_doctor_names_each_fault(moto: str, capsys: pytest.CaptureFixture[str]) -> None:
     url = f"s3://no-such-bucket/x?endpoint={moto}&region=us-east-1"
     assert main(["doctor", url, *SMALL]) == 1
     shown = capsys.readouterr().out
@@ -62,7 +62,9 @@ def test_what_is_wrong_is_said(moto: str, capsys: pytest.CaptureFixture[str]) ->
     assert shown.endswith("\nThis store cannot be used from here.\n")
 
 
-def test_nobody_listens(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_doctor_names_an_address_where_no_server_listens(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{unused.getsockname()[1]}"

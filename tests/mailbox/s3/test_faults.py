@@ -82,7 +82,7 @@ def test_a_write_whose_answer_was_lost_is_recognized(box, proxy):
 
 
 @pytest.mark.parametrize(("status", "code"), [(409, "ConditionalRequestConflict"), (429, "Many")])
-def test_a_put_that_meets_another_is_decided(box, proxy, status, code):
+def test_a_put_that_conflicts_with_another_wins_loses_or_is_unavailable(box, proxy, status, code):
     proxy.decide = first(1, Fault("answer", status, code), "PUT")
     assert put(box, "new", b"1") is True
     proxy.decide = always(Fault("answer", status, code), "PUT")
@@ -131,7 +131,7 @@ def test_an_error_with_status_200_is_no_empty_listing(box, proxy):
         keys(box)
 
 
-def test_an_object_may_hold_a_page(box):
+def test_an_object_may_contain_a_web_page(box):
     assert put(box, "page.html", PAGE.encode())
     assert get(box, "page.html") == PAGE.encode()
 

@@ -44,7 +44,7 @@ def listing(order, *, cuts=True):
 
 
 @pytest.mark.parametrize(("order", "cuts"), [("bytes", True), ("folders", True), ("bytes", False)])
-def test_no_store_can_lose_a_key(proxy, order, cuts):
+def test_a_listing_has_every_key_however_the_store_orders_and_pages(proxy, order, cuts):
     proxy.decide = listing(ORDERS[order], cuts=cuts)
     box = mailbox(proxy.endpoint, "run")
 
@@ -87,7 +87,7 @@ def test_a_throttled_page_does_not_restart_the_listing(proxy):
 
 
 @pytest.mark.parametrize("token", ["", "<NextContinuationToken>same</NextContinuationToken>"])
-def test_pages_that_lead_nowhere_end(proxy, token):
+def test_a_listing_whose_pages_never_advance_is_an_outage(proxy, token):
     body = f"<ListBucketResult><IsTruncated>true</IsTruncated>{token}</ListBucketResult>"
     proxy.decide = always(Fault("answer", 200, body=body))
     with pytest.raises(MailboxUnavailable):

@@ -137,13 +137,13 @@ def check_run(upstream: str, prefix: str, folder: Path) -> int:
     learners = [
         [participant["learner"] for participant in record["participants"]] for record in records
     ]
-    shared_rounds = [number for number, names in enumerate(learners) if names == ["a", "bb"]]
-    assert shared_rounds == list(
-        range(shared_rounds[0], shared_rounds[-1] + 1)
+    shared = [number for number, names in enumerate(learners) if names == ["a", "bb"]]
+    assert shared == list(
+        range(shared[0], shared[-1] + 1)
         # Before and after these rounds, one node was alone.
     )
     assert [record["rejected"] for record in records] == [[]] * len(records)
-    return len(shared_rounds)
+    return len(shared)
 
 
 def through_faults(
@@ -169,23 +169,21 @@ def through_faults(
                 trainer.until(lambda: set(proxy.struck) == {*BREAKS, "answer"})
 
         trainers = run_two(proxy, prefix, wait)
-    shared_rounds = check_run(moto, prefix, folder)
-    assert shared_rounds >= rounds // 2
+    shared = check_run(moto, prefix, folder)
+    assert shared >= rounds // 2
     steps = [trainer.steps for trainer in trainers]
-    print(
-        f"{len(proxy.requests)} requests, {dict(proxy.struck)}; {shared_rounds} rounds, {steps} steps"
-    )
+    print(f"{len(proxy.requests)} requests, {dict(proxy.struck)}; {shared} rounds, {steps} steps")
 
 
 @pytest.mark.full_size
-def test_two_nodes_lose_nothing(moto: str, prefix: str, tmp_path: Path) -> None:
+def test_two_nodes_lose_no_step_to_random_faults(moto: str, prefix: str, tmp_path: Path) -> None:
     through_faults(moto, prefix, tmp_path, seed=1, rounds=12, probability=0.15)
 
 
 @pytest.mark.full_size
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_two_nodes_lose_nothing_for_longer(
+def test_two_nodes_lose_no_step_to_random_faults_in_a_longer_run(
     moto: str, prefix: str, tmp_path: Path, fault_seconds: float
 ) -> None:
     through_faults(
@@ -194,7 +192,7 @@ def test_two_nodes_lose_nothing_for_longer(
 
 
 @pytest.mark.timeout(600)
-def test_a_store_that_goes_away_stops_nothing(
+def test_an_outage_does_not_stop_the_training(
     moto: str, prefix: str, tmp_path: Path, outage_seconds: float
 ) -> None:
     with FaultProxy(moto) as proxy:
@@ -234,7 +232,7 @@ def test_a_store_that_goes_away_stops_nothing(
     assert check_run(moto, prefix, tmp_path) >= 3
 
 
-def test_what_is_refused_in_the_middle_is_told_and_stops_nobody(
+def test_a_refusal_during_the_run_is_reported_and_stops_no_node(
     moto: str, prefix: str, tmp_path: Path
 ) -> None:
     """Rights that were taken away, say: words that say what to do, and on when they are back."""
@@ -270,7 +268,9 @@ def test_what_is_refused_in_the_middle_is_told_and_stops_nobody(
     ],
     ids=lambda value: value.code if isinstance(value, Fault) else "",
 )
-def test_who_cannot_join_is_told_at_once(fault: Fault, words: str, moto: str, prefix: str) -> None:
+def test_a_node_that_cannot_join_fails_at_once(
+    fault: Fault, words: str, moto: str, prefix: str
+) -> None:
     with FaultProxy(moto) as proxy:
         proxy.decide = lambda _: fault
         with pytest.raises(gm.MailboxRefused, match=words):
@@ -283,7 +283,7 @@ def test_who_cannot_join_is_told_at_once(fault: Fault, words: str, moto: str, pr
         assert len(proxy.requests) <= 12
 
 
-def test_a_wrong_bucket_is_said_once(moto: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_wrong_bucket_is_reported_once(moto: str, caplog: pytest.LogCaptureFixture) -> None:
     """By the exception alone: there is nothing to leave."""
     box = gm.open_mailbox(f"s3://no-such-bucket/p?endpoint={moto}&region=us-east-1")
     with pytest.raises(gm.MailboxRefused, match="check the name, the endpoint and the region"):

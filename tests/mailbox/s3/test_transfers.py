@@ -125,7 +125,7 @@ def test_an_upload_that_waits_in_a_proxy_gets_more_time(box, proxy, monkeypatch)
     assert put(box, "two", bytes(100_000))
 
 
-def test_the_callers_buffer_is_let_go(box, large):
+def test_the_callers_buffer_is_released(box, large):
     for key, data in payload(100_000), large:
         buffer = bytearray(data)
         assert put(box, key, buffer)
@@ -167,7 +167,7 @@ def test_an_object_that_changes_between_ranges_is_not_mixed(box, proxy, prefix, 
 
 
 @pytest.mark.parametrize("span", ["bytes 1-4/5", "bytes 0-3/9", "bytes 0-8/9", "nonsense"])
-def test_another_range_than_was_asked_for_is_no_object(box, proxy, span):
+def test_an_answer_with_the_wrong_range_is_not_accepted(box, proxy, span):
     headers = ('ETag: "1"', f"Content-Range: {span}")
     proxy.decide = always(Fault("answer", 206, headers=headers, body="abcd"))
     with pytest.raises(MailboxUnavailable):
@@ -223,7 +223,7 @@ def test_parts_cover_the_object_within_the_limits_of_s3():
 
 
 @pytest.mark.parametrize("moment", range(4))
-def test_what_a_cancelled_caller_writes_is_in_no_whole_body(moment):
+def test_a_buffer_changed_after_a_cancellation_never_completes_a_body(moment):
     """The caller is cancelled when the chunk number ``moment`` has been read, but not yet sent."""
     abandoned = threading.Event()
     data = bytearray(3 * CHUNK_BYTES + 1)
