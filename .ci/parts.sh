@@ -93,8 +93,8 @@ part_oldest_torch() {
 part_oldest_extras() {
     use_versions -r .ci/oldest-extras.txt
     pytest -n 0 tests/algorithm/test_recorded_runs.py tests/exchange/test_compression.py \
-        tests/backend/test_{mlx,numpy}_sessions.py tests/session/test_agreement.py \
-        tests/mailbox/s3/test_training.py -m "not soak"
+        tests/backend/test_mlx_sessions.py tests/backend/numpy/test_sessions.py \
+        tests/session/test_agreement.py tests/mailbox/s3/test_training.py -m "not soak"
 }
 
 # What differs between Pythons: asyncio, threads, signals, exit, buffers, pickles and argparse.
@@ -105,7 +105,7 @@ part_python_3_13() {
     export UV_PYTHON=3.13
     use_pinned
     pytest @tests/quick.txt -n 0 tests/runtime tests/promises tests/testing/test_virtual_time.py \
-        tests/commands/test_{command,signals}.py tests/mailbox/test_filesystem.py \
+        tests/commands/test_{command,signals}.py tests/mailbox/filesystem/test_store.py \
         tests/session/test_{broken_interrupts,exit,notebooks,stop_on,workers_and_signals}.py
 }
 

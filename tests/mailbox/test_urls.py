@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from tests.mailbox.folders import names
+from tests.mailbox.filesystem.folders import names
 
 import gradientmail as gm
 from gradientmail.mailbox.cloud.bucket import Address

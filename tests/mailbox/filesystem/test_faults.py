@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from tests.mailbox.folders import delete, get, keys, names, put, refuse
+from tests.mailbox.filesystem.folders import delete, get, keys, names, put, refuse
 
 from gradientmail import FilesystemMailbox, MailboxUnavailable, Session
 from gradientmail.mailbox.base import Unreadable

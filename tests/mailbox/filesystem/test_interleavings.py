@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.mailbox.interleaving import Killed, Scheduler, SteppedOs
+from tests.mailbox.filesystem.interleaving import Killed, Scheduler, SteppedOs
 
 from gradientmail.mailbox.filesystem import listing, permissions, placing, staging, store
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox

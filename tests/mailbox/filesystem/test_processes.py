@@ -15,12 +15,12 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.mailbox.store_process import LARGE_BYTES
+from tests.mailbox.filesystem.store_process import LARGE_BYTES
 
 from gradientmail.mailbox import FilesystemMailbox
 from gradientmail.testing.mailbox_races import content
 
-REPOSITORY = Path(__file__).parents[2]
+REPOSITORY = Path(__file__).parents[3]
 both_ways = pytest.mark.parametrize("links", ["links", "renames"])
 
 type Process = subprocess.Popen[str]
@@ -34,7 +34,7 @@ class Processes:
 
     def start(self, *arguments: object) -> Process:
         process = subprocess.Popen(
-            [sys.executable, "-m", "tests.mailbox.store_process", *map(str, arguments)],
+            [sys.executable, "-m", "tests.mailbox.filesystem.store_process", *map(str, arguments)],
             cwd=REPOSITORY,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

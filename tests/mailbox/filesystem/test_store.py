@@ -13,7 +13,7 @@ import tracemalloc
 from pathlib import Path
 
 import pytest
-from tests.mailbox.folders import delete, get, keys, names, put, refuse
+from tests.mailbox.filesystem.folders import delete, get, keys, names, put, refuse
 
 from gradientmail import FilesystemMailbox
 from gradientmail.testing.mailbox_contract import MailboxContract

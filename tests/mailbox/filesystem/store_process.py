@@ -17,7 +17,7 @@ import sys
 import threading
 from typing import Any
 
-from tests.mailbox.interleaving import SteppedOs
+from tests.mailbox.filesystem.interleaving import SteppedOs
 
 from gradientmail.mailbox.filesystem import listing, permissions, placing, staging, store
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox

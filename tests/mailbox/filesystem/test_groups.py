@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from tests.mailbox.folders import get, keys, put, refuse
+from tests.mailbox.filesystem.folders import get, keys, put, refuse
 
 from gradientmail import FilesystemMailbox
 

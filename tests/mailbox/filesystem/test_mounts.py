@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
-from tests.mailbox.folders import delete, get, keys, names, put, refuse
+from tests.mailbox.filesystem.folders import delete, get, keys, names, put, refuse
 
 from gradientmail import FilesystemMailbox, MailboxRefused, MailboxUnavailable
 from gradientmail.runtime.mounts import mount_of

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import numpy as np
 import pytest
-from tests.patterns.test_work_of_the_dead import all_of, queue_of
+from tests.patterns.test_unfinished_units import all_of, queue_of
 from tests.patterns.waiting import keys, started, until
 
 import gradientmail as gm
