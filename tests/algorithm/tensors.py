@@ -32,7 +32,7 @@ def blank(backend: Backend, specs: Iterable[TensorSpec]) -> dict[str, Placed]:
 
 
 def arrays(placed: Mapping[str, Placed]) -> dict[str, Array]:
-    """What the backend is given of them."""
+    """The backend's arrays of these placed tensors."""
     return {name: placement.array for name, placement in placed.items()}
 
 

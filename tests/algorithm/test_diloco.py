@@ -87,7 +87,7 @@ every_bad_value = pytest.mark.parametrize(
 
 
 def build(**options: Any) -> DiLoCo:
-    """Options that the checker knows nothing about, over a plain run's."""
+    """A plain run's options with these changes, which may have wrong types."""
     return DiLoCo(**{**PLAIN, **options})
 
 

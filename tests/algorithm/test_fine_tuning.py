@@ -1,4 +1,4 @@
-"""Which runs are fine-tunings, what those get, and how the rate's factor follows the nodes."""
+"""Which runs are fine-tunings, their options, and how the rate's factor follows the nodes."""
 
 import asyncio
 import json

@@ -303,7 +303,7 @@ def test_a_parameter_beyond_its_dtypes_range_is_held_there_and_its_master_goes_o
 def test_an_update_too_large_for_its_format_arrives_in_parts(
     backend: Backend, commit_dtype: str
 ) -> None:
-    """What does not fit stays in the master, as what rounding loses does."""
+    """The part that does not fit stays in the master, like a rounding error."""
     specs = [TensorSpec("w", "F32", (4,))]
     state = State({"w": put(backend, torch.zeros(4))}, {})
     goal = torch.tensor([-1e6, 2e5, 1.0, 0.0])

@@ -141,7 +141,7 @@ def test_weights_are_the_recorded_ones(backend: Backend, name: str, round_: int)
 
 @every_round
 def test_cosine_is_the_recorded_one(backend: Backend, name: str, round_: int) -> None:
-    """But for its eighth digit: the published version sums a tensor's products in fp32."""
+    """Up to its eighth digit, since the published version sums a tensor's products in fp32."""
     run = RUNS[name]
     algorithm = algorithm_of(name)
     _, _, cosine = commit(backend, name, round_)

@@ -1,4 +1,4 @@
-"""Choosing a backend, and what importing one costs everybody else."""
+"""Which backend a model gets, and that choosing one imports no other framework."""
 
 import subprocess
 import sys
@@ -33,7 +33,7 @@ def test_a_torch_module_gets_the_torch_backend(model: object) -> None:
 
 
 class OwnMlx(mlx.nn.Linear):
-    """Another one."""
+    """A user's subclass of MLX's module."""
 
 
 @pytest.mark.parametrize("model", [mlx.nn.Linear(2, 2), OwnMlx(2, 2)], ids=["MLX's", "own"])
@@ -55,7 +55,7 @@ def test_an_mlx_module_gets_the_mlx_backend(model: object) -> None:
     ids=lambda model: type(model).__name__,
 )
 def test_a_mapping_with_an_array_gets_the_numpy_backend(model: object) -> None:
-    """What of it cannot be trained, its backend says in better words."""
+    """Even if some values cannot be trained, since that backend gives the better error."""
     assert isinstance(backend_for(model), NumpyBackend)
     assert backend_for(model).name == "numpy"
 
@@ -76,7 +76,7 @@ def test_backends_are_found_by_name(name: str) -> None:
 
 
 def test_pinned_memory_lives_as_long_as_its_views() -> None:
-    """They outlive even their pool."""
+    """The views outlive even their pool."""
     with simulated("cuda") as gpu:
         views = [PinnedPool(torch, gpu.device).take(5_000_000)[10:30] for _ in range(4)]
     for index, view in enumerate(views):

@@ -20,7 +20,7 @@ BACKEND = MlxBackend()
 
 
 class Mixed(nn.Module):
-    """Every kind of parameter that can be exchanged, and what is none."""
+    """Every kind of parameter that can be exchanged, and arrays that are no parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -240,7 +240,7 @@ def training(model: nn.Module, optimizer: optimizers.Optimizer) -> Callable[[mx.
 def test_optimizer_state_survives_and_the_training_goes_on_from_what_was_aligned(
     compiled: bool,
 ) -> None:
-    """Compiled or not: what comes out is what comes out where the values were there before."""
+    """Compiled or not, the result equals that of a model that began with the aligned values."""
 
     def run(aligned: bool) -> tuple[dict[str, np.ndarray], list[np.ndarray]]:
         mx.random.seed(3)

@@ -66,7 +66,7 @@ def trainer(model: Net, seed: int) -> Callable[[], None]:
 
 
 def test_training_and_exchange_on_their_threads_under_load(sized) -> None:
-    """Two nodes with three threads each, and one more that does what MLX does best beside them.
+    """Two nodes have three threads each, and one more thread computes with MLX beside them.
 
     Rounds come as quickly as they can, so that snapshots, alignments and steps meet in every order.
     """

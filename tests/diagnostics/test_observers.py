@@ -200,7 +200,7 @@ def stay(_model: object, _local_step: int) -> None:
 @pytest.mark.parametrize("delta_dtype", [None, "F4"])
 @pytest.mark.parametrize("others", [0, 1])
 def test_a_model_that_nobody_trains_is_reported(others: int, delta_dtype: str | None) -> None:
-    """By its own node alone, after all fragments and three rounds, then twice as many."""
+    """Only its own node reports it: after all fragments and three rounds, then twice as many."""
 
     async def main() -> None:
         algorithm = DiLoCo(sync_every=8, fragments=4, quorum_size=1 + others)

@@ -1,4 +1,4 @@
-"""zstd payloads: what the format says, recorded ones, and what broken or hostile ones get."""
+"""zstd payloads: the format, recorded payloads, and the errors for broken or hostile ones."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""Objects that are created once: what counts when the store has something there, or says so."""
+"""Objects that are created once, when the store already has the key or claims to have it."""
 
 import asyncio
 from collections.abc import Buffer
@@ -24,7 +24,7 @@ RECORD = RoundRecord(0, 1, 0, 1, (), (), None, REF, REF, None, 0.0, 0.0, NONE)
 
 
 class Denying(MemoryMailbox):
-    """Says so many times that an object is there that nobody finds."""
+    """For a given number of puts, claims that the object exists although no read finds it."""
 
     def __init__(self, times: int) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class Denying(MemoryMailbox):
 
 @pytest.mark.parametrize("there", ["whole", "flipped", "cut", "longer", "nothing"])
 def test_an_existing_damaged_payload_is_replaced(there: str) -> None:
-    """By the commit of a run that went back and took the same steps again, for one."""
+    """This happens when a run goes back and commits the same steps again."""
     payload_layout = PayloadLayout([TensorSpec("w", "F32", (4,))])
     buffer = payload_layout.blank(lambda nbytes: memoryview(bytearray(nbytes)))
     found = {
@@ -67,7 +67,7 @@ def test_an_existing_damaged_payload_is_replaced(there: str) -> None:
 
 @pytest.mark.parametrize("keeps", [True, False])
 def test_a_buffer_that_a_failed_put_still_holds_is_not_exclusive(*, keeps: bool) -> None:
-    """Else the commit made from a delta would be written over it under the store."""
+    """Otherwise a commit would overwrite the delta's buffer while the store still reads it."""
     kept: list[Buffer] = []
 
     class Losing(MemoryMailbox):

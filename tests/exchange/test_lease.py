@@ -52,7 +52,7 @@ def test_the_newer_of_two_processes_with_one_id_wins() -> None:
 
 @pytest.mark.parametrize("call", [0.2, 0.5, 0.6, 0.7, 0.8, 0.9, 1.2])
 def test_a_new_process_gets_the_lease_however_the_old_one_times_its_renewals(call: float) -> None:
-    """On a slow link, whose calls take that share of ``lease_every``."""
+    """The link is slow: each call takes the share ``call`` of ``lease_every``."""
 
     async def begin(after: float) -> tuple[float, bool]:
         store = SimulatedStore(seed=0)
@@ -390,7 +390,7 @@ def test_the_newer_of_two_swept_processes_wins_whichever_wakes_first() -> None:
 
 
 def test_sweeping_another_learner_does_not_let_a_replaced_process_win() -> None:
-    """One sleeps and is swept, one with its id begins; then a learner that had come further is."""
+    """A sleeper is swept and replaced. Then another learner with a higher beat is swept."""
 
     async def main() -> list[bool]:
         mailbox = MemoryMailbox()
@@ -422,9 +422,9 @@ def test_sweeping_another_learner_does_not_let_a_replaced_process_win() -> None:
 def test_a_process_that_slept_through_two_successors_loses_despite_other_sweeps(
     swept: str, minutes: float, first: int
 ) -> None:
-    """Beats of another learner were, which had come further, so that a note covers its own.
+    """Another learner's higher beats were swept, so the sweep's note covers the sleeper's too.
 
-    Who slept for an hour, while there was a sweep, cannot know.
+    A process that slept for an hour during a sweep cannot tell whether it was swept.
     """
 
     async def main() -> list[bool]:
@@ -504,7 +504,7 @@ def test_a_beat_with_long_tokens_does_not_make_the_next_ones_too_long_to_be_read
 
 
 def test_a_renewal_reads_few_beats_however_many_there_are() -> None:
-    """Where deleting is not allowed there is one more at every poll."""
+    """In a store that forbids deleting, every poll adds a beat."""
 
     class Counting(MemoryMailbox):
         reads = 0
@@ -530,7 +530,7 @@ def test_a_renewal_reads_few_beats_however_many_there_are() -> None:
 
 
 def test_a_process_whose_beat_was_deleted_goes_on_if_it_has_no_successor() -> None:
-    """By a person, say; what is there is no beat, or one of its own that was not deleted."""
+    """A person deleted it, say. Only junk and an older beat of the same process are left."""
 
     async def main() -> tuple[bool, tuple[str, ...]]:
         mailbox = MemoryMailbox()
@@ -547,7 +547,7 @@ def test_a_process_whose_beat_was_deleted_goes_on_if_it_has_no_successor() -> No
 
 
 def test_a_swept_process_loses_to_its_successor_which_survives_a_sweep() -> None:
-    """One sleeps so long that its beat is swept, one with its id begins, the first wakes up."""
+    """A process sleeps until its beat is swept. Another begins with its id, and then it wakes."""
 
     async def main() -> tuple[bool, bool, bool, tuple[str, ...]]:
         mailbox = MemoryMailbox()
@@ -575,7 +575,7 @@ def test_a_swept_process_loses_to_its_successor_which_survives_a_sweep() -> None
 def test_a_new_process_counts_on_from_swept_beats_however_the_sweep_interleaves(
     noted: int, deleted: int
 ) -> None:
-    """A sweep notes, then deletes; who begins lists its own beats, then what was noted.
+    """A sweep writes a note, then deletes. A new process lists its own beats, then the notes.
 
     Each of the sweep's writes comes before both listings, between them, or after both.
     """
@@ -694,7 +694,7 @@ def test_sweeps_note_only_the_furthest_beat_and_no_garbage() -> None:
 
 
 def test_only_observed_time_counts_as_silence() -> None:
-    """An hour in which nobody could look is none in which anybody was silent."""
+    """An hour in which the node could not list the leases counts as nobody's silence."""
     book = LeaseBook(120.0)
     keys = [layout.beat_key("a", 1), layout.beat_key("b", 1)]
     kept = kept_seconds(120.0)

@@ -1,4 +1,4 @@
-"""What goes on at the same time: hashing what is written or looked at, never what may change."""
+"""Hashing overlaps with writing and examining a payload, but never with changing it."""
 
 import asyncio
 import contextlib
@@ -123,7 +123,7 @@ def test_an_error_while_examining_is_raised_and_no_memory_is_held() -> None:
 
 
 def test_a_failed_outer_step_is_repeated_correctly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever it had written over."""
+    """The result is right whatever the failed attempt had overwritten."""
     whole = OuterStep.__call__
     calls = itertools.count()
 
@@ -170,7 +170,7 @@ def test_commits_are_right_whatever_the_parameters_are_called() -> None:
 
 
 def test_the_key_of_a_payload_names_its_encoding() -> None:
-    """Plain bytes under a key of compressed ones are damage to whoever fetches them: here, too."""
+    """Plain bytes under a key for compressed ones count as damage, even for their writer."""
 
     async def run() -> None:
         async def look(payload: Payload) -> None:

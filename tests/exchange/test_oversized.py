@@ -1,4 +1,4 @@
-"""Objects far larger than any can be, in a folder: told by their size, never read."""
+"""Oversized objects in a folder are recognized by their size, and never read."""
 
 import asyncio
 import os

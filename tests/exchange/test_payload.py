@@ -1,4 +1,4 @@
-"""Payloads: the safetensors library's own bytes, and what other bytes get."""
+"""Payloads: the same bytes as the safetensors library's, and the errors for other bytes."""
 
 import ctypes
 import hashlib

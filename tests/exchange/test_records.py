@@ -1,4 +1,4 @@
-"""Records: exact bytes, and what anything else gets."""
+"""Records: their exact bytes, and the errors for any other bytes."""
 
 import json
 from collections.abc import Callable

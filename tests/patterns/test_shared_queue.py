@@ -83,7 +83,7 @@ def test_each_unit_goes_to_one_of_many_nodes() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_each_unit_has_one_winner_over_bad_links(seed: int) -> None:
-    """Whatever answers are lost: the claim that is there is the one that its node knows of."""
+    """Whichever answers are lost, the node of the stored claim knows that it has won."""
     print("seed", seed)
     store = SimulatedStore(seed=seed)
 
@@ -310,7 +310,7 @@ def test_a_loader_under_way_is_waited_for_and_its_item_dropped() -> None:
 
 
 def test_closing_races_with_claiming() -> None:
-    """At whatever moment it comes, nothing hangs and no coroutine is left behind."""
+    """Whenever the queue is closed, nothing hangs and no coroutine is left behind."""
     for turn in range(60):
         with sharing(gm.MemoryMailbox(), count=400, prefetch=400):
             threading.Event().wait(turn * 2e-4)

@@ -315,7 +315,7 @@ def test_memory_that_nobody_needs_for_long_is_given_back() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_the_pool_never_holds_more_memory_than_was_lent_at_one_time(seed: int) -> None:
-    """However gaps lie between what is in use: what splits is no reason to grow."""
+    """Fragmentation does not make the pool grow, however the gaps lie between buffers in use."""
     print(f"seed {seed}")
     random = Random(seed)
     pool = BufferPool()
@@ -334,7 +334,7 @@ def test_the_pool_never_holds_more_memory_than_was_lent_at_one_time(seed: int) -
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.one_case
 def test_exactly_the_memory_that_counts_as_warm_has_pages(seed: int) -> None:
-    """As the system sees it: what was given back is zero, all other idle memory as it was left."""
+    """Memory that went back to the system reads as zero. Other idle memory keeps its content."""
     print(f"seed {seed}")
     random = Random(seed)
     pool = BufferPool()

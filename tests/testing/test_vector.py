@@ -21,7 +21,7 @@ PLAIN = ("F32", "F16", "BF16")
 
 
 class Checked(BackendFormats):
-    """For its ``check``."""
+    """Gives access to the suite's ``check``."""
 
     __test__ = False
 

@@ -238,7 +238,7 @@ def test_each_damage_is_reported_under_its_invariant(
 
 
 def test_processes_killed_one_after_the_other_may_leave_a_beat_each(live: Objects) -> None:
-    """Before they could delete the one before: a learner that is restarted often is no fault."""
+    """Each was killed before it could delete the previous beat. Frequent restarts are no fault."""
     objects = dict(live)
     pile_up_beats(objects, 8)
     assert checked(objects).holds
@@ -343,7 +343,7 @@ def test_an_update_leads_to_theta(damage: Callable[[Objects], None]) -> None:
 
 
 def test_the_digest_of_the_oldest_theta_that_is_kept_is_compared_too() -> None:
-    """What it was made of is swept."""
+    """The payloads that it was computed from have been swept."""
     whole = recorded("bf16-f4-zstd", "**/*.*")
     gone = ("snapshots/", "claims/", "blobs/snapshots/")
     gone += tuple(f"blobs/rounds/{number:010d}/" for number in (0, 1))

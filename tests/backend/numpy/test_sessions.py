@@ -26,7 +26,7 @@ PRECISIONS = [("float32", None, None), ("bfloat16", None, None), ("float32", "F4
 
 
 def arrays(seed: int, dtype: str = "float32") -> dict[str, Any]:
-    """A model, and a counter that is none of it."""
+    """A model, and a counter that is not trained."""
     draw = np.random.default_rng(seed)
     model = {n: np.array(draw.standard_normal(s)).astype(NUMPY[dtype]) for n, s in SHAPES.items()}
     return {**model, "step": np.arange(2)}

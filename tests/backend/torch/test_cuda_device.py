@@ -53,7 +53,7 @@ class TestMergingOnCuda(BackendArithmetic, BackendSums, BackendRange):
 
 
 def test_merging_does_not_wait_for_the_training() -> None:
-    """Whose kernels are in the way of nothing, on the default stream and on any other."""
+    """The training's kernels do not delay the merge, on the default stream or on any other."""
     backend = TorchDeviceBackend(DEVICE)
     x, y, momentum, master = (torch.randn(5_000_000) for _ in range(4))
     expected = torch.dot(x.double(), y.double()).item()

@@ -267,7 +267,7 @@ def test_an_operation_without_room_on_the_device_runs_on_the_host(
     dtype: torch.dtype,
     full_at: int,
 ) -> None:
-    """Whichever copy to the device fails, of every few."""
+    """Every third copy to the device fails, beginning with the copy ``full_at``."""
     cuda = Cuda()
     backend = device_backend(cuda)
     move = backend._to_device

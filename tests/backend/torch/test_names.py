@@ -103,7 +103,7 @@ def test_wrappers_do_not_change_the_names(wrap: Callable[[nn.Module], nn.Module]
 def test_a_run_whose_names_have_the_trace_of_a_wrapper_goes_on(
     wrap: Callable[[nn.Module], nn.Module], trace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Version 0.1.0 made it of the wrapped model; a node with a wrapped one is in it, no other."""
+    """Version 0.1.0 created the run from a wrapped model, so only wrapped models can join it."""
     mailbox = gm.MemoryMailbox()
 
     def train(net: nn.Module) -> None:

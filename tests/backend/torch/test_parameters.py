@@ -113,7 +113,7 @@ def test_apply_mixes_the_commit_with_the_local_values(mixing: float) -> None:
 
 
 def test_arrays_made_in_inference_mode_are_written_outside() -> None:
-    """Of a search without gradients, whose snapshot becomes a delta on another thread."""
+    """A search without gradients makes such arrays. Another thread turns them into a delta."""
     model = nn.Linear(4, 4)
     parameters = BACKEND.bind(model)
     with torch.inference_mode():

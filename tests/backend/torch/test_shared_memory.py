@@ -1,4 +1,4 @@
-"""Parameters of one memory: each commit would write one over the other, unless they are apart."""
+"""Parameters that overlap in memory are refused: a commit would write one over the other."""
 
 from collections.abc import Callable
 from typing import Self

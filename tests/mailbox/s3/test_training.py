@@ -130,7 +130,7 @@ def run_two(
 
 
 def check_run(upstream: str, prefix: str, folder: Path) -> int:
-    """From the first round to the last that both were there, each has what both did; how many."""
+    """Check that no round lacks a node while both were there. Returns how many have both."""
     fleet = Fleet(folder, f"{upstream}/tests/{prefix}")
     fleet.mirror()
     records = check_folder(fleet.root)
@@ -138,10 +138,7 @@ def check_run(upstream: str, prefix: str, folder: Path) -> int:
         [participant["learner"] for participant in record["participants"]] for record in records
     ]
     shared = [number for number, names in enumerate(learners) if names == ["a", "bb"]]
-    assert shared == list(
-        range(shared[0], shared[-1] + 1)
-        # Before and after these rounds, one node was alone.
-    )
+    assert shared == list(range(shared[0], shared[-1] + 1))  # before and after, one was alone
     assert [record["rejected"] for record in records] == [[]] * len(records)
     return len(shared)
 
@@ -235,7 +232,7 @@ def test_an_outage_does_not_stop_the_training(
 def test_a_refusal_during_the_run_is_reported_and_stops_no_node(
     moto: str, prefix: str, tmp_path: Path
 ) -> None:
-    """Rights that were taken away, say: words that say what to do, and on when they are back."""
+    """Rights are revoked. The nodes say what to do, and go on when the rights are back."""
     with FaultProxy(moto) as proxy:
 
         def refused(trainers: list[Trainer]) -> None:
@@ -284,7 +281,7 @@ def test_a_node_that_cannot_join_fails_at_once(
 
 
 def test_a_wrong_bucket_is_reported_once(moto: str, caplog: pytest.LogCaptureFixture) -> None:
-    """By the exception alone: there is nothing to leave."""
+    """Only the exception reports it, since the node has no run to leave."""
     box = gm.open_mailbox(f"s3://no-such-bucket/p?endpoint={moto}&region=us-east-1")
     with pytest.raises(gm.MailboxRefused, match="check the name, the endpoint and the region"):
         gm.Session(torch.nn.Linear(2, 1), algorithm=ALGORITHM, mailbox=box)
