@@ -7,7 +7,7 @@ servers and imports, and ends with quick ones.
 
 LANES = (
     ("processes/", "test_examples", "benchmarks/test_link", "mailbox/s3/test_processes"),
-    ("mailbox/s3/", "commands/"),
+    ("mailbox/s3/", "commands/", "launch/"),
     ("session/ranks/", "backend/", "mailbox/", "patterns/", "docs/"),
     ("benchmarks/", "syncer/test_kills", "session/", "simulation/"),
 )

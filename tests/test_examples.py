@@ -98,6 +98,7 @@ def test_training_together_is_compared_with_training_alone(
         assert (session.algorithm.total_samples, session.progress) == (98_304, 1)
 
 
+@pytest.mark.full_size
 def test_a_learner_goes_by_its_own_steps_in_a_run_without_a_length(monkeypatch):
     monkeypatch.syspath_prepend(str(EXAMPLES))
     import byte_lm
@@ -199,6 +200,7 @@ def held_out_losses(process) -> list[float]:
     return [float(loss) for loss in re.findall(r"held-out loss (\S+)", process.stdout)]
 
 
+@pytest.mark.full_size
 def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run = tmp_path / "run"

@@ -55,6 +55,7 @@ def test_a_corpus_stays_on_the_disk(loaders):
     assert len(training.dataset) == 2**25 - 256
 
 
+@pytest.mark.full_size
 def test_tokens_train_if_the_vocabulary_has_them(example, capsys):
     np.tile(np.arange(290, 300, dtype=np.uint16), 1000).tofile("a.bin")
     line = PATH, "run", "--tiny", "--token-files=a.bin", "--tokens=5000"
@@ -108,6 +109,7 @@ def test_scaled_gradients_are_clipped_at_their_true_size_or_dropped(gradient, we
     assert (model.weight.item(), idle.item()) == pytest.approx((weight, 1))
 
 
+@pytest.mark.full_size
 def test_muon_trains_the_blocks_and_resumes_with_either_optimizer(example):
     def run(optimizer):
         flags = "--tiny", f"--tokens={10**9}", "--save-every=5", f"--optimizer={optimizer}"

@@ -39,6 +39,7 @@ def test_few_rows_hold_all_combinations(strength, most):
         assert found == wanted
 
 
+@pytest.mark.full_size
 def test_the_two_runs_leave_nothing_out(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]))

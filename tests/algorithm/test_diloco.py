@@ -252,6 +252,7 @@ def options() -> st.SearchStrategy[DiLoCo]:
 
 
 @given(options())
+@pytest.mark.full_size
 def test_json_round_trip(algorithm: DiLoCo) -> None:
     row = json.loads(json.dumps(algorithm.to_json()))
     run = DiLoCo.from_json(row)

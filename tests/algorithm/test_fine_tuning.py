@@ -83,6 +83,7 @@ MODELS = {
 
 @pytest.mark.parametrize("kind", MODELS)
 @pytest.mark.parametrize("cut", [False, True])
+@pytest.mark.one_case
 def test_a_fine_tuning_is_not_flattened_and_makes_up_for_its_steps(kind, cut):
     new_model, is_fine_tuning = MODELS[kind]
     run = run_of(new_model(), cut_tensors=cut)
@@ -98,6 +99,7 @@ def test_options_override_the_choice():
 
 
 @pytest.mark.parametrize(("given", "stored"), [(None, "sqrt"), (2, 2.0), (1, None)])
+@pytest.mark.one_case
 def test_older_nodes_refuse_only_a_run_that_has_a_factor(given, stored, tmp_path):
     run_of(adapted(), tmp_path, rate_factor=given)
     algorithm = json.loads((tmp_path / "manifest.json").read_bytes())["algorithm"]
@@ -157,6 +159,7 @@ def factors(*nodes):
     ("samples", "expected"),
     [([8] * 4, 2), ([8, 8], math.sqrt(2)), ([8, 2], math.sqrt(100 / 68)), ([8] * 12, LARGEST)],
 )
+@pytest.mark.one_case
 def test_the_factor_counts_the_nodes_by_their_samples(samples, expected):
     assert factors(*((count, 0, 30) for count in samples))[-3] == pytest.approx(expected, rel=0.02)
 
@@ -165,6 +168,7 @@ def test_a_node_that_contributes_nothing_does_not_count():
     assert set(factors((8, 0, 30), (8, 0, None))) == {1}
 
 
+@pytest.mark.full_size
 def test_the_factor_changes_gently_and_is_1_again_for_a_lone_node():
     seen = factors((8, 0, 70), *[(8, 10, 40)] * 8)
     assert set(seen[:10]) == set(seen[-5:]) == {1}

@@ -21,7 +21,7 @@ from gradientmail.backend.base import Backend, Combination
 from gradientmail.runtime.pool import PIECE
 from gradientmail.schema import TensorSpec
 
-pytestmark = pytest.mark.pairwise
+pytestmark = pytest.mark.each_value
 
 type Arrays = dict[str, torch.Tensor]
 
@@ -120,6 +120,7 @@ def random_contributions(
 @counts
 @every_merge
 @pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.one_case
 def test_the_merge_agrees_with_the_formulas(
     backend: Backend, merge: Rda | WeightedMean, count: int, dtype: str
 ) -> None:
@@ -271,6 +272,7 @@ def test_a_remainder_within_the_rounding_error_counts_as_zero(backend: Backend, 
 
 @counts
 @every_merge
+@pytest.mark.one_case
 def test_zero_contributions_count_with_their_weight(
     backend: Backend, merge: Rda | WeightedMean, count: int
 ) -> None:
@@ -328,6 +330,7 @@ def test_same_order_gives_the_same_bytes(backend: Backend, merge: Rda | Weighted
         max_size=7,
     )
 )
+@pytest.mark.one_case
 def test_no_finite_input_gives_nan_or_infinity(
     backend: Backend, drawn: list[tuple[list[float], float]]
 ) -> None:
@@ -378,6 +381,7 @@ def test_variances_that_all_fall_to_zero_do_not_become_negative(
 
 
 @pytest.mark.parametrize("dtype", [None, "F4", "F8_E4M3"])
+@pytest.mark.one_case
 def test_large_tensors_are_merged_by_pieces_as_the_formulas_say(backend, dtype) -> None:
     specs = [TensorSpec("w", "F32", (PIECE + 45,))]
     draw = torch.Generator().manual_seed(0)

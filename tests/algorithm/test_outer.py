@@ -21,7 +21,7 @@ from gradientmail.backend.base import Backend, Combination
 from gradientmail.runtime.pool import PIECE
 from gradientmail.schema import TensorSpec
 
-pytestmark = pytest.mark.pairwise
+pytestmark = pytest.mark.each_value
 
 type Deltas = dict[str, Combination]
 
@@ -89,6 +89,7 @@ def theta_zero(backend: Backend, specs: list[TensorSpec], seed: int = 1) -> Stat
 
 
 @pytest.mark.parametrize("commit_dtype", [None, "F16", "F4"])
+@pytest.mark.one_case
 def test_an_overflow_in_one_piece_of_a_large_tensor_is_clamped_and_reported(
     backend: Backend, commit_dtype: str | None
 ) -> None:
@@ -187,6 +188,7 @@ def test_the_old_theta_and_the_update_rebuild_the_new_theta_exactly(
 
 
 @pytest.mark.parametrize("commit_dtype", ["F8_E4M3", "F4"])
+@pytest.mark.one_case
 def test_the_master_keeps_the_rounding_error(backend: Backend, commit_dtype: str) -> None:
     """Theta follows the master for good: its distance does not add up over the rounds."""
     specs = [TensorSpec("w", "F32", (64,))]
@@ -240,6 +242,7 @@ def test_a_coefficient_outside_fp32_is_right_when_the_product_is_inside(backend:
 @commits
 @parameters
 @finals
+@pytest.mark.one_case
 def test_no_finite_contribution_drives_the_parameters_out_of_range(
     backend: Backend, dtype: str, commit_dtype: str | None, final: bool
 ) -> None:

@@ -88,6 +88,7 @@ def test_a_parameter_named_like_the_scales_of_another_is_an_error(dtype: str) ->
     st.sampled_from(DTYPES),
     st.sampled_from(["F32", "BF16", "F16"]),
 )
+@pytest.mark.one_case
 def test_values_survive_encoding_and_decoding(
     backend: Backend, values: list[float], dtype: str | None, own: str
 ) -> None:

@@ -112,6 +112,7 @@ for model in ({}, {"w": [1.0]}, 3):
     assert run_python(code) == "set()\n" * 3
 
 
+@pytest.mark.full_size
 def test_a_dict_of_arrays_loads_no_other_framework() -> None:
     code = """
 import sys
@@ -131,6 +132,7 @@ print({"torch", "mlx", "ml_dtypes"} & set(sys.modules))
         ("mlx", "MlxBackend", "'mlx[cpu]'"),
     ],
 )
+@pytest.mark.one_case
 def test_a_missing_framework_names_the_package(module: str, name: str, package: str) -> None:
     code = f"""
 import sys
@@ -146,6 +148,7 @@ except MissingExtra as error:
     )
 
 
+@pytest.mark.full_size
 def test_an_mlx_module_needs_no_torch() -> None:
     code = """
 import sys
@@ -165,6 +168,7 @@ print(gm.align(fresh, mailbox=box), bool((fresh.weight == model.weight).all()))
     assert run_python(code) == "1 True\n"
 
 
+@pytest.mark.full_size
 def test_only_bfloat16_needs_ml_dtypes() -> None:
     code = """
 import sys
@@ -189,6 +193,7 @@ except MissingExtra as error:
     )
 
 
+@pytest.mark.full_size
 def test_numpy_is_not_needed_and_read_only_buffers_do_not_warn() -> None:
     code = """
 import gc, sys

@@ -22,7 +22,7 @@ from gradientmail.testing.backend_values import Floats
 DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
-@pytest.mark.pairwise
+@pytest.mark.each_value
 class TestTorchBackend(BackendContract):
     def make_backend(self) -> Backend:
         return TorchBackend()
@@ -41,7 +41,7 @@ class TestTorchBackend(BackendContract):
         }
 
 
-@pytest.mark.pairwise
+@pytest.mark.each_value
 class TestNumpyBackend(BackendContract):
     """Its models are dicts of arrays."""
 
@@ -61,7 +61,7 @@ class TestNumpyBackend(BackendContract):
         return {name: array.astype(np.float32) for name, array in model.items()}
 
 
-@pytest.mark.pairwise
+@pytest.mark.one_case
 class TestMlxBackend(BackendContract):
     """Its arithmetic is NumPy's; its models are trees of modules."""
 

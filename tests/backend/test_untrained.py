@@ -143,7 +143,7 @@ def test_the_fingerprints_that_e221aca_has_stored_are_compared(tmp_path):
 
 
 @pytest.mark.parametrize(("frozen", "compared"), [(100, True), (1000, False)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, frozen, compared):
     def model():
         rest = (nn.Linear(4, 4, bias=False).requires_grad_(False) for _ in range(frozen))

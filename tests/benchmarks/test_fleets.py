@@ -28,6 +28,7 @@ def test_data_parallelism_is_measured_by_the_same_machine(fleet):
 
 
 @pytest.mark.parametrize("task", ["adamw", "muon"])
+@pytest.mark.one_case
 def test_the_transformer_learns_in_the_arrays_that_a_node_exchanges(fleet, task, monkeypatch):
     monkeypatch.setattr("fleet.transformer.HELD_OUT_WINDOWS", 64)
     trainer, other = (fleet.alone.TASKS[task].trainer(seed) for seed in (0, 1))

@@ -24,6 +24,7 @@ def quality(monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
     torch.set_num_threads(threads)
 
 
+@pytest.mark.full_size
 def test_both_methods_learn_the_text_of_every_node(
     quality: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:

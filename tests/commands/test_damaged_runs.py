@@ -31,9 +31,9 @@ def claim(number):
         plant(layout.claim_key(number, 1), b"{}")
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("gone", [range(5), range(1, 70)], ids=["first", "middle"])
 @pytest.mark.parametrize("claimed", [None, 2, 99, 100])
+@pytest.mark.one_case
 def test_the_newest_round_is_found_without_old_records(gone, claimed, cli):
     history(100)
     claim(claimed)
@@ -46,6 +46,7 @@ def test_the_newest_round_is_found_without_old_records(gone, claimed, cli):
 
 
 @pytest.mark.parametrize("claimed", [None, 36, 39, 40])
+@pytest.mark.one_case
 def test_damaged_newest_records_are_named(claimed, cli):
     history()
     cli("stop run --at-round 99")
@@ -72,6 +73,7 @@ def test_the_record_of_another_run_is_not_charted(cli):
 
 
 @pytest.mark.parametrize("kept", [0, 1])
+@pytest.mark.one_case
 def test_a_copy_that_broke_off_has_parameters_but_no_records(kept, cli, caplog):
     model = {"w": np.zeros(2, np.float32)}
     options = gm.DiLoCo(1, overlap_steps=0, keep_every=0)

@@ -327,6 +327,7 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
     assert "a month of training: $9.16" in ended.out
 
 
+@pytest.mark.full_size
 def test_the_run_at_the_address_is_priced_unless_flags_say_otherwise(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     history(3, learners=lambda number: "abc"[number:], step_seconds=4.0)
@@ -382,6 +383,7 @@ def test_each_saving_lowers_the_bill(change):
         ("--params 4M --uplink 10 --step-seconds 2", [24, 5, 4], "delay"),
     ],
 )
+@pytest.mark.one_case
 def test_the_period_follows_the_speed_of_the_link(cli, flags, periods, limit):
     found = cli(f"doctor --nodes 3 {flags} --json").json
     assert [choice["sync_every"] for choice in found["choices"]] == periods
@@ -415,6 +417,7 @@ def test_a_months_bill_is_for_the_period_that_grows_in_a_bucket(cli):
     assert ratio == pytest.approx(1.058, abs=0.005)
 
 
+@pytest.mark.full_size
 def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     model = {f"w{n}": np.zeros(10_000 if n else 140_000, "f4") for n in range(8)}
@@ -426,6 +429,7 @@ def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch
     assert cli("doctor --model run").status == cli("doctor --model . --params 1").status == 2
 
 
+@pytest.mark.full_size
 def test_a_large_tensor_that_is_cut_does_not_lengthen_the_period(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     monkeypatch.setattr("gradientmail.algorithm.auto.CUT_FROM", 0)

@@ -30,6 +30,7 @@ def on_the_gpu(monkeypatch, name, broken):
     monkeypatch.setattr(TorchParameters, name, method)
 
 
+@pytest.mark.full_size
 def test_the_cpu_gives_its_own_results(cli):
     ended = cli("doctor --device cpu --json")
     assert (ended.status, ended.json["usable"]) == (0, True)

@@ -37,6 +37,7 @@ def page():
     return Path("run.html").read_text("utf-8")
 
 
+@pytest.mark.full_size
 def test_metrics_of_step_are_shown_however_long_ago_they_came(cli):
     rare = {0: {"bleu": 7}, 4: {"held_out": 2.5}, 8: {"held_out": 1.25}}
     with session() as node:
@@ -57,6 +58,7 @@ class SlowSnapshots(WrappedMailbox):
         return await act()
 
 
+@pytest.mark.full_size
 def test_a_metric_arrives_although_its_snapshot_misses_the_round():
     async def main():
         world = World(gm.DiLoCo(8, 2))
@@ -165,6 +167,7 @@ def test_runs_are_compared_at_the_loss_that_all_have_reached(runs, cli):
     ]
 
 
+@pytest.mark.full_size
 def test_the_last_commits_of_three_trainers_do_not_hide_the_way_there(runs, cli):
     history()
     evaluate({4: 3.0, 9: 2.0, 19: 1.5, 29: 1.2}, model="node")
@@ -198,6 +201,7 @@ def test_without_a_shared_evaluation_the_training_loss_decides(runs, cli):
 
 
 @pytest.mark.parametrize("width", [1400, 390])
+@pytest.mark.full_size
 def test_a_browser_draws_the_runs_together_and_their_names_stay_text(runs, width, cli, tmp_path):
     cli(f"report {runs}")
     found = drawn(page(), tmp_path, width)
@@ -208,6 +212,7 @@ def test_a_browser_draws_the_runs_together_and_their_names_stay_text(runs, width
     assert found["wide"] <= found["window"] <= width
 
 
+@pytest.mark.full_size
 def test_a_browser_draws_the_evaluations_of_a_run_first(cli, tmp_path):
     history()
     evaluate({5: 70.0, 30: 90.0}, MARKUP)

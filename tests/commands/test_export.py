@@ -115,6 +115,7 @@ def test_a_large_model_has_several_files_and_an_index(newest, cli, monkeypatch):
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
+@pytest.mark.one_case
 def test_the_runs_of_releases_are_exported(recorded, cli):
     assert cli(f"export {recorded / 'run'} m.safetensors").status == 0
     found = load_file("m.safetensors")
@@ -168,9 +169,9 @@ def test_the_round_before_damage_can_be_exported(damaged, newest, cli):
     assert_holds("after.safetensors", load_file("before.safetensors"))
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("norm", SPECTRAL_NORMS)
+@pytest.mark.one_case
 def test_export_and_align_normalize_the_vectors_of_spectral_norm_and_no_others(norm, dtype, cli):
     model, fresh = (norm(nn.Linear(3, 4)).to(dtype) for _ in range(2))
     wanted = {name: buffer.clone() for name, buffer in model.named_buffers()}
@@ -360,6 +361,7 @@ def test_only_the_weights_of_an_earlier_model_are_deleted(newest, cli):
 
 @pytest.mark.parametrize("out", ["base", "base/model.safetensors"])
 @pytest.mark.parametrize("saved_as", ["{}", "{}_on_disk"])
+@pytest.mark.one_case
 def test_an_export_does_not_destroy_frozen_tensors(out, saved_as, cli):
     saved = {saved_as.format(name): tensor for name, tensor in partly_frozen().items()}
     write({"base/model.safetensors": saved})

@@ -56,7 +56,7 @@ def start_of(address):
         (THIN, [31, 55, 63]),
     ],
 )
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
     trained(**options)
     assert [number for number, _ in cli("status run --json").json["status"]["kept"]] == kept
@@ -71,6 +71,7 @@ def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
         assert len(list(Path("run/blobs/rounds").glob("*/*"))) == 2 * len(kept) + 8
 
 
+@pytest.mark.full_size
 def test_verify_reports_a_damaged_kept_version(cli):
     trained()
     (lost,) = Path("run/blobs/rounds/0000000031").iterdir()
@@ -92,6 +93,7 @@ def test_a_fork_begins_with_the_newest_kept_state_up_to_the_round(options, flags
     assert cli("verify new").status == 0
 
 
+@pytest.mark.full_size
 def test_a_fork_takes_other_options(cli):
     trained()
     changes = (
@@ -112,6 +114,7 @@ def test_a_fork_takes_other_options(cli):
     assert start_of("new") == [69, 70, 70]
 
 
+@pytest.mark.full_size
 def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
     trained()
 
@@ -123,6 +126,7 @@ def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
     assert [path for path in Path("new").rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.full_size
 def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
     state = trained(keep_every=20)
     heard = []
@@ -142,6 +146,7 @@ def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
         session.load_state_dict(forked)
 
 
+@pytest.mark.full_size
 def test_fork_and_merge_need_no_pytorch():
     trained(**THIN)
     code = "import sys; sys.modules['torch'] = None; from gradientmail.commands import main; main()"

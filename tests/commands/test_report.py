@@ -126,6 +126,7 @@ def long_run(rounds: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("width", [1400, 390])
+@pytest.mark.full_size
 def test_a_browser_draws_20000_rounds_on_a_laptop_and_on_a_phone(
     width: int, tmp_path: Path
 ) -> None:
@@ -137,6 +138,7 @@ def test_a_browser_draws_20000_rounds_on_a_laptop_and_on_a_phone(
     assert found["wide"] <= found["window"] <= width
 
 
+@pytest.mark.full_size
 def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
     metrics = [
         ["a", [20_000 + n for n in range(31)]],
@@ -155,6 +157,7 @@ def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
         ("log.checked = true", {"0.001", "0.01", "0.1"}),
     ],
 )
+@pytest.mark.one_case
 def test_the_axes_follow_the_choice(choice: str, ticks: set[str], tmp_path: Path) -> None:
     data = long_run(600) | {"loss": [10 ** (-number / 150) for number in range(600)]}
     script = f"with (document.forms[0]) {{ {choice} }}"
@@ -187,6 +190,7 @@ def test_the_cosine_is_that_of_the_period(cli):
     assert data_of(Path("run.html").read_text("utf-8"))["cosine"] == [0.5, 0.5, 0.4, 0.4]
 
 
+@pytest.mark.full_size
 def test_no_line_bridges_an_absence_and_the_last_commit_has_a_ring(cli, tmp_path):
     history(learners=lambda number: "b" if 10 <= number < 30 or number == 35 else "ab")
     evaluate({2: 3.0, 8: 2.8, 29: 2.5, 38: 2.4}, model="node")
@@ -205,6 +209,7 @@ def test_a_restart_of_all_nodes_breaks_every_line(cli):
     assert data_of(Path("run.html").read_text("utf-8"))["breaks"] == [24.5]
 
 
+@pytest.mark.full_size
 def test_a_sample_of_a_long_run_gives_the_figures_of_the_whole(cli, monkeypatch):
     def reported(line):
         assert cli(line).status == 0
@@ -242,6 +247,7 @@ def test_text_from_the_run_is_escaped():
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
+@pytest.mark.one_case
 def test_the_runs_of_releases_get_a_report(recorded, cli):
     assert cli(f"report {recorded / 'run'}").status == 0
     data = data_of(Path("run.html").read_text("utf-8"))

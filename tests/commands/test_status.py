@@ -122,6 +122,7 @@ def test_a_long_run_takes_few_requests(seen, monkeypatch):
         (range(30, 40), None, "left", 1.0, False),
     ],
 )
+@pytest.mark.one_case
 def test_each_learner_is_shown_in_its_state(rounds, beat, state, share, is_problem, seen):
     history(learners=lambda number: "ab" if number in rounds else "a", live="a")
     if beat is not None:
@@ -144,6 +145,7 @@ def test_each_learner_is_shown_in_its_state(rounds, beat, state, share, is_probl
         ({"cosine": lambda _: 0.95}, "0.950", False),
     ],
 )
+@pytest.mark.one_case
 def test_each_problem_is_one_line_and_an_exit_status(run, fact, is_labelled, seen, cli):
     history(**run)
     (problem,) = seen()[2]
@@ -172,6 +174,7 @@ def test_rates_count_the_pauses_of_a_job_but_not_the_time_between_jobs(joined_ag
     ("stop", "counts"),
     [(["round", 38], True), (["round", 5], False), (["samples", 6000], True), (["samples", 9], 0)],
 )
+@pytest.mark.one_case
 def test_a_run_that_has_ended_on_request_is_fine(stop, counts, seen):
     history(live="")
     plant(layout.stop_key(*stop), b"{}")
@@ -194,6 +197,7 @@ def test_stale_leases_do_not_fill_the_screen(seen, cli):
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
+@pytest.mark.one_case
 def test_the_runs_of_releases_have_a_status(recorded, cli):
     newest = json.loads((recorded / "reached.json").read_text())["newest"][0]
     ended = cli(f"status {recorded / 'run'}")
@@ -234,6 +238,7 @@ def watch(cli, monkeypatch):
 @pytest.mark.parametrize(
     ("line", "seconds"), [("--watch run", 10), ("run --watch", 10), ("--watch 2 run", 2)]
 )
+@pytest.mark.one_case
 def test_watch_may_stand_before_the_url(line, seconds, watch):
     ended, pauses = watch(f"status {line} --json", None, None)
     assert (ended.status, pauses) == (130, [seconds] * 2)
@@ -266,6 +271,7 @@ def test_watching_ends_if_the_keys_never_worked(watch):
         (None, "", 1, "finished"),
     ],
 )
+@pytest.mark.one_case
 def test_status_shows_the_progress_and_the_time_left(total, live, status, shown, cli):
     history(total=total, live=live)  # 6,400 samples, 16 a second
     found = cli("status run")

@@ -108,6 +108,7 @@ def test_by_default_nodes_get_four_rounds_and_three_seconds(ago, step_seconds, r
         ("--at-round 500", "--cancel", None, False),
     ],
 )
+@pytest.mark.one_case
 def test_a_request_replaces_the_one_before(first, second, request_left, is_late, cli):
     history(10)  # 1,600 samples
     assert cli(f"stop run {first}").status == 0

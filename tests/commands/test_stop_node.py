@@ -33,6 +33,7 @@ RUNS = {
 
 @pytest.mark.parametrize("options", RUNS)
 @pytest.mark.parametrize("role", ["closer", "follower", "follower of 0.4.0"])
+@pytest.mark.one_case
 def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role, options):
     async def main():
         world = World(RUNS[options])
@@ -109,6 +110,7 @@ def test_an_unknown_name_lists_the_known_ones(name, cli):
     assert (ended.status, "a, b" in ended.err, Path("run", layout.OUT).exists()) == (2, True, False)
 
 
+@pytest.mark.full_size
 def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem():
     world = World(replace(OPTIONS, total_samples=8 * 300))
     wanderer(world, "good", lambda _: 0.01)
@@ -130,6 +132,7 @@ def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem
     )
 
 
+@pytest.mark.full_size
 def test_the_evaluations_of_a_node_that_is_left_out_do_not_count_for_the_run():
     async def evaluating(node, steps):
         await node.join()

@@ -63,6 +63,7 @@ def test_damage_is_reported_with_its_key_and_advice_and_nothing_is_written(recor
         ("3.json", 0),
     ],
 )
+@pytest.mark.one_case
 def test_a_second_copy_of_a_record_is_a_violation(name, status, recorded, cli):
     plant(f"rounds/{name}", (recorded / layout.round_key(3)).read_bytes())
     ended = cli("verify run --backend none --since 7 --json")
@@ -107,6 +108,7 @@ def test_auto_goes_on_to_a_backend_that_has_bfloat16(cli, monkeypatch):
     assert cli(f"verify {GOLDEN / 'bf16-f4-zstd'} --json").json["backend"] == "torch"
 
 
+@pytest.mark.full_size
 def test_a_live_run_is_read_again_and_again_without_a_false_alarm():
     """At every moment of a run of three nodes, with sweeps and commits between any two reads."""
 

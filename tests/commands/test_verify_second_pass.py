@@ -52,9 +52,9 @@ def last(objects, prefix):
     return max(key for key in objects if key.startswith(prefix))
 
 
-@pytest.mark.pairwise
 @pytest.mark.parametrize("is_deleted", [True, False])
 @pytest.mark.parametrize("prefix", ["manifest", "rounds/0000000001", "blobs/init", "blobs/rounds"])
+@pytest.mark.one_case
 def test_damage_is_confirmed_without_reading_the_rest_again(run, prefix, is_deleted):
     objects, swept = run
     key = last(objects, prefix)

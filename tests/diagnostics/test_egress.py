@@ -21,6 +21,7 @@ from gradientmail.testing.virtual_time import run_virtual
         ("", "abc", 2, False),
     ],
 )
+@pytest.mark.one_case
 def test_a_node_says_once_what_its_downloads_can_cost(cloud, names, step, warns, monkeypatch):
     monkeypatch.setattr("gradientmail.session.joiner.cloud_of", lambda _: cloud)
 

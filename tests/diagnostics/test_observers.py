@@ -44,6 +44,7 @@ def idle(node: SimulatedNode, seconds: float) -> "asyncio.Task[None]":
     return asyncio.ensure_future(run())
 
 
+@pytest.mark.full_size
 def test_a_machine_that_does_nothing_for_long_says_so() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
@@ -57,6 +58,7 @@ def test_a_machine_that_does_nothing_for_long_says_so() -> None:
     run_virtual(main, limit_seconds=5000)
 
 
+@pytest.mark.full_size
 def test_nodes_that_evaluate_in_turn_draw_no_warning() -> None:
     async def evaluating(node: SimulatedNode, first: int) -> None:
         await node.join()
@@ -86,6 +88,7 @@ class SlowUploads(WrappedMailbox):
         return await act()
 
 
+@pytest.mark.full_size
 def test_uploads_slower_than_rounds_are_reported_where_they_are_the_cause() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
@@ -159,6 +162,7 @@ def test_a_lone_node_whose_snapshots_cannot_count_is_reported() -> None:
 
 
 @pytest.mark.parametrize("others", [0, 1])
+@pytest.mark.one_case
 def test_a_node_that_nobody_joins_is_told_so(others: int) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2, quorum_size=2))
@@ -173,6 +177,7 @@ def test_a_node_that_nobody_joins_is_told_so(others: int) -> None:
     run_virtual(main, limit_seconds=500)
 
 
+@pytest.mark.full_size
 def test_a_node_is_not_alone_once_another_has_joined_even_without_a_step() -> None:
     """Eight rounds take less here than the time between two listings of leases."""
 
@@ -196,9 +201,9 @@ def stay(_model: object, _local_step: int) -> None:
     """As where the optimizer has the parameters of another model."""
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("delta_dtype", [None, "F4"])
 @pytest.mark.parametrize("others", [0, 1])
+@pytest.mark.one_case
 def test_a_model_that_nobody_trains_is_reported(others: int, delta_dtype: str | None) -> None:
     """Only its own node reports it: after all fragments and three rounds, then twice as many."""
 
@@ -236,6 +241,7 @@ def test_a_model_that_moves_evenly_or_is_frozen_in_part_is_not_reported() -> Non
 
 
 @pytest.mark.parametrize(("steps", "poll"), [((4, 7), 0.5), ((40, 75), 1.0)])
+@pytest.mark.one_case
 def test_waiting_for_a_slower_learners_step_is_no_warning(steps, poll):
     async def main():
         warnings = []

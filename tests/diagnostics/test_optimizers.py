@@ -17,6 +17,7 @@ from gradientmail.events import ParametersStayLocal
         ("in another session", []),
     ],
 )
+@pytest.mark.one_case
 def test_a_trained_head_outside_the_model_is_named(case, named):
     model = net()
     head = torch.nn.Linear(5, 3, bias=False).requires_grad_(case != "frozen")

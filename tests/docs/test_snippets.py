@@ -94,6 +94,7 @@ def newest_commit(names, **options):
 
 
 @pytest.mark.parametrize(("page", "heading"), SECTIONS)
+@pytest.mark.one_case
 def test_the_model_ends_with_a_trained_commit(page, heading, names):
     if heading == "Evaluation":
         run(page, "The loop", names)
@@ -151,6 +152,7 @@ def test_sigterm_ends_the_loop_and_leaves_no_lease(names):
 
 
 @pytest.mark.parametrize("resets", [False, True])
+@pytest.mark.one_case
 def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     events = []
     run("troubleshooting.md", "After a NaN", names)
@@ -161,6 +163,7 @@ def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     assert any(isinstance(event, gm.events.StepsDropped) for event in events) != resets
 
 
+@pytest.mark.full_size
 def test_the_published_methods_train(names):
     page = (ROOT / "docs/settings.md").read_text("utf-8").split("## Published methods")[1]
     methods = re.findall(r"\| `(.*)` \|$", page, re.MULTILINE)

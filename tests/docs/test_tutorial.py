@@ -6,6 +6,7 @@ import shlex
 import signal
 from pathlib import Path
 
+import pytest
 import torch
 from safetensors.torch import load_file
 from tests.docs.pages import ROOT, snippets
@@ -21,6 +22,7 @@ def rounds():
     return ["".join(part["learner"] for part in record["participants"]) for record in records]
 
 
+@pytest.mark.full_size
 def test_the_tutorial_works_step_by_step(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (code,) = snippets("docs/tutorial.md")["The script"]

@@ -98,6 +98,7 @@ def test_shuffling_needs_memory_for_one_chunk(
     assert same
 
 
+@pytest.mark.full_size
 def test_large_tensors_pass_through_many_chunks() -> None:
     count = 2 * compression._CHUNK + 5
     chosen = [TensorSpec("w", "F32", (count,)), TensorSpec("h", "F16", (3 * count,))]

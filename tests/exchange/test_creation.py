@@ -116,6 +116,7 @@ def test_a_record_that_nobody_could_read_is_not_written() -> None:
     assert asyncio.run(mailbox.list("")) == ()
 
 
+@pytest.mark.full_size
 def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     many = tuple(TensorSpec(f"{number:0500d}", "F32", (1,)) for number in range(70_000))
     mailbox = MemoryMailbox()

@@ -131,6 +131,7 @@ def test_a_frame_that_would_grow_takes_the_memory_of_the_schema(nbytes: int) -> 
     assert peak_bytes(TARGETS["frame"], zeros(nbytes)) < 2**18 + len(zeros(nbytes))
 
 
+@pytest.mark.full_size
 def test_a_process_with_little_memory_survives_every_bomb() -> None:
     """Also what is not Python's own memory: zstd's window, the JSON parser's stack."""
     code = (

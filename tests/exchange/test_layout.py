@@ -278,6 +278,7 @@ else:
 """
 
 
+@pytest.mark.full_size
 def test_processes_with_one_host_name_and_process_id_have_ids_of_their_own() -> None:
     """As in two containers; also a child made by fork."""
     command = [sys.executable, "-c", TWIN]

@@ -51,6 +51,7 @@ def test_the_newer_of_two_processes_with_one_id_wins() -> None:
 
 
 @pytest.mark.parametrize("call", [0.2, 0.5, 0.6, 0.7, 0.8, 0.9, 1.2])
+@pytest.mark.one_case
 def test_a_new_process_gets_the_lease_however_the_old_one_times_its_renewals(call: float) -> None:
     """The link is slow: each call takes the share ``call`` of ``lease_every``."""
 

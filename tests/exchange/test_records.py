@@ -378,6 +378,7 @@ def test_arbitrary_bytes_are_read_or_refused(kind: str, data: bytes) -> None:
 
 @every_kind
 @given(data=st.data())
+@pytest.mark.one_case
 def test_cut_and_changed_records_are_read_or_refused(kind: str, data: st.DataObject) -> None:
     valid = EXAMPLES[kind]
     start = data.draw(st.integers(0, len(valid)))

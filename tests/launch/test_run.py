@@ -76,6 +76,7 @@ def test_a_command_without_a_trainer_fails_and_imports_nothing(capfd):
         ("mailbox --total-samples 2k", 1),
     ],
 )
+@pytest.mark.one_case
 def test_a_mistake_shows_before_the_command_starts(line, status):
     model = {"weight": np.zeros(4, np.float32)}
     gm.Session(model, "mailbox", algorithm=gm.DiLoCo.auto(total_samples=1000)).close()
@@ -127,6 +128,7 @@ def test_sigterm_reaches_a_trainer_before_its_launcher():
         assert node.returncode == 143
 
 
+@pytest.mark.full_size
 def test_sigterm_ends_a_process_that_is_still_loading():
     loading = "import time; print('ready'); time.sleep(200)"
     with started(*RUN, sys.executable, "-c", LAUNCHER, loading) as node:
@@ -135,6 +137,7 @@ def test_sigterm_ends_a_process_that_is_still_loading():
         assert node.returncode == 143
 
 
+@pytest.mark.full_size
 def test_ctrl_c_reaches_a_trainer_that_has_outlived_its_launcher():
     trainer = """if True:
         import contextlib, os, signal, time

@@ -166,6 +166,7 @@ class Saying(WrappedMailbox):
         return await act()
 
 
+@pytest.mark.full_size
 def test_an_outage_is_waited_out_and_reported(caplog, monkeypatch) -> None:
     box = Saying(gm.MemoryMailbox(), MailboxUnavailable("the link is down"))
     grace_begins_when(lambda: caplog.records, monkeypatch)
@@ -313,6 +314,7 @@ PROGRAM = textwrap.dedent(
 )
 
 
+@pytest.mark.full_size
 def test_processes_pass_although_one_is_killed_and_restarted(tmp_path: Path) -> None:
     def start(learner: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-W", "error", "-c", PROGRAM, str(tmp_path), learner, "4"]

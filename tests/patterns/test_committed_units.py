@@ -105,6 +105,7 @@ def test_a_workers_units_are_lent_to_the_node_of_its_parent(worker, tmp_path):
     assert rest(tmp_path, 5) == [1, 2, 3, 4]
 
 
+@pytest.mark.full_size
 def test_a_worker_leaves_the_rest_to_a_node_that_trains(worker, tmp_path):
     with (
         Node(tmp_path, "work").session,
@@ -118,6 +119,7 @@ def test_a_worker_leaves_the_rest_to_a_node_that_trains(worker, tmp_path):
     assert rest(tmp_path, 5) == [held]
 
 
+@pytest.mark.full_size
 def test_a_long_wait_loses_no_steps_and_draws_no_warning(caplog, monkeypatch):
     box = gm.MemoryMailbox()
 
@@ -139,6 +141,7 @@ def test_a_long_wait_loses_no_steps_and_draws_no_warning(caplog, monkeypatch):
     waiting.result(90)
 
 
+@pytest.mark.full_size
 def test_a_fork_has_finished_the_units_of_its_state(tmp_path):
     old, new, third = (str(tmp_path / name) for name in ("old", "new", "third"))
     with (node := Node(old)).session, queue_of(old, "a") as units:

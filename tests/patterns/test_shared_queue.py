@@ -82,6 +82,7 @@ def test_each_unit_goes_to_one_of_many_nodes() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.one_case
 def test_each_unit_has_one_winner_over_bad_links(seed: int) -> None:
     """Whichever answers are lost, the node of the stored claim knows that it has won."""
     print("seed", seed)
@@ -272,7 +273,7 @@ def test_leaving_in_the_middle_ends_the_threads(error: Exception | None) -> None
 
 
 @pytest.mark.parametrize("operation", ["put_if_absent", "get"])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_store_that_does_not_answer_holds_nobody_up(operation: str) -> None:
     class Hangs(WrappedMailbox):
         reached = False
@@ -397,6 +398,7 @@ FORKED = textwrap.dedent(
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.full_size
 def test_a_forked_child_is_told_and_ends() -> None:
     program = [sys.executable, "-W", "ignore", "-c", FORKED]
     done = subprocess.run(program, capture_output=True, text=True, timeout=110, check=True)
@@ -422,6 +424,7 @@ PROGRAM = textwrap.dedent(
 )
 
 
+@pytest.mark.full_size
 def test_processes_finish_every_unit_although_one_is_killed_and_restarted(tmp_path: Path) -> None:
     """Each unit is done by one learner id; by the killed one perhaps twice."""
 

@@ -61,6 +61,7 @@ def test_a_node_waits_for_a_live_holder_and_gets_the_units_that_it_gives_up():
 
 
 @pytest.mark.parametrize("flushes", [True, False])
+@pytest.mark.one_case
 def test_a_node_publishes_its_steps_before_it_waits(flushes):
     box = gm.MemoryMailbox()
     options = gm.DiLoCo(300, 3, flush_on_close=flushes)

@@ -14,10 +14,12 @@ pytestmark = [
 ]
 
 
+@pytest.mark.one_case
 def test_a_recorded_cursor_gives_the_same_batches_as_in_its_release(recorded, kind, tmp_path):
     check_goes_on(recorded, kind, tmp_path)
 
 
+@pytest.mark.one_case
 def test_a_new_cursor_has_the_name_that_the_release_looks_for(recorded, kind, tmp_path):
     read(tmp_path, kind)
     expected = json.loads((recorded / "next.json").read_text("utf-8"))[kind]["cursor"]

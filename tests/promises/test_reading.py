@@ -20,6 +20,7 @@ def _seeded_nodes(monkeypatch):
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.one_case
 def test_a_program_reads_no_worse_than_with_any_release(name):
     today = harm(name, read(PROGRAMS[name]))
     releases = {path: json.loads((path / "read.json").read_text("utf-8")) for path in RECORDED}
@@ -37,6 +38,7 @@ def test_a_program_reads_no_worse_than_with_any_release(name):
 
 @pytest.mark.parametrize("name", BEGUN)
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
+@pytest.mark.one_case
 def test_a_cursor_goes_on_without_skipping(release, name, tmp_path):
     begun = GOLDEN / f"version-{release}" / "reading" / name.replace(" ", "-")
     run = shutil.copytree(begun / "run", tmp_path / "run")

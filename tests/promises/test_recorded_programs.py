@@ -8,12 +8,17 @@ import pytest
 import torch
 from tests.promises.interface import GOLDEN, RELEASES
 from tests.promises.programs import PROGRAMS, as_node, one_learner, take_units
+from tests.sizes import full_size
 
 from gradientmail.commands import main
 
 RECORDED = sorted(path.parent for path in GOLDEN.glob("version-*/*/reached.json"))
+NEWEST = [path for path in RECORDED if path.parent.name == f"version-{RELEASES[-1]}"]
+"""The runs of the newest release. Those of earlier releases need ``--full-size``."""
 every_run = pytest.mark.parametrize(
-    "recorded", RECORDED, ids=lambda path: f"{path.parent.name}-{path.name}"
+    "recorded",
+    [*NEWEST, *full_size(*(path for path in RECORDED if path not in NEWEST))],
+    ids=lambda path: f"{path.parent.name}-{path.name}",
 )
 
 
@@ -55,6 +60,7 @@ def test_a_recorded_run_continues_as_it_did_in_its_release(way, recorded, run):
 
 @pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.2.0") :])
 @pytest.mark.parametrize("name", ["node-0", "another"])
+@pytest.mark.one_case
 def test_a_queue_gives_out_what_the_release_left_unfinished(release, name, tmp_path):
     folder = Path(shutil.copytree(GOLDEN / f"version-{release}" / "queue", tmp_path / "queue"))
     assert sorted(take_units(folder, name)) == list("cdef")

@@ -342,6 +342,7 @@ def fails(backend: type[Backend], part: str) -> bool:
 @pytest.mark.parametrize(
     ("broken", "part"), BROKEN.items(), ids=lambda x: getattr(x, "__name__", x)
 )
+@pytest.mark.one_case
 def test_the_suite_fails_a_broken_backend(broken: type[Backend], part: str) -> None:
     assert fails(broken, part)
 

@@ -197,5 +197,6 @@ def test_the_suite_passes_a_correct_mailbox() -> None:
 
 
 @pytest.mark.parametrize("broken", BROKEN)
+@pytest.mark.one_case
 def test_the_suite_fails_a_broken_mailbox(broken: type[MemoryMailbox]) -> None:
     assert next(failures(broken), None) is not None

@@ -75,6 +75,7 @@ def wrong(report):
     return [violation.key for violation in report.violations]
 
 
+@pytest.mark.full_size
 def test_old_records_are_read_together_or_left_out():
     store = Store(older=300)
     told = []

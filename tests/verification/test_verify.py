@@ -289,6 +289,7 @@ def leave_a_contribution_out(objects: Objects) -> None:
         (change_a_cosine, "participants"),
     ],
 )
+@pytest.mark.one_case
 def test_damage_that_only_the_deltas_reveal_is_reported(
     run: str, damage: Callable[[Objects], None], invariant: str
 ) -> None:
@@ -334,6 +335,7 @@ def forget_an_update(objects: Objects) -> None:
 
 
 @pytest.mark.parametrize("damage", [change_an_update, drop_an_update, forget_an_update])
+@pytest.mark.one_case
 def test_an_update_leads_to_theta(damage: Callable[[Objects], None]) -> None:
     objects = recorded("bf16-f4-zstd", "**/*.*")
     damage(objects)
@@ -388,6 +390,7 @@ class Scalars(torch.nn.Module):
 
 
 @pytest.mark.parametrize("version", ["this one", "0.1.0"])
+@pytest.mark.one_case
 def test_either_merge_of_one_element_holds(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Version 0.1.0 let the heavier learner decide alone, and may have closed any round."""
     if version == "0.1.0":

@@ -284,7 +284,7 @@ def test_a_machine_without_other_frameworks_trains_closes_and_aligns(
 
 
 @pytest.mark.parametrize("option", ["delta_dtype", "commit_dtype"])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_precision_that_this_machine_cannot_compute_is_refused_at_once(
     option: str, tmp_path: Path
 ) -> None:

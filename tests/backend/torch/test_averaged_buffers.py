@@ -37,6 +37,7 @@ def committed_variances(folder, **dtypes):
 
 @pytest.mark.parametrize("option", ["delta_dtype", "commit_dtype"])
 @pytest.mark.parametrize("dtype", ["F4", "F8_E4M3", "BF16"])
+@pytest.mark.one_case
 def test_small_variances_survive_a_low_precision(option, dtype, tmp_path, caplog):
     found = committed_variances(tmp_path, **{option: dtype})
     torch.testing.assert_close(found, VARIANCES, rtol=0, atol=2e-7)
@@ -122,10 +123,10 @@ def test_the_run_decides_on_an_infinite_buffer_under_a_wrapper_too(first, later)
     assert wrapped.module.least == min(first, later)
 
 
-@pytest.mark.pairwise
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("final", [False, True])
 @pytest.mark.parametrize("dtypes", [{}, {"delta_dtype": "F4", "commit_dtype": "F4"}], ids=str)
+@pytest.mark.one_case
 def test_a_16_bit_variance_that_falls_to_zero_is_zero(dtype, final, dtypes, tmp_path):
     """The first mean lies between two 16-bit numbers, so the fp32 master differs from theta."""
     algorithm = gm.DiLoCo(2, 1, overlap_steps=0, quorum_size=2, flush_on_close=final, **dtypes)

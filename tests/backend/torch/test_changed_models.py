@@ -68,6 +68,7 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("case", LOSSES | OTHER_TRAINING)
+@pytest.mark.one_case
 def test_the_next_snapshot_names_what_has_changed(case):
     change, name = (LOSSES | OTHER_TRAINING)[case]
     session = joined(model := adapted())
@@ -96,6 +97,7 @@ def test_close_writes_no_raw_values_into_a_weight_whose_parametrization_was_remo
 
 
 @pytest.mark.parametrize("case", HARMLESS)
+@pytest.mark.one_case
 def test_a_change_that_keeps_the_trained_tensors_is_fine(case):
     model = adapted()
     other = adapted()

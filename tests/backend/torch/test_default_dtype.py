@@ -33,6 +33,7 @@ PROGRAM = """
 
 
 @pytest.mark.parametrize("default", ["bfloat16", "float16", "float64"])
+@pytest.mark.one_case
 def test_tables_are_fp32_whatever_the_default_dtype_is(default) -> None:
     """``torch.set_default_dtype(torch.bfloat16)`` before the first session is common."""
     output_of(textwrap.dedent(PROGRAM).format(default=default))

@@ -25,7 +25,7 @@ from gradientmail.testing.backend_range import BackendRange
 from gradientmail.testing.backend_sums import BackendSums
 from gradientmail.verification import verify
 
-pytestmark = pytest.mark.pairwise
+pytestmark = pytest.mark.each_value
 
 
 class OutOfMemoryError(RuntimeError):
@@ -129,6 +129,7 @@ def device_backend(cuda: Cuda | None = None) -> TorchDeviceBackend:
     return TorchDeviceBackend("cpu", cuda=cuda or Cuda())
 
 
+@pytest.mark.one_case
 class TestArithmetic(BackendArithmetic, BackendSums, BackendRange):
     """Formats and models are ``TorchBackend``'s, without a change."""
 
@@ -136,6 +137,7 @@ class TestArithmetic(BackendArithmetic, BackendSums, BackendRange):
         return device_backend()
 
 
+@pytest.mark.one_case
 class TestArithmeticInPieces(BackendArithmetic, BackendSums, BackendRange):
     @pytest.fixture(autouse=True)
     def small_pieces(self, monkeypatch, request) -> None:

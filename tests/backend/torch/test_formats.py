@@ -33,6 +33,7 @@ def _draw(seed: int) -> torch.Tensor:
 
 @pytest.mark.parametrize("k", [0, 110, 112, 113, 114, 125, -110, -124, -126, -148])
 @pytest.mark.parametrize("block", [0, COUNT // BLOCK])
+@pytest.mark.one_case
 def test_a_large_tensor_is_encoded_as_numpy_encodes_it(k: int, block: int) -> None:
     """Also when one block, the first or the last, is very large or very small."""
     x = _draw(1)
@@ -46,6 +47,7 @@ def test_a_large_tensor_is_encoded_as_numpy_encodes_it(k: int, block: int) -> No
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("place", [0, COUNT - 1])
+@pytest.mark.one_case
 def test_a_difference_that_is_not_finite_is_reported(value: float, place: int) -> None:
     """Wherever it is, and whether or not another block is tiny."""
     for other in (1.0, 1e-40):

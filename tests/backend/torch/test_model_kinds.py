@@ -102,6 +102,7 @@ WRAPPERS: dict[str, Callable[[nn.Module], Any]] = {
 
 @pytest.mark.usefixtures("gloo")
 @pytest.mark.filterwarnings("ignore")  # of compilers and process groups; not what is tested
+@pytest.mark.full_size
 def test_wrapped_and_plain_nodes_are_one_run() -> None:
     """One after the other, each trains on through its wrapper from where the last one left."""
     box = gm.MemoryMailbox()

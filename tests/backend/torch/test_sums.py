@@ -97,6 +97,7 @@ def formats(count: int) -> list[tuple[str, torch.Tensor, torch.Tensor]]:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("count", [1, SMALL - 1, SMALL + 5, PIECE + 300])
+@pytest.mark.one_case
 def test_the_bits_do_not_depend_on_the_number_of_threads(
     threads: None, count: int, dtype: torch.dtype
 ) -> None:

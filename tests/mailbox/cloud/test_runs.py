@@ -126,6 +126,7 @@ sys.exit(7)
 
 
 @pytest.mark.parametrize("cloud", ["google"])
+@pytest.mark.full_size
 def test_a_program_may_fork_and_exit_with_an_open_session(url):
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", FORKS_AND_EXITS, url]
     ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
@@ -154,6 +155,7 @@ print(asyncio.run(box.get("a")))
 
 
 @pytest.mark.parametrize("cloud", ["google"])
+@pytest.mark.full_size
 def test_the_parent_goes_on_after_forked_children_have_used_obstore(url):
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", CHILDREN_USE_OBSTORE, url]
     assert subprocess.check_output(command, text=True) == "None\n"

@@ -65,6 +65,7 @@ def access(path):
         (0o755, [TEAM], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
     ],
 )
+@pytest.mark.one_case
 def test_only_the_roots_group_gets_its_permissions(shared, mode, groups, folder, file):
     shared.chmod(mode)
     with as_user(OWNER, *groups):
@@ -103,6 +104,7 @@ def test_two_users_write_into_each_others_folders(shared, monkeypatch, has_links
 @as_root
 @pytest.mark.parametrize("mode", [0o755, 0o700])
 @pytest.mark.parametrize(("below", "key"), [("", "new/a"), ("new", "a"), ("new/one/two", "a")])
+@pytest.mark.one_case
 def test_a_folder_that_is_about_to_be_shared_is_waited_for(shared, monkeypatch, below, key, mode):
     def share(_):
         os.seteuid(0)

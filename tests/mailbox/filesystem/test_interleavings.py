@@ -88,7 +88,7 @@ def test_one_of_three_writers_wins(make_world: Callable[[int], World], sized) ->
     assert kills > 0
 
 
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_delete_between_writers_lets_no_object_be_replaced(
     make_world: Callable[[int], World], sized
 ) -> None:
@@ -108,7 +108,7 @@ def test_a_delete_between_writers_lets_no_object_be_replaced(
             assert outcome is True or isinstance(outcome, Killed), world.explain(outcomes)
 
 
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_put_succeeds_while_its_folder_is_being_removed(
     make_world: Callable[[int], World], sized
 ) -> None:

@@ -126,7 +126,7 @@ def kill_writers(root: Path, processes: Processes, links: str, seed: int, kills:
 
 
 @both_ways
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_writers_killed_at_random_moments_leave_no_partial_object(
     tmp_path: Path, processes: Processes, links: str
 ) -> None:
@@ -140,6 +140,7 @@ def test_many_killed_writers_leave_no_partial_object(tmp_path: Path, processes: 
 
 
 @both_ways
+@pytest.mark.full_size
 def test_a_put_over_the_file_size_limit_fails_and_leaves_nothing(
     tmp_path: Path, processes: Processes, links: str
 ) -> None:

@@ -25,6 +25,7 @@ class TestWithHardLinks(MailboxContract):
         return lambda: FilesystemMailbox(tmp_path)
 
 
+@pytest.mark.one_case
 class TestWithoutHardLinks(MailboxContract):
     examples = 10
 

@@ -21,6 +21,7 @@ def is_billed(store, **options):
         return member_of(session).node.context.settings.is_billed
 
 
+@pytest.mark.full_size
 def test_the_address_decides_unless_the_user_does(moto, prefix, tmp_path, monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL", moto)
     box = gm.S3Mailbox("tests", prefix, region="us-east-1")

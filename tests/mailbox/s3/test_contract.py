@@ -6,6 +6,7 @@ from tests.mailbox.s3.boxes import mailbox
 from gradientmail.testing.mailbox_contract import MailboxContract
 
 
+@pytest.mark.full_size
 class TestSeaweedFS(MailboxContract):
     examples = 5
     large_bytes = 2 * 2**20
@@ -16,6 +17,7 @@ class TestSeaweedFS(MailboxContract):
         return lambda: mailbox(seaweedfs, prefix, max_concurrency=2)
 
 
+@pytest.mark.one_case
 class TestMoto(MailboxContract):
     examples = 3
     many_keys = 80

@@ -44,6 +44,7 @@ def configure(tmp_path, monkeypatch):
         (403, "AccessDenied", MailboxRefused),
     ],
 )
+@pytest.mark.one_case
 def test_a_replaced_key_is_found(write_key, proxy, prefix, monkeypatch, status, code, meanwhile):
     monkeypatch.setattr(bucket, "RENEW_SECONDS", 0.0)
     box = mailbox(proxy.endpoint, prefix)

@@ -19,8 +19,8 @@ SMALL = ["--large", "33", "--samples", "3"]
     # contract suite races 32 there. Each store is tried with much of what is quick for it.
     ("server", "keys", "races"),
     [
-        ("seaweedfs", 110, 1),
         ("moto", 30, 2),
+        pytest.param("seaweedfs", 110, 1, marks=pytest.mark.full_size),
         pytest.param("seaweedfs", 1010, 1, marks=pytest.mark.full_size),
         pytest.param("moto", 110, checks.RACES, marks=pytest.mark.full_size),
     ],
@@ -62,6 +62,7 @@ def test_the_doctor_names_each_fault(moto: str, capsys: pytest.CaptureFixture[st
     assert shown.endswith("\nThis store cannot be used from here.\n")
 
 
+@pytest.mark.full_size
 def test_the_doctor_names_an_address_where_no_server_listens(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -52,6 +52,7 @@ def test_a_refusal_quotes_the_store(box, proxy):
 
 
 @pytest.mark.parametrize("kind", ["drop before", "drop after", "reset", "truncate"])
+@pytest.mark.one_case
 def test_a_connection_that_breaks_is_an_outage(kind, box, proxy):
     for call in CALLS[1:3]:
         proxy.decide = first(1, Fault(kind))
@@ -106,6 +107,7 @@ FOREIGN = {
 
 
 @pytest.mark.parametrize("name", FOREIGN)
+@pytest.mark.one_case
 def test_a_proxys_answer_is_refused_at_first_and_an_outage_later(box, proxy, prefix, name):
     proxy.decide = always(FOREIGN[name])
     with pytest.raises(MailboxRefused, match="Check the endpoint") as caught:

@@ -44,6 +44,7 @@ def listing(order, *, cuts=True):
 
 
 @pytest.mark.parametrize(("order", "cuts"), [("bytes", True), ("folders", True), ("bytes", False)])
+@pytest.mark.one_case
 def test_a_listing_has_every_key_however_the_store_orders_and_pages(proxy, order, cuts):
     proxy.decide = listing(ORDERS[order], cuts=cuts)
     box = mailbox(proxy.endpoint, "run")

@@ -229,6 +229,7 @@ def test_an_outage_does_not_stop_the_training(
     assert check_run(moto, prefix, tmp_path) >= 3
 
 
+@pytest.mark.full_size
 def test_a_refusal_during_the_run_is_reported_and_stops_no_node(
     moto: str, prefix: str, tmp_path: Path
 ) -> None:
@@ -265,6 +266,7 @@ def test_a_refusal_during_the_run_is_reported_and_stops_no_node(
     ],
     ids=lambda value: value.code if isinstance(value, Fault) else "",
 )
+@pytest.mark.one_case
 def test_a_node_that_cannot_join_fails_at_once(
     fault: Fault, words: str, moto: str, prefix: str
 ) -> None:

@@ -58,6 +58,7 @@ def test_a_server_that_checks_signatures_takes_every_size(seaweedfs, prefix, che
         (Fault("drop after"), ["POST", "uploadId"], 0),
     ],
 )
+@pytest.mark.one_case
 def test_an_upload_repeats_only_the_request_that_failed(box, proxy, large, fault, words, again):
     proxy.decide = first(3, fault, *words)
     assert put(box, *large) is True
@@ -98,6 +99,7 @@ def test_an_upload_that_the_store_has_forgotten_is_no_success(box, proxy, large)
 
 
 @pytest.mark.parametrize("words", [["partNumber"], ["POST", "uploadId"]])
+@pytest.mark.full_size
 def test_a_payload_goes_whole_if_a_policy_denies_parts(box, proxy, large, words):
     proxy.decide = always(Fault("answer", 403, "AccessDenied"), *words)
     for key, data in large, payload(len(large[1]) + 1):
@@ -152,6 +154,7 @@ def test_a_download_goes_on_where_it_broke(box, proxy, large, part_bytes):
 
 
 @pytest.mark.parametrize("new", [b"\xff" * 3 * 2**20, b"short", None], ids=["same", "less", "none"])
+@pytest.mark.one_case
 def test_an_object_that_changes_between_ranges_is_not_mixed(box, proxy, prefix, part_bytes, new):
     put(box, "odd", bytes(3 * part_bytes))
     s3 = servers.client(proxy.upstream)
@@ -167,6 +170,7 @@ def test_an_object_that_changes_between_ranges_is_not_mixed(box, proxy, prefix, 
 
 
 @pytest.mark.parametrize("span", ["bytes 1-4/5", "bytes 0-3/9", "bytes 0-8/9", "nonsense"])
+@pytest.mark.one_case
 def test_an_answer_with_the_wrong_range_is_not_accepted(box, proxy, span):
     headers = ('ETag: "1"', f"Content-Range: {span}")
     proxy.decide = always(Fault("answer", 206, headers=headers, body="abcd"))

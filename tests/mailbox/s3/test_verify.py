@@ -9,6 +9,7 @@ from tests.mailbox.s3 import servers
 from gradientmail.commands import main
 
 
+@pytest.mark.full_size
 def test_a_recorded_run_in_a_bucket_holds_and_nothing_is_written(
     moto: str, prefix: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
