@@ -153,7 +153,7 @@ def test_the_interpreter_is_left_alone() -> None:
     found = in_all_files(attributes(*hooks, *frames))
     found += in_all_files(lambda path: {"dis"}.intersection(imported_names(nodes_of(path))))
     allowed = ("testing/", "integrations/callers.py", "launch/startup/")
-    assert [one for one in found if not one.startswith(allowed)] == []
+    assert [use for use in found if not use.startswith(allowed)] == []
 
 
 def test_names_say_what_a_thing_is() -> None:
@@ -179,7 +179,8 @@ def test_import_loads_no_framework() -> None:
 
 def test_errors_and_log_lines_are_ascii():
     """A log file in a Latin-1 locale would lose the whole line. Commands replace such signs."""
-    root, found = Path(__file__).parents[1] / "src/gradientmail", []
+    root = Path(__file__).parents[1] / "src/gradientmail"
+    found = []
     for path in root.rglob("*.py"):
         if path.relative_to(root).parts[0] not in ("commands", "testing", "verification"):
             nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))

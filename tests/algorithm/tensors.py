@@ -32,8 +32,8 @@ def blank(backend: Backend, specs: Iterable[TensorSpec]) -> dict[str, Placed]:
 
 
 def arrays(placed: Mapping[str, Placed]) -> dict[str, Array]:
-    """What the backend is given of them."""
-    return {name: each.array for name, each in placed.items()}
+    """The backend's arrays of these placed tensors."""
+    return {name: placement.array for name, placement in placed.items()}
 
 
 def encoded(payload: Mapping[str, Placed], dtype: str | None = None) -> Encoded:
@@ -44,7 +44,7 @@ def merge_of(
     backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=(), bounded=True
 ):
     """The merged tensors by name, and the cosine."""
-    measured = [Delta(one, one.squares(backend, specs), weight) for one, weight in deltas]
+    measured = [Delta(delta, delta.squares(backend, specs), weight) for delta, weight in deltas]
     zeros = {
         x.name: backend.array(memoryview(bytearray(4 * x.count)), "F32", x.shape) for x in specs
     }
@@ -79,7 +79,8 @@ class RecordedRun:
             data = zstandard.ZstdDecompressor().decompress(data)
         found = {}
         for name, tensor in safetensors.deserialize(data):
-            dtype, raw = tensor["dtype"], bytes(tensor["data"])
+            dtype = tensor["dtype"]
+            raw = bytes(tensor["data"])
             width = BITS[dtype] // 8
             if packed and width > 1:  # all first bytes, then all second bytes, …
                 raw = b"".join(bytes(raw[i :: len(raw) // width]) for i in range(len(raw) // width))

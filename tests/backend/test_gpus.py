@@ -31,7 +31,7 @@ def count_up(model, session, steps, **numbers):
 
 
 def values(model):
-    return {value for one in model for value in one.cpu().flatten().tolist()}
+    return {value for parameter in model for value in parameter.cpu().flatten().tolist()}
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -46,23 +46,25 @@ def test_carry_keeps_the_late_steps(kind):
 @pytest.mark.parametrize("kind", ["mps", "xpu"])
 def test_only_the_training_thread_touches_a_device_other_than_cuda(kind, tmp_path):
     with simulated(kind) as gpu:
-        model, loss = gpu.model(torch.zeros(4), torch.zeros(4)), torch.tensor(2.5).to(kind)
+        model = gpu.model(torch.zeros(4), torch.zeros(4))
+        loss = torch.tensor(2.5).to(kind)
         with gm.Session(model, tmp_path, algorithm=CARRYING, **QUICK) as session:
             count_up(model, session, 5, loss=loss)
     records = [json.loads(path.read_bytes()) for path in tmp_path.glob("rounds/*.json")]
-    means = [dict(one["participants"][0]["metrics"]) for one in records]
+    means = [dict(record["participants"][0]["metrics"]) for record in records]
     assert means == [{"loss": 2.5}] * 2
     assert gpu.threads == {threading.current_thread()}
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_mps_copies_a_16_bit_tensor_that_follows_one_of_odd_length(dtype):
-    mailbox, tensors = gm.MemoryMailbox(), [torch.arange(n).to(dtype) for n in (3, 4, 1, 6)]
+    mailbox = gm.MemoryMailbox()
+    tensors = [torch.arange(n).to(dtype) for n in (3, 4, 1, 6)]
     with simulated("mps") as gpu:
         gm.Session(gpu.model(*tensors), mailbox, algorithm=gm.DiLoCo(fragments=1)).close()
     loaded = torch.nn.ParameterList(map(torch.zeros_like, tensors))
     gm.align(loaded, mailbox)
-    assert [one.tolist() for one in loaded] == [one.tolist() for one in tensors]
+    assert [tensor.tolist() for tensor in loaded] == [tensor.tolist() for tensor in tensors]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -84,17 +86,17 @@ def test_carry_gives_the_same_bits_with_room_for_any_number_of_tensors(dtype, ro
             parameters = TorchBackend().bind(model)
             assert parameters.carry_over(parameters.stage(commit), parameters.stage(origin), 0.3)
             gpu.room = room * own["0"].nbytes
-        for name, one, other in zip(own, roomy, full, strict=True):
-            assert torch.equal(one.cpu(), other.cpu())
-            assert torch.equal(one.cpu(), commit[name] + 0.3 * (own[name] - origin[name]))
+        for name, with_room, other in zip(own, roomy, full, strict=True):
+            assert torch.equal(with_room.cpu(), other.cpu())
+            assert torch.equal(with_room.cpu(), commit[name] + 0.3 * (own[name] - origin[name]))
 
 
-def test_what_waits_on_the_host_goes_to_the_device_tensor_by_tensor():
+def test_a_commit_staged_on_the_host_goes_to_the_device_tensor_by_tensor():
     own, commit, origin = ({name: torch.full((50,), x) for name in "012"} for x in (5.0, 9.0, 1.0))
     with simulated("cuda") as gpu:
         model = gpu.model(*own.values())
         parameters = TorchBackend().bind(model)
-        waiting = [parameters.stage_on_host(one) for one in (commit, origin)]
+        waiting = [parameters.stage_on_host(arrays) for arrays in (commit, origin)]
         assert gpu.most == 0
         assert parameters.carry_over(*waiting, 0.5)
         assert (values(model), gpu.most) == ({11}, 2 * own["0"].nbytes)
@@ -147,31 +149,34 @@ def test_memory_is_pinned_without_a_context_on_another_gpu():
 @pytest.mark.parametrize("pinnable", [0, 2**20])
 def test_where_pinning_is_limited_a_node_warns_once_and_trains(pinnable, caplog):
     with simulated("cuda") as gpu:
-        model, gpu.pinnable = large(gpu), pinnable
+        model = large(gpu)
+        gpu.pinnable = pinnable
         with gm.Session(model, gm.MemoryMailbox(), algorithm=CARRYING, carry=1, **QUICK) as session:
             count_up(model, session, 9)
             assert values(model) == {9}
     assert gpu.pinned == pinnable
-    (warning,) = (one.getMessage() for one in caplog.records if one.levelname == "WARNING")
+    (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
     assert "CUDA error: out of memory" in warning
 
 
 @pytest.mark.parametrize("scratch", [False, True])
 @pytest.mark.one_case
-def test_the_estimate_of_memory_covers_what_is_pinned(scratch, tmp_path, monkeypatch):
+def test_the_estimate_of_memory_covers_pinned_memory(scratch, tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "REPORTED_FROM", 0)
     monkeypatch.setattr(budget, "HELD_BYTES", 0)
     monkeypatch.setattr(budget, "STAGING", 0)  # which is not pinned
     plans = {}
     for kind in ("mps", "cuda"):
-        heard, folder = Events(), tmp_path / "scratch" if scratch else None
+        heard = Events()
+        folder = tmp_path / "scratch" if scratch else None
         options = QUICK | {"algorithm": CARRYING, "callbacks": [heard], "scratch": folder}
         with simulated(kind) as gpu:
             model = large(gpu)
             with gm.Session(model, tmp_path / kind, **options) as session:
                 count_up(model, session, 13)
         (plans[kind],) = heard.of(MemoryPlanned)
-    pinned, plain = plans["cuda"], plans["mps"]
+    pinned = plans["cuda"]
+    plain = plans["mps"]
     assert pinned.closer_bytes == pytest.approx(2 * plain.closer_bytes, rel=0.01)
     assert pinned.follower_bytes == pytest.approx(2 * plain.follower_bytes, rel=0.01)
     assert pinned.scratch_bytes == plain.scratch_bytes

@@ -20,7 +20,7 @@ BACKEND = MlxBackend()
 
 
 class Mixed(nn.Module):
-    """Every kind of parameter that can be exchanged, and what is none."""
+    """Every kind of parameter that can be exchanged, and arrays that are no parameters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -117,7 +117,7 @@ def test_schema_holds_the_trainable_parameters_sorted() -> None:
     )
 
 
-def test_capture_copies_in_logical_order_whatever_lies_in_memory() -> None:
+def test_capture_copies_in_logical_order_whatever_the_layout() -> None:
     model = Mixed()
     assert same(captured(BACKEND.bind(model)), values(model))
 
@@ -147,7 +147,9 @@ def change_by_training(model: Mixed) -> None:
 
 @pytest.mark.parametrize("change", [change_in_place, change_by_update, change_by_training])
 @pytest.mark.parametrize("evaluated", [False, True])
-def test_capture_is_of_that_moment(change: Callable[[Mixed], None], evaluated: bool) -> None:
+def test_capture_does_not_see_later_changes(
+    change: Callable[[Mixed], None], evaluated: bool
+) -> None:
     """The copy runs on another thread, as the session has it, and finds no later value."""
     model = Mixed()
     parameters = BACKEND.bind(model)
@@ -177,10 +179,12 @@ def test_a_snapshot_holds_its_memory_until_it_is_copied_and_no_longer() -> None:
     assert before - mx.get_active_memory() == 4_000_000
 
 
-def test_apply_changes_the_trainable_arrays_alone() -> None:
+def test_apply_changes_only_the_trainable_arrays() -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
-    frozen, hidden, layer = np.array(model.frozen), np.array(model._hidden), model.layers[0]
+    frozen = np.array(model.frozen)
+    hidden = np.array(model._hidden)
+    layer = model.layers[0]
     target = moved(captured(parameters))
     parameters.apply(parameters.stage(target))
     assert same(values(model), target)
@@ -193,7 +197,7 @@ def test_apply_changes_the_trainable_arrays_alone() -> None:
 
 
 @pytest.mark.parametrize("mixing", [0.1, 0.3, 0.7])
-def test_mixing_leaves_what_is_equal_alone_and_the_largest_values_finite(mixing: float) -> None:
+def test_mixing_keeps_equal_values_equal_and_the_largest_values_finite(mixing: float) -> None:
     model = nn.Linear(50, 50)
     model.bias = mx.array([3.4e38, -3.4e38] * 25)
     parameters = BACKEND.bind(model)
@@ -225,8 +229,8 @@ def training(model: nn.Module, optimizer: optimizers.Optimizer) -> Callable[[mx.
     gradients = nn.value_and_grad(model, loss)
 
     def step(x: mx.array) -> mx.array:
-        found, by = gradients(x)
-        optimizer.update(model, by)
+        found, slopes = gradients(x)
+        optimizer.update(model, slopes)
         return found
 
     return step
@@ -236,11 +240,12 @@ def training(model: nn.Module, optimizer: optimizers.Optimizer) -> Callable[[mx.
 def test_optimizer_state_survives_and_the_training_goes_on_from_what_was_aligned(
     compiled: bool,
 ) -> None:
-    """Compiled or not: what comes out is what comes out where the values were there before."""
+    """Compiled or not, the result equals that of a model that began with the aligned values."""
 
     def run(aligned: bool) -> tuple[dict[str, np.ndarray], list[np.ndarray]]:
         mx.random.seed(3)
-        model, optimizer = nn.Linear(3, 3), optimizers.SGD(learning_rate=0.1, momentum=0.9)
+        model = nn.Linear(3, 3)
+        optimizer = optimizers.SGD(learning_rate=0.1, momentum=0.9)
         step = training(model, optimizer)
         if compiled:
             state = [model.state, optimizer.state]
@@ -284,7 +289,7 @@ def test_freezing_later_changes_nothing() -> None:
     assert same(captured(parameters), before)
 
 
-def test_a_model_of_another_kind_since_is_an_error() -> None:
+def test_a_model_whose_arrays_changed_form_after_binding_is_an_error() -> None:
     model = nn.Linear(3, 3)
     parameters = BACKEND.bind(model)
     arrays = host_arrays(parameters)
@@ -324,7 +329,7 @@ class Tied(nn.Module):
         self.head.weight = self.embed.weight
 
 
-def test_tied_arrays_are_refused_in_words_that_say_what_to_do() -> None:
+def test_tied_arrays_are_refused_with_advice() -> None:
     with pytest.raises(ValueError, match=r"'embed.weight' and 'head.weight' .*as_linear"):
         BACKEND.bind(Tied(module=False))
 
@@ -359,8 +364,10 @@ def test_parameters_that_another_thread_has_not_evaluated_are_an_error_that_says
 
 
 def test_a_module_with_two_places_is_exchanged_once() -> None:
-    model, shared = nn.Module(), nn.Linear(2, 2, bias=False)
-    model.encoder, model.decoder = nn.Sequential(shared), nn.Sequential(shared)
+    model = nn.Module()
+    shared = nn.Linear(2, 2, bias=False)
+    model.encoder = nn.Sequential(shared)
+    model.decoder = nn.Sequential(shared)
     parameters = MlxBackend().bind(model)
     name = "encoder.layers.0.weight"
     assert [spec.name for spec in parameters.schema] == [name]
@@ -370,7 +377,8 @@ def test_a_module_with_two_places_is_exchanged_once() -> None:
 
 
 def test_statistics_that_a_parent_has_unfrozen_stay_local_unless_the_run_has_them() -> None:
-    model, box = nn.Sequential(nn.BatchNorm(2)), gm.MemoryMailbox()
+    model = nn.Sequential(nn.BatchNorm(2))
+    box = gm.MemoryMailbox()
     model.freeze()
     model.unfreeze()
     assert [spec.name for spec in BACKEND.bind(model).schema] == [

@@ -9,7 +9,7 @@ from gradientmail.events import LeaseRenewed
 def check(nodes: int, seconds: int) -> None:
     """Nearly everybody is in every round, one round follows the other, and little is left."""
     world = run_world(nodes, seconds)
-    assert [one.round for one in world.records] == list(range(len(world.records)))
+    assert [record.round for record in world.records] == list(range(len(world.records)))
     # A round is due every 125 s; those who joined the last are waited for in the first.
     assert len(world.records) >= seconds // 125 - 2
     assert len(world.records) >= 3
@@ -23,17 +23,17 @@ def check(nodes: int, seconds: int) -> None:
 
 
 @pytest.mark.full_size
-def test_a_hundred_nodes(monkeypatch) -> None:
+def test_a_hundred_nodes_take_part_and_know_each_other(monkeypatch) -> None:
     """Each node renews its lease twice, and knows all the others then."""
     heard = []
     monkeypatch.setattr("benchmarks.costs.world._ignore", heard.append)
     check(100, 1500)
-    assert [len(one.live) for one in heard if isinstance(one, LeaseRenewed)] == [100] * 200
+    assert [len(event.live) for event in heard if isinstance(event, LeaseRenewed)] == [100] * 200
 
 
 @pytest.mark.soak
 @pytest.mark.full_size
 @pytest.mark.timeout(900)
-def test_a_thousand_nodes(sized) -> None:
+def test_a_thousand_nodes_take_part(sized) -> None:
     """Three rounds of the hour that ``benchmarks/costs/world.py`` runs."""
     check(sized(150, 1000), 500)

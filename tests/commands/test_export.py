@@ -95,7 +95,7 @@ def test_export_and_align_name_missing_statistics(buffers, cli, caplog):
         assert ("running_mean" in said) == ("statistics" in said) == (buffers == "local")
 
 
-def test_an_earlier_round_while_it_is_kept(newest, cli):
+def test_an_earlier_round_can_be_exported_while_it_is_kept(newest, cli):
     assert cli("export run m.safetensors --round 10").status == 0
     found = load_file("m.safetensors")
     assert sorted(round(float((newest[n] - found[n]).max())) for n in found) == [0, 0, 2, 2]
@@ -115,7 +115,8 @@ def test_a_large_model_has_several_files_and_an_index(newest, cli, monkeypatch):
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
-def test_the_runs_of_releases(recorded, cli):
+@pytest.mark.one_case
+def test_the_runs_of_releases_are_exported(recorded, cli):
     assert cli(f"export {recorded / 'run'} m.safetensors").status == 0
     found = load_file("m.safetensors")
     expected = json.loads((recorded / "reached.json").read_text())["newest"][1]
@@ -124,7 +125,7 @@ def test_the_runs_of_releases(recorded, cli):
         assert found[name].flatten().tolist() == pytest.approx(values, rel=1e-5), name
 
 
-def test_a_run_that_sweeps_meanwhile(newest, cli, monkeypatch):
+def test_a_run_that_sweeps_during_the_export_gives_its_newer_parameters(newest, cli, monkeypatch):
     shutil.copytree("run", "later")
     train(model := net(), 8, "later")
     gm.align(model, "later")
@@ -140,7 +141,7 @@ def test_a_run_that_sweeps_meanwhile(newest, cli, monkeypatch):
     assert_holds("out/model.safetensors", model.state_dict())
 
 
-def test_one_damaged_download_is_no_damaged_run(newest, cli, monkeypatch):
+def test_one_damaged_download_does_not_fail_the_export(newest, cli, monkeypatch):
     damaged = set()
 
     async def flaky(box, key, get=gm.FilesystemMailbox.get):
@@ -168,14 +169,14 @@ def test_the_round_before_damage_can_be_exported(damaged, newest, cli):
     assert_holds("after.safetensors", load_file("before.safetensors"))
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("norm", SPECTRAL_NORMS)
+@pytest.mark.one_case
 def test_export_and_align_normalize_the_vectors_of_spectral_norm_and_no_others(norm, dtype, cli):
     model, fresh = (norm(nn.Linear(3, 4)).to(dtype) for _ in range(2))
     wanted = {name: buffer.clone() for name, buffer in model.named_buffers()}
-    for one in (model, fresh):
-        one.register_buffer("gate_u", torch.tensor([0.0, 1.0], dtype=dtype))
+    for module in (model, fresh):
+        module.register_buffer("gate_u", torch.tensor([0.0, 1.0], dtype=dtype))
     wanted["gate_u"] = model.gate_u / 2
     options = {"algorithm": gm.DiLoCo(1, overlap_steps=0), "buffers": "average", **QUICK}
     with gm.Session(model, "run", **options) as session:
@@ -212,7 +213,10 @@ def test_a_frozen_weight_that_the_folder_lacks_is_named(cli):
     del saved["0.weight"]
     write({"base/model.safetensors": saved, "empty/config.json": "{}"})
     endings = [cli(f"export run out --like {like}") for like in ("empty", "base")]
-    assert [(one.status, "0.weight" in one.err) for one in endings] == [(2, True), (0, True)]
+    assert [(ending.status, "0.weight" in ending.err) for ending in endings] == [
+        (2, True),
+        (0, True),
+    ]
 
 
 @pytest.mark.parametrize("dtype", [torch.int64, torch.bool, torch.float64, torch.bfloat16])
@@ -259,7 +263,9 @@ def test_an_old_checkpoint_has_other_names_for_layer_norm(cli):
     ],
     ids=["more", "a tied copy", "no head", "another head", "another shape"],
 )
-def test_a_folder_that_differs_from_the_run(changes, status, copied, newest, cli):
+def test_a_folder_that_differs_from_the_run_is_completed_or_refused(
+    changes, status, copied, newest, cli
+):
     saved = dict(net().state_dict())
     saved |= {name: saved[x].clone() if isinstance(x, str) else x for name, x in changes.items()}
     write({"like/model.safetensors": {name: x for name, x in saved.items() if x is not None}})
@@ -308,7 +314,8 @@ def test_the_layout_of_a_library_is_kept(weights, others, newest, cli):
 
 @pytest.mark.parametrize("code", ["", "auto_map", "custom_pipelines"])
 def test_an_export_loses_no_file_and_loads_as_its_model(code, newest, cli):
-    replaced, own = ["dict.txt", "1_Pooling/config.json", "tokenizer.model"], ["README.md"]
+    replaced = ["dict.txt", "1_Pooling/config.json", "tokenizer.model"]
+    own = ["README.md"]
     (replaced if code else own).append("layers.py")
     for folder in ("like", "out"):
         write({f"{folder}/{name}": folder for name in replaced + own})
@@ -354,6 +361,7 @@ def test_only_the_weights_of_an_earlier_model_are_deleted(newest, cli):
 
 @pytest.mark.parametrize("out", ["base", "base/model.safetensors"])
 @pytest.mark.parametrize("saved_as", ["{}", "{}_on_disk"])
+@pytest.mark.one_case
 def test_an_export_does_not_destroy_frozen_tensors(out, saved_as, cli):
     saved = {saved_as.format(name): tensor for name, tensor in partly_frozen().items()}
     write({"base/model.safetensors": saved})
@@ -389,7 +397,8 @@ def test_an_export_replaces_a_damaged_file_and_an_earlier_export(cli):
 def test_mistakes_write_nothing(arguments, status, newest, cli):
     files = ["like/config.json", "folder.safetensors/a", "adapter/adapter_config.json"]
     write(dict.fromkeys([*files, "diffusers/diffusion_pytorch_model.safetensors"], "{}"))
-    before, ended = set(Path().rglob("*")), cli(f"export run {arguments}")
+    before = set(Path().rglob("*"))
+    ended = cli(f"export run {arguments}")
     assert (ended.status, set(Path().rglob("*"))) == (status, before)
     assert ".gradientmail" not in ended.err
 

@@ -26,7 +26,7 @@ def requests():
 @pytest.mark.parametrize("latency", [0.01, 0.4], ids=["commits in time", "commits a round late"])
 @pytest.mark.parametrize("when", [{}, {"at_round": 20}, {"at_samples": 2000}], ids=str)
 @pytest.mark.one_case
-def test_all_end_at_one_round(when, latency):
+def test_all_learners_end_at_the_same_round(when, latency):
     async def life(node):
         while node.learner.rounds_seen < (node.handoff.stop_round or 10**9):
             await node.train(1)
@@ -34,7 +34,8 @@ def test_all_end_at_one_round(when, latency):
         await node.close()
 
     async def run():
-        world, link = World(gm.DiLoCo(8, 2)), Connection(latency)
+        world = World(gm.DiLoCo(8, 2))
+        link = Connection(latency)
         nodes = [
             world.node(name, connection=link, change=drift(i), step_seconds=1 + i / 5)
             for i, name in enumerate("abc")
@@ -48,9 +49,9 @@ def test_all_end_at_one_round(when, latency):
         return said, [node.learner for node in nodes]
 
     said, learners = run_virtual(run, limit_seconds=6000)
-    (last,) = {one.rounds_seen for one in learners}
+    (last,) = {learner.rounds_seen for learner in learners}
     if "at_samples" in when:
-        assert 2000 <= 8 * sum(one.counts.step for one in learners) < 3000
+        assert 2000 <= 8 * sum(learner.counts.step for learner in learners) < 3000
     else:
         assert said.endswith(f"after round {last}")
 
@@ -107,6 +108,7 @@ def test_by_default_nodes_get_four_rounds_and_three_seconds(ago, step_seconds, r
         ("--at-round 500", "--cancel", None, False),
     ],
 )
+@pytest.mark.one_case
 def test_a_request_replaces_the_one_before(first, second, request_left, is_late, cli):
     history(10)  # 1,600 samples
     assert cli(f"stop run {first}").status == 0
@@ -116,7 +118,7 @@ def test_a_request_replaces_the_one_before(first, second, request_left, is_late,
 
 
 @pytest.mark.parametrize("flag", ["--at-round 9", "--at-tokens 1600", "--at-tokens 1e40"])
-def test_a_point_that_the_run_cannot_reach(flag, cli):
+def test_a_stop_that_the_run_cannot_reach_is_refused(flag, cli):
     history(10)
     assert (cli(f"stop run {flag}").status, requests()) == (2, [])
 

@@ -1,4 +1,4 @@
-"""What goes on at the same time: hashing what is written or looked at, never what may change."""
+"""Hashing overlaps with writing and examining a payload, but never with changing it."""
 
 import asyncio
 import contextlib
@@ -42,9 +42,11 @@ def blob(data: memoryview, claimed: bytes | None = None) -> Ref:
 
 
 @pytest.mark.parametrize("corrupt", [False, True])
-def test_a_payload_is_looked_at_while_its_hash_is_checked(corrupt: bool) -> None:
+def test_a_payload_is_examined_while_its_hash_is_checked(corrupt: bool) -> None:
     async def run() -> None:
-        began, looked, mailbox = asyncio.Event(), asyncio.Event(), gm.MemoryMailbox()
+        began = asyncio.Event()
+        looked = asyncio.Event()
+        mailbox = gm.MemoryMailbox()
 
         async def offload(work: Any, *args: Any) -> object:
             began.set()
@@ -74,7 +76,7 @@ def test_a_payload_is_looked_at_while_its_hash_is_checked(corrupt: bool) -> None
     asyncio.run(run())
 
 
-def test_a_payload_that_is_not_as_expected_is_looked_at_after_its_check() -> None:
+def test_an_unexpected_payload_is_examined_only_after_its_check() -> None:
     """Another header may move the tensors anywhere: only a whole payload is taken apart."""
 
     async def run() -> None:
@@ -105,7 +107,7 @@ def test_a_payload_that_is_not_as_expected_is_looked_at_after_its_check() -> Non
     asyncio.run(run())
 
 
-def test_an_error_of_looking_is_raised_and_nothing_is_held() -> None:
+def test_an_error_while_examining_is_raised_and_no_memory_is_held() -> None:
     async def run() -> None:
         async def look(payload: Payload) -> None:
             raise ZeroDivisionError(payload.ref.key)
@@ -120,9 +122,10 @@ def test_an_error_of_looking_is_raised_and_nothing_is_held() -> None:
     asyncio.run(run())
 
 
-def test_a_step_that_fails_is_made_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever it had written over."""
-    whole, calls = OuterStep.__call__, itertools.count()
+def test_a_failed_outer_step_is_repeated_correctly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The result is right whatever the failed attempt had overwritten."""
+    whole = OuterStep.__call__
+    calls = itertools.count()
 
     def fails_now_and_then(self: OuterStep, *args: Any, **named: Any) -> tuple[str, ...]:
         beyond: tuple[str, ...] = whole(self, *args, **named)
@@ -130,7 +133,9 @@ def test_a_step_that_fails_is_made_again(monkeypatch: pytest.MonkeyPatch) -> Non
             raise ZeroDivisionError("planted")
         return beyond
 
-    model, mailbox, seen = net(), Keeping(), list[Event]()
+    model = net()
+    mailbox = Keeping()
+    seen = list[Event]()
     algorithm = gm.DiLoCo(sync_every=4, fragments=2, delta_dtype="F4", commit_dtype="F16")
     with monkeypatch.context() as patched:
         patched.setattr(OuterStep, "__call__", fails_now_and_then)
@@ -164,8 +169,8 @@ def test_commits_are_right_whatever_the_parameters_are_called() -> None:
     assert report.recomputed >= 3
 
 
-def test_how_a_payload_is_stored_is_what_its_key_says() -> None:
-    """Plain bytes under a key of compressed ones are damage to whoever fetches them: here, too."""
+def test_the_key_of_a_payload_names_its_encoding() -> None:
+    """Plain bytes under a key for compressed ones count as damage, even for their writer."""
 
     async def run() -> None:
         async def look(payload: Payload) -> None:
@@ -208,12 +213,12 @@ def test_no_payload_waits_for_the_garbage_collector_after_an_error(where: str) -
     try:
         thread.call(examine())
         thread.stop(60.0)
-        assert [one() for one in seen] == [None]
+        assert [reference() for reference in seen] == [None]
     finally:
         gc.enable()
 
 
-def test_a_call_that_fails_lets_go_of_what_was_passed() -> None:
+def test_a_failed_call_releases_its_arguments() -> None:
     class Large:
         pass
 
@@ -234,7 +239,7 @@ def test_a_call_that_fails_lets_go_of_what_was_passed() -> None:
         gc.enable()
 
 
-def test_an_upload_that_fails_lets_go_of_the_others() -> None:
+def test_a_failed_upload_releases_the_other_payloads() -> None:
     seen: list[weakref.ref[Payload]] = []
 
     async def stored() -> Payload:
@@ -251,12 +256,12 @@ def test_an_upload_that_fails_lets_go_of_the_others() -> None:
         with pytest.raises(ZeroDivisionError):
             await all_ended((failed(), stored()))
         assert await all_ended(()) == []
-        both = await all_ended((stored(), stored()))
-        assert [payload.data("w").nbytes for payload in both] == [32, 32]
+        payloads = await all_ended((stored(), stored()))
+        assert [payload.data("w").nbytes for payload in payloads] == [32, 32]
 
     gc.disable()
     try:
         asyncio.run(run())
-        assert [one() for one in seen] == [None] * 3
+        assert [reference() for reference in seen] == [None] * 3
     finally:
         gc.enable()

@@ -35,7 +35,7 @@ def test_jax_ends_with_the_run():
     assert loss_of(commit.value) == loss_of(names["params"]) < loss_of(new_params()) / 4
 
 
-def test_nnx():
+def test_the_snippet_for_nnx_trains():
     @nnx.jit
     def train_step(model, optimizer, batch):
         loss, grads = nnx.value_and_grad(Net.__call__, argnums=nnx.DiffState(0, nnx.LoRAParam))(
@@ -44,7 +44,8 @@ def test_nnx():
         optimizer.update(model, grads)
         return loss
 
-    model, commit = Net(0), Net(0)
+    model = Net(0)
+    commit = Net(0)
     run(
         "Flax NNX",
         model=model,
@@ -57,7 +58,7 @@ def test_nnx():
     assert commit() < Net(0)()
 
 
-def test_mlx_lm():
+def test_the_snippet_for_mlx_lm_trains():
     from mlx_lm.models import llama
     from mlx_lm.tuner import TrainingArgs, linear_to_lora_layers
     from mlx_lm.tuner.trainer import evaluate
@@ -71,7 +72,8 @@ def test_mlx_lm():
 
     mx.set_default_device(mx.cpu)
     mx.disable_compile()  # on a CPU it needs a C++ compiler
-    rows, commit = [([1, 2, 3, 4] * 2, 0)] * 8, new_model()
+    rows = [([1, 2, 3, 4] * 2, 0)] * 8
+    commit = new_model()
     args = TrainingArgs(batch_size=2, iters=1000, val_batches=2, grad_accumulation_steps=2)
     gm.Session(commit, "run", algorithm=replace(QUICK, total_samples=80)).close()
     optimizer = Adam(0.01)

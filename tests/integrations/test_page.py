@@ -26,7 +26,8 @@ SECTIONS = [part.split("\n")[0] for part in PAGE.split("\n## ") if "```python" i
 def test_the_snippet_trains(heading, monkeypatch, wandb):
     AcceleratorState._reset_state(reset_partial_state=True)
     monkeypatch.setitem(inspect.unwrap(gm.Session.__init__).__kwdefaults__, "poll_interval", 0.01)
-    module, loader = Module(), DataLoader(rows(40), 2)
+    module = Module()
+    loader = DataLoader(rows(40), 2)
     optimizer = module.configure_optimizers()
 
     names = {
@@ -56,7 +57,7 @@ def test_the_declared_minimum_is_the_tested_one():
     project = tomllib.loads((kit.ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
     wanted = {*extras["transformers"], *extras["lightning"]} - {"gradientmail[torch]"}
-    declared = [each.split(">=") for each in wanted]
+    declared = [requirement.split(">=") for requirement in wanted]
     declared += re.findall(r"(\w+) (\d+\.\d+)", PAGE.split("## Versions")[1])
     assert {name for name, version in declared if pins[name] != f"{version}.0"} <= {"torch"}
 

@@ -14,13 +14,16 @@ import gradientmail as gm
 LOCKSTEP = gm.DiLoCo(2, 1, overlap_steps=0)
 
 
-def test_lora_on_multihead_attention():
+def test_lora_on_multihead_attention_is_exchanged():
     def make():
         torch.manual_seed(0)
         layer = torch.nn.TransformerEncoderLayer(8, 2, 8, dropout=0.0)
         return peft.get_peft_model(layer, peft.LoraConfig(target_modules=["self_attn"]))
 
-    model, other, x, box = make(), make(), torch.randn(3, 2, 8), gm.MemoryMailbox()
+    model = make()
+    other = make()
+    x = torch.randn(3, 2, 8)
+    box = gm.MemoryMailbox()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with gm.Session(model, box, algorithm=LOCKSTEP, **QUICK) as session:
         for _ in range(4):
@@ -54,14 +57,15 @@ def attention(seed=0):
 
 
 def test_replaced_attention_weights_are_freed():
-    model, seen = attention(), []
+    model = attention()
+    seen = []
     with gm.Session(model, gm.MemoryMailbox(), algorithm=LOCKSTEP, **QUICK) as session:
         for _ in range(5):
             seen.append(weakref.ref(model.self_attn.base_layer.in_proj_weight))
             model(torch.randn(3, 2, 32))
             session.step(samples=2)
         gc.collect()
-        assert sum(one() is not None for one in seen) == 0
+        assert sum(reference() is not None for reference in seen) == 0
 
 
 def test_an_unfrozen_attention_weight_is_still_noticed():

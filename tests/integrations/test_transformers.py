@@ -258,7 +258,8 @@ def test_a_rerun_cell_ends_the_session_of_the_interrupted_trainer():
 
 def test_a_short_training_with_default_options_is_not_dropped():
     trained(GradientMailCallback(RUN, poll_interval=0.01), max_steps=2)
-    before, after = weights(language_model()), commit(language_model())
+    before = weights(language_model())
+    after = commit(language_model())
     assert not any(torch.equal(before[name], after[name]) for name in before)
 
 
@@ -291,7 +292,7 @@ def test_wrong_options_are_refused_before_the_training():
 
 
 @pytest.mark.parametrize("kind", ["SFT", "DPO", "GRPO"])
-def test_trainers_of_trl(kind, steps):
+def test_the_trainers_of_trl_commit_rounds_and_count_their_samples(kind, steps):
     import trl
 
     def reward(completions, **_):
@@ -348,7 +349,7 @@ def test_the_model_decides_the_merge_whatever_the_trainer(trainer, adapts, kind)
     assert json.loads(Path(RUN, "manifest.json").read_bytes())["algorithm"]["merge"]["kind"] == kind
 
 
-def test_an_old_accelerate_whose_eval_needs_a_schedule_free_optimizer(monkeypatch):
+def test_an_old_accelerate_whose_eval_needs_a_schedule_free_optimizer_works(monkeypatch):
     wrapper = "accelerate.optimizer.AcceleratedOptimizer"
     monkeypatch.setattr(f"{wrapper}.eval", lambda self: self.optimizer.eval())  # as in 0.33
     trainer = trainer_with(GradientMailCallback(RUN, **LOCKSTEP))

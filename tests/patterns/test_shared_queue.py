@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 from tests.patterns.waiting import keys, no_threads_left, started, threads, until
@@ -49,8 +49,9 @@ def holder(box: gm.Mailbox, unit: str) -> str:
     return bytes(asyncio.run(box.get(f"units/{unit}")) or b"").decode()
 
 
-def test_one_node_gets_all_in_the_order_of_the_mapping() -> None:
-    box, loaded_on = gm.MemoryMailbox(), set[str]()
+def test_a_lone_node_gets_all_units_in_the_order_of_the_mapping() -> None:
+    box = gm.MemoryMailbox()
+    loaded_on = set[str]()
 
     def load(path: str) -> str:
         loaded_on.add(threading.current_thread().name)
@@ -81,8 +82,9 @@ def test_each_unit_goes_to_one_of_many_nodes() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_one_winner_of_each_unit_over_bad_links_under_virtual_time(seed: int) -> None:
-    """Whatever answers are lost: the claim that is there is the one that its node knows of."""
+@pytest.mark.one_case
+def test_each_unit_has_one_winner_over_bad_links(seed: int) -> None:
+    """Whichever answers are lost, the node of the stored claim knows that it has won."""
     print("seed", seed)
     store = SimulatedStore(seed=seed)
 
@@ -108,7 +110,8 @@ def test_one_winner_of_each_unit_over_bad_links_under_virtual_time(seed: int) ->
 @pytest.mark.parametrize("taken", [False, True])
 def test_a_lost_answer_loses_no_unit(strike: Any, operation: Any, taken: bool) -> None:
     async def main() -> bool:
-        inner, clock = gm.MemoryMailbox(), VirtualClock()
+        inner = gm.MemoryMailbox()
+        clock = VirtualClock()
         if taken:
             await inner.put_if_absent("units/u", b"other")
         faulty = FaultyMailbox(inner, fail_nth(1, strike, operation))
@@ -149,8 +152,10 @@ def test_a_restarted_node_gets_its_own_units_again_and_no_others() -> None:
 
 
 @pytest.mark.parametrize("prefetch", [1, 3])
-def test_so_many_units_are_claimed_ahead_and_no_more(prefetch: int) -> None:
-    box, loading, most = gm.MemoryMailbox(), 0, 0
+def test_prefetching_claims_no_more_units_than_asked_for(prefetch: int) -> None:
+    box = gm.MemoryMailbox()
+    loading = 0
+    most = 0
 
     def load(value: int) -> int:
         nonlocal loading, most
@@ -172,7 +177,7 @@ def test_so_many_units_are_claimed_ahead_and_no_more(prefetch: int) -> None:
 # Failures
 
 
-def test_a_loaders_failure_comes_after_the_items_before_it_and_again() -> None:
+def test_a_loaders_failure_is_raised_after_the_earlier_items_and_on_every_later_call() -> None:
     def load(value: int) -> int:
         if value == 2:
             raise OSError("shard 2 cannot be read")
@@ -247,7 +252,8 @@ class Boom(Exception):
 
 @pytest.mark.parametrize("error", [None, Boom()])
 def test_leaving_in_the_middle_ends_the_threads(error: Exception | None) -> None:
-    box, raised = gm.MemoryMailbox(), None
+    box = gm.MemoryMailbox()
+    raised = None
     queue = sharing(box, count=1000, prefetch=2)
     try:
         with queue as items:
@@ -267,7 +273,7 @@ def test_leaving_in_the_middle_ends_the_threads(error: Exception | None) -> None
 
 
 @pytest.mark.parametrize("operation", ["put_if_absent", "get"])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_store_that_does_not_answer_holds_nobody_up(operation: str) -> None:
     class Hangs(WrappedMailbox):
         reached = False
@@ -288,23 +294,24 @@ def test_a_store_that_does_not_answer_holds_nobody_up(operation: str) -> None:
 
 
 def test_a_loader_under_way_is_waited_for_and_its_item_dropped() -> None:
-    go, loading = threading.Event(), threading.Event()
+    release = threading.Event()
+    loading = threading.Event()
 
     def load(value: int) -> int:
         loading.set()
-        go.wait(90)
+        release.wait(90)
         return value
 
     box = gm.MemoryMailbox()
     with sharing(box, load=load) as items:
         loading.wait(90)
-        started(lambda: next(items)).add_done_callback(lambda _: go.set())  # once it is closed
+        started(lambda: next(items)).add_done_callback(lambda _: release.set())  # once it is closed
     until(lambda: not threads())
     assert len(keys(box, "units/")) == 1
 
 
 def test_closing_races_with_claiming() -> None:
-    """At whatever moment it comes, nothing hangs and no coroutine is left behind."""
+    """Whenever the queue is closed, nothing hangs and no coroutine is left behind."""
     for turn in range(60):
         with sharing(gm.MemoryMailbox(), count=400, prefetch=400):
             threading.Event().wait(turn * 2e-4)
@@ -314,7 +321,7 @@ def test_closing_races_with_claiming() -> None:
 # Use
 
 
-def test_it_is_read_inside_its_block_and_serves_once() -> None:
+def test_a_queue_is_read_only_inside_its_block_and_entered_only_once() -> None:
     queue = sharing(gm.MemoryMailbox())
     with pytest.raises(RuntimeError, match="inside its `with` block"):
         next(queue)
@@ -349,12 +356,12 @@ def test_a_bad_argument_is_named(changes: dict[str, Any], kind: type[Exception],
     assert keys(box) == []
 
 
-def test_no_units_are_no_error() -> None:
+def test_an_empty_queue_is_no_error() -> None:
     with sharing(gm.MemoryMailbox(), count=0) as items:
         assert list(items) == []
 
 
-def test_inside_a_running_loop_with_a_loader_that_runs_one() -> None:
+def test_a_queue_works_inside_an_event_loop_with_a_loader_that_runs_its_own() -> None:
     async def ask(value: int) -> int:
         await asyncio.sleep(0)
         return value
@@ -391,6 +398,7 @@ FORKED = textwrap.dedent(
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.full_size
 def test_a_forked_child_is_told_and_ends() -> None:
     program = [sys.executable, "-W", "ignore", "-c", FORKED]
     done = subprocess.run(program, capture_output=True, text=True, timeout=110, check=True)
@@ -416,7 +424,8 @@ PROGRAM = textwrap.dedent(
 )
 
 
-def test_processes_over_a_folder_one_killed_and_started_again(tmp_path: Path) -> None:
+@pytest.mark.full_size
+def test_processes_finish_every_unit_although_one_is_killed_and_restarted(tmp_path: Path) -> None:
     """Each unit is done by one learner id; by the killed one perhaps twice."""
 
     def start(learner: str, pause: float) -> subprocess.Popen[str]:
@@ -440,7 +449,7 @@ def test_processes_over_a_folder_one_killed_and_started_again(tmp_path: Path) ->
     assert got[0][:3] == ["0", "1", "2"]
 
 
-def test_a_claim_far_too_large_is_another_s_and_never_read(tmp_path: Path) -> None:
+def test_an_oversized_claim_counts_as_another_nodes_and_is_never_read(tmp_path: Path) -> None:
     (tmp_path / "units").mkdir()
     with (tmp_path / "units" / "u1").open("wb") as file:
         os.truncate(file.fileno(), 2**42)  # sparse: reading it would take all memory
@@ -450,18 +459,19 @@ def test_a_claim_far_too_large_is_another_s_and_never_read(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("claimed_by", ["this version", "version 0.1.0"])
-def test_a_unit_is_one_however_two_systems_spell_it(claimed_by: str) -> None:
+def test_two_unicode_spellings_of_an_id_are_the_same_unit(claimed_by: str) -> None:
     """An umlaut is one character or two; version 0.1.0 claimed a unit as it was spelled."""
-    one, two = (unicodedata.normalize(form, "größe") for form in ("NFC", "NFD"))
+    composed, decomposed = (unicodedata.normalize(form, "größe") for form in ("NFC", "NFD"))
 
     async def main() -> None:
-        box, clock = gm.MemoryMailbox(), VirtualClock()
+        box = gm.MemoryMailbox()
+        clock = VirtualClock()
         if claimed_by == "this version":
-            assert await claim_unit(box, clock, one, "a")
+            assert await claim_unit(box, clock, composed, "a")
         else:
-            assert await box.put_if_absent(f"units/{two}", b"a")
-        assert not await claim_unit(box, clock, two, "b")
-        assert await claim_unit(box, clock, two, "a")
+            assert await box.put_if_absent(f"units/{decomposed}", b"a")
+        assert not await claim_unit(box, clock, decomposed, "b")
+        assert await claim_unit(box, clock, decomposed, "a")
 
     run_virtual(main)
 
@@ -485,7 +495,9 @@ def test_an_id_that_is_too_long_for_a_folder_is_refused(unit: str, tmp_path: Pat
 
 def test_a_late_node_skips_taken_units_with_parallel_reads() -> None:
     class Counting(WrappedMailbox):
-        calls, running, in_turn = Counter[str](), 0, 0
+        calls: ClassVar[Counter[str]] = Counter()
+        running = 0
+        in_turn = 0
 
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
             self.calls[call.operation] += 1
@@ -495,7 +507,8 @@ def test_a_late_node_skips_taken_units_with_parallel_reads() -> None:
             self.running -= 1
             return await act()
 
-    box, units = gm.MemoryMailbox(), {f"u{number}": number for number in range(1000)}
+    box = gm.MemoryMailbox()
+    units = {f"u{number}": number for number in range(1000)}
 
     async def claim() -> None:
         for number in {*range(998)} - {700}:

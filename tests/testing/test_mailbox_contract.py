@@ -102,7 +102,8 @@ class ListsLate(MemoryMailbox):
         self._seen: Sequence[str] = ()
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        seen, self._seen = self._seen, await super().list("")
+        seen = self._seen
+        self._seen = await super().list("")
         return [key for key in seen if key.startswith(prefix) and key > after]
 
 
@@ -174,8 +175,10 @@ def failures(make: type[MemoryMailbox]) -> Iterator[str]:
     """The names of the tests that a mailbox fails; the random one, which searches long, last."""
     suite = MailboxContract()
     suite.examples = 10
-    tests = [each for each in inspect.getmembers(suite, inspect.ismethod) if "test_" in each[0]]
-    for name, test in sorted(tests, key=lambda each: "dictionary" in each[0]):
+    tests = [
+        member for member in inspect.getmembers(suite, inspect.ismethod) if "test_" in member[0]
+    ]
+    for name, test in sorted(tests, key=lambda member: "dictionary" in member[0]):
         for key in REFUSED_KEYS if name == "test_refused_keys" else (None,):
             mailbox = make()
 
@@ -189,10 +192,11 @@ def failures(make: type[MemoryMailbox]) -> Iterator[str]:
                 yield name
 
 
-def test_a_right_one_passes() -> None:
+def test_the_suite_passes_a_correct_mailbox() -> None:
     assert list(failures(MemoryMailbox)) == []
 
 
 @pytest.mark.parametrize("broken", BROKEN)
-def test_a_wrong_one_is_found(broken: type[MemoryMailbox]) -> None:
+@pytest.mark.one_case
+def test_the_suite_fails_a_broken_mailbox(broken: type[MemoryMailbox]) -> None:
     assert next(failures(broken), None) is not None

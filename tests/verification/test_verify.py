@@ -228,17 +228,17 @@ DAMAGES: list[tuple[Callable[[Objects], None], str]] = [
 
 
 @pytest.mark.parametrize(("damage", "invariant"), DAMAGES, ids=lambda x: getattr(x, "__name__", x))
-def test_each_damage_is_told_by_its_invariant(
+def test_each_damage_is_reported_under_its_invariant(
     live: Objects, damage: Callable[[Objects], None], invariant: str
 ) -> None:
     objects = dict(live)
     damage(objects)
-    told = {one.invariant for one in checked(objects).violations}
+    told = {violation.invariant for violation in checked(objects).violations}
     assert told == {invariant}
 
 
 def test_processes_killed_one_after_the_other_may_leave_a_beat_each(live: Objects) -> None:
-    """Before they could delete the one before: a learner that is restarted often is no fault."""
+    """Each was killed before it could delete the previous beat. Frequent restarts are no fault."""
     objects = dict(live)
     pile_up_beats(objects, 8)
     assert checked(objects).holds
@@ -289,10 +289,15 @@ def leave_a_contribution_out(objects: Objects) -> None:
         (change_a_cosine, "participants"),
     ],
 )
-def test_what_the_deltas_show(run: str, damage: Callable[[Objects], None], invariant: str) -> None:
+@pytest.mark.one_case
+def test_damage_that_only_the_deltas_reveal_is_reported(
+    run: str, damage: Callable[[Objects], None], invariant: str
+) -> None:
     objects = recorded(run, "**/*.*")
     damage(objects)
-    assert invariant in {one.invariant for one in checked(objects, swept=False).violations}
+    assert invariant in {
+        violation.invariant for violation in checked(objects, swept=False).violations
+    }
 
 
 def change_an_update(objects: Objects) -> None:
@@ -317,7 +322,8 @@ def forget_an_update(objects: Objects) -> None:
     for name, slot in update.slots.items():
         if name.endswith(".scale"):
             buffer[slot.start : slot.stop] = b"\x7f" * slot.nbytes
-    theta, zeros = objects[before["key"]], bytes(compress(update, buffer, memory))
+    theta = objects[before["key"]]
+    zeros = bytes(compress(update, buffer, memory))
     replace_payload(objects, last, "theta", theta)
     sha256 = hashlib.sha256(zeros).hexdigest()
     ref = record_of(objects, last)["update"]["payload"]
@@ -329,14 +335,17 @@ def forget_an_update(objects: Objects) -> None:
 
 
 @pytest.mark.parametrize("damage", [change_an_update, drop_an_update, forget_an_update])
+@pytest.mark.one_case
 def test_an_update_leads_to_theta(damage: Callable[[Objects], None]) -> None:
     objects = recorded("bf16-f4-zstd", "**/*.*")
     damage(objects)
-    assert {one.invariant for one in checked(objects, swept=False).violations} == {"theta"}
+    assert {violation.invariant for violation in checked(objects, swept=False).violations} == {
+        "theta"
+    }
 
 
 def test_the_digest_of_the_oldest_theta_that_is_kept_is_compared_too() -> None:
-    """What it was made of is swept."""
+    """The payloads that it was computed from have been swept."""
     whole = recorded("bf16-f4-zstd", "**/*.*")
     gone = ("snapshots/", "claims/", "blobs/snapshots/")
     gone += tuple(f"blobs/rounds/{number:010d}/" for number in (0, 1))
@@ -344,7 +353,7 @@ def test_the_digest_of_the_oldest_theta_that_is_kept_is_compared_too() -> None:
     assert checked(objects).violations == ()
     update = record_of(objects, 2)["update"]
     rewrite(objects, 2, update=update | {"theta_digest": "0" * 64})
-    assert {one.invariant for one in checked(objects).violations} == {"theta"}
+    assert {violation.invariant for violation in checked(objects).violations} == {"theta"}
 
 
 def test_snapshots_of_the_open_round_need_their_payloads(live: Objects) -> None:
@@ -360,7 +369,7 @@ def test_snapshots_of_the_open_round_need_their_payloads(live: Objects) -> None:
     assert violation.invariant in INVARIANTS
 
 
-def test_strays_are_named_and_no_violation(live: Objects) -> None:
+def test_stray_objects_are_named_but_are_no_violation(live: Objects) -> None:
     strays = {
         "rounds/notes.txt": b"x",
         ".DS_Store": b"x",
@@ -381,6 +390,7 @@ class Scalars(torch.nn.Module):
 
 
 @pytest.mark.parametrize("version", ["this one", "0.1.0"])
+@pytest.mark.one_case
 def test_either_merge_of_one_element_holds(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Version 0.1.0 let the heavier learner decide alone, and may have closed any round."""
     if version == "0.1.0":

@@ -42,7 +42,8 @@ def test_a_request_that_obstore_repeats_keeps_its_condition(google):
 
 @only_google
 def test_a_store_that_overwrites_gets_no_record(url, google):
-    google.has_preconditions, box = False, gm.open_mailbox(url)
+    google.has_preconditions = False
+    box = gm.open_mailbox(url)
     for _ in range(2):
         with pytest.raises(MailboxRefused, match="overwrites"):
             put(box, "record", b"x")
@@ -52,11 +53,14 @@ def test_a_store_that_overwrites_gets_no_record(url, google):
 @pytest.mark.parametrize(
     ("fault", "error"),
     [
-        *((Fault("answer", one), MailboxUnavailable) for one in (401, 408, 409, 429, 500, 503)),
-        *((Fault("answer", one), MailboxRefused) for one in (400, 403, 404, 501)),
+        *(
+            (Fault("answer", status), MailboxUnavailable)
+            for status in (401, 408, 409, 429, 500, 503)
+        ),
+        *((Fault("answer", status), MailboxRefused) for status in (400, 403, 404, 501)),
         (Fault("drop before"), MailboxUnavailable),
     ],
-    ids=lambda one: f"{one.kind} {one.status}" if isinstance(one, Fault) else "",
+    ids=lambda value: f"{value.kind} {value.status}" if isinstance(value, Fault) else "",
 )
 @pytest.mark.each_value
 def test_every_operation_tells_an_outage_from_a_refusal(box, proxy, fault, error):
@@ -102,7 +106,8 @@ def test_a_silent_store_is_unavailable(url_at, proxy, monkeypatch):
 def test_an_unanswered_upload_ends_and_the_next_one_may_take_longer(url_at, proxy, monkeypatch):
     monkeypatch.setattr(bucket, "UPLOAD_SECONDS", (0.2, 600))
     monkeypatch.setattr(bucket, "UPLOAD_RETRIES", 0)
-    box, (key, data) = gm.open_mailbox(url_at(proxy.endpoint)), payload(2**17)
+    box = gm.open_mailbox(url_at(proxy.endpoint))
+    key, data = payload(2**17)
     assert put(box, "first", b"")
     proxy.decide = always(Fault("delay", seconds=600))
     with pytest.raises(MailboxUnavailable):
@@ -115,7 +120,9 @@ def test_a_large_payload_travels_in_parts_and_outlasts_a_failed_one(box, proxy, 
     key, data = large
     proxy.decide = first(1, Fault("answer", 503), "PUT")
     assert put(box, key, data)
-    parts = [one for one in proxy.requests if "partNumber=" in one or "blockid=" in one]
+    parts = [
+        request for request in proxy.requests if "partNumber=" in request or "blockid=" in request
+    ]
     assert len(parts) == 4 + 1
     proxy.requests.clear()
     assert get(box, key) == data
@@ -132,7 +139,7 @@ def test_a_large_record_is_created_once(box, large):
     assert get(box, "record") == bodies[won.index(True)]
 
 
-def test_a_writer_that_another_overtakes_with_the_same_payload_has_lost(box, url, proxy, large):
+def test_a_writer_loses_if_another_stores_the_same_payload_first(box, url, proxy, large):
     def decide(request):
         if "blocklist" in request.path or (request.method == "POST" and "uploadId" in request.path):
             with ThreadPoolExecutor(1) as pool:
@@ -159,7 +166,7 @@ def test_a_broken_download_goes_on_in_the_callers_buffer(box, proxy, large):
     assert len(proxy.requests) == 1
 
 
-def test_a_damaged_payload_can_be_told(box):
+def test_an_empty_payload_is_read_and_an_oversized_one_is_refused(box):
     key, data = payload(100_000)
     assert put(box, key, b"")
     assert get(box, key) == b""
@@ -171,8 +178,10 @@ def test_a_damaged_payload_can_be_told(box):
 @only_google
 def test_a_cancelled_upload_leaves_nothing(url_at, proxy, google, large):
     box = gm.CloudMailbox(cloud_address(url_at(proxy.endpoint)), max_concurrency=1)
-    key, data = large[0], bytearray(large[1])
-    begun, changed = threading.Event(), threading.Event()
+    key = large[0]
+    data = bytearray(large[1])
+    begun = threading.Event()
+    changed = threading.Event()
 
     def decide(request):
         if "partNumber" in request.path:
@@ -196,7 +205,9 @@ def test_a_cancelled_upload_leaves_nothing(url_at, proxy, google, large):
 @only_google
 @pytest.mark.usefixtures("large")
 def test_uploads_share_one_limit_of_parts(box, proxy):
-    held, at_once, two_have_met = [], [], asyncio.Event()
+    held = []
+    at_once = []
+    two_have_met = asyncio.Event()
 
     async def hold():
         await two_have_met.wait()

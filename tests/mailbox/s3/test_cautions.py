@@ -56,7 +56,8 @@ OTHER_UPLOADS = ["datasets/corpus.tar", "blobs/model.safetensors", f"cache/{PAYL
 @pytest.mark.parametrize("is_old", [True, False])
 def test_the_first_put_removes_only_old_leftovers_of_nodes(proxy, prefix, monkeypatch, is_old):
     monkeypatch.setattr(probe, "OLD", timedelta(days=-1 if is_old else 36_500))
-    s3, base = servers.client(proxy.upstream), f"{prefix}/"
+    s3 = servers.client(proxy.upstream)
+    base = f"{prefix}/"
     for key in OUR_UPLOADS + OTHER_UPLOADS:
         s3.create_multipart_upload(Bucket=BUCKET, Key=base + key)
     for key in ".tmp/create-once-0123456789abcdef", ".tmp/notes.txt":
@@ -65,7 +66,7 @@ def test_the_first_put_removes_only_old_leftovers_of_nodes(proxy, prefix, monkey
     wait_for(proxy, *(("DELETE", "0123456789abcdef") if is_old else ("GET", "list-type=2")))
     uploads = s3.list_multipart_uploads(Bucket=BUCKET, Prefix=base)["Uploads"]
     kept = OTHER_UPLOADS if is_old else OTHER_UPLOADS + OUR_UPLOADS
-    assert {one["Key"].removeprefix(base) for one in uploads} == set(kept)
+    assert {upload["Key"].removeprefix(base) for upload in uploads} == set(kept)
     assert s3.list_objects_v2(Bucket=BUCKET, Prefix=f"{base}.tmp/")["KeyCount"] == 2 - is_old
 
 

@@ -52,6 +52,7 @@ def test_a_refusal_quotes_the_store(box, proxy):
 
 
 @pytest.mark.parametrize("kind", ["drop before", "drop after", "reset", "truncate"])
+@pytest.mark.one_case
 def test_a_connection_that_breaks_is_an_outage(kind, box, proxy):
     for call in CALLS[1:3]:
         proxy.decide = first(1, Fault(kind))
@@ -82,7 +83,7 @@ def test_a_write_whose_answer_was_lost_is_recognized(box, proxy):
 
 
 @pytest.mark.parametrize(("status", "code"), [(409, "ConditionalRequestConflict"), (429, "Many")])
-def test_a_put_that_meets_another_is_decided(box, proxy, status, code):
+def test_a_put_that_conflicts_with_another_wins_loses_or_is_unavailable(box, proxy, status, code):
     proxy.decide = first(1, Fault("answer", status, code), "PUT")
     assert put(box, "new", b"1") is True
     proxy.decide = always(Fault("answer", status, code), "PUT")
@@ -106,6 +107,7 @@ FOREIGN = {
 
 
 @pytest.mark.parametrize("name", FOREIGN)
+@pytest.mark.one_case
 def test_a_proxys_answer_is_refused_at_first_and_an_outage_later(box, proxy, prefix, name):
     proxy.decide = always(FOREIGN[name])
     with pytest.raises(MailboxRefused, match="Check the endpoint") as caught:
@@ -131,7 +133,7 @@ def test_an_error_with_status_200_is_no_empty_listing(box, proxy):
         keys(box)
 
 
-def test_an_object_may_hold_a_page(box):
+def test_an_object_may_contain_a_web_page(box):
     assert put(box, "page.html", PAGE.encode())
     assert get(box, "page.html") == PAGE.encode()
 
@@ -192,7 +194,8 @@ def test_a_store_may_take_only_one_write_a_second_to_a_key(proxy, prefix, monkey
     def decide(request):
         if request.method != "PUT":
             return None
-        before, written[request.path] = written.get(request.path, -1.0), time.monotonic()
+        before = written.get(request.path, -1.0)
+        written[request.path] = time.monotonic()
         return Fault("answer", 429, "TooManyRequests") if time.monotonic() < before + 1 else None
 
     proxy.decide = decide

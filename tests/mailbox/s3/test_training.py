@@ -46,7 +46,9 @@ class Trainer:
         self.goal = 10**9
         self.error: BaseException | None = None
         self.model = torch.nn.Linear(20, 10)
-        self.box, self.learner, self.joined = box, learner, joined
+        self.box = box
+        self.learner = learner
+        self.joined = joined
         self.thread = threading.Thread(target=self._run, daemon=True)
         self.seen = -1
 
@@ -128,15 +130,17 @@ def run_two(
 
 
 def check_run(upstream: str, prefix: str, folder: Path) -> int:
-    """From the first round to the last that both were there, each has what both did; how many."""
+    """Check that no round lacks a node while both were there. Returns how many have both."""
     fleet = Fleet(folder, f"{upstream}/tests/{prefix}")
     fleet.mirror()
     records = check_folder(fleet.root)
-    learners = [[one["learner"] for one in record["participants"]] for record in records]
-    both = [number for number, names in enumerate(learners) if names == ["a", "bb"]]
-    assert both == list(range(both[0], both[-1] + 1))  # before and after, one was alone
+    learners = [
+        [participant["learner"] for participant in record["participants"]] for record in records
+    ]
+    shared = [number for number, names in enumerate(learners) if names == ["a", "bb"]]
+    assert shared == list(range(shared[0], shared[-1] + 1))  # before and after, one was alone
     assert [record["rejected"] for record in records] == [[]] * len(records)
-    return len(both)
+    return len(shared)
 
 
 def through_faults(
@@ -162,21 +166,21 @@ def through_faults(
                 trainer.until(lambda: set(proxy.struck) == {*BREAKS, "answer"})
 
         trainers = run_two(proxy, prefix, wait)
-    both = check_run(moto, prefix, folder)
-    assert both >= rounds // 2
+    shared = check_run(moto, prefix, folder)
+    assert shared >= rounds // 2
     steps = [trainer.steps for trainer in trainers]
-    print(f"{len(proxy.requests)} requests, {dict(proxy.struck)}; {both} rounds, {steps} steps")
+    print(f"{len(proxy.requests)} requests, {dict(proxy.struck)}; {shared} rounds, {steps} steps")
 
 
 @pytest.mark.full_size
-def test_two_nodes_lose_nothing(moto: str, prefix: str, tmp_path: Path) -> None:
+def test_two_nodes_lose_no_step_to_random_faults(moto: str, prefix: str, tmp_path: Path) -> None:
     through_faults(moto, prefix, tmp_path, seed=1, rounds=12, probability=0.15)
 
 
 @pytest.mark.full_size
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_two_nodes_lose_nothing_for_longer(
+def test_two_nodes_lose_no_step_to_random_faults_in_a_longer_run(
     moto: str, prefix: str, tmp_path: Path, fault_seconds: float
 ) -> None:
     through_faults(
@@ -185,7 +189,7 @@ def test_two_nodes_lose_nothing_for_longer(
 
 
 @pytest.mark.timeout(600)
-def test_a_store_that_goes_away_stops_nothing(
+def test_an_outage_does_not_stop_the_training(
     moto: str, prefix: str, tmp_path: Path, outage_seconds: float
 ) -> None:
     with FaultProxy(moto) as proxy:
@@ -207,14 +211,15 @@ def test_a_store_that_goes_away_stops_nothing(
 
             proxy.decide = note
             proxy.start()
-            back, seen = time.monotonic(), max(trainer.seen for trainer in trainers)
+            back = time.monotonic()
+            seen = max(trainer.seen for trainer in trainers)
             for trainer in trainers:
                 trainer.until(lambda t=trainer: t.seen > seen)  # type: ignore[misc]
                 print(f"{trainer.learner}: {time.monotonic() - back:.1f} s until its next round")
                 print(f"  {asked[0] - back:.1f} s until the first request")
                 # What waits tries again once, and that succeeds: nobody is told of a failure again,
                 # but for what was on its way when the store came back.
-                told = [event.retry_seconds for at, event in trainer.failures if at <= back]
+                told = [event.retry_seconds for moment, event in trainer.failures if moment <= back]
                 assert len(trainer.failures) - len(told) <= 8
                 print(
                     f"  told {len(told)} times, the last waits:", *map("{:.1f} s".format, told[-6:])
@@ -224,10 +229,11 @@ def test_a_store_that_goes_away_stops_nothing(
     assert check_run(moto, prefix, tmp_path) >= 3
 
 
-def test_what_is_refused_in_the_middle_is_told_and_stops_nobody(
+@pytest.mark.full_size
+def test_a_refusal_during_the_run_is_reported_and_stops_no_node(
     moto: str, prefix: str, tmp_path: Path
 ) -> None:
-    """Rights that were taken away, say: words that say what to do, and on when they are back."""
+    """Rights are revoked. The nodes say what to do, and go on when the rights are back."""
     with FaultProxy(moto) as proxy:
 
         def refused(trainers: list[Trainer]) -> None:
@@ -260,7 +266,10 @@ def test_what_is_refused_in_the_middle_is_told_and_stops_nobody(
     ],
     ids=lambda value: value.code if isinstance(value, Fault) else "",
 )
-def test_who_cannot_join_is_told_at_once(fault: Fault, words: str, moto: str, prefix: str) -> None:
+@pytest.mark.one_case
+def test_a_node_that_cannot_join_fails_at_once(
+    fault: Fault, words: str, moto: str, prefix: str
+) -> None:
     with FaultProxy(moto) as proxy:
         proxy.decide = lambda _: fault
         with pytest.raises(gm.MailboxRefused, match=words):
@@ -273,9 +282,9 @@ def test_who_cannot_join_is_told_at_once(fault: Fault, words: str, moto: str, pr
         assert len(proxy.requests) <= 12
 
 
-def test_a_wrong_bucket_is_said_once(moto: str, caplog: pytest.LogCaptureFixture) -> None:
-    """By the exception alone: there is nothing to leave."""
+def test_a_wrong_bucket_is_reported_once(moto: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Only the exception reports it, since the node has no run to leave."""
     box = gm.open_mailbox(f"s3://no-such-bucket/p?endpoint={moto}&region=us-east-1")
     with pytest.raises(gm.MailboxRefused, match="check the name, the endpoint and the region"):
         gm.Session(torch.nn.Linear(2, 1), algorithm=ALGORITHM, mailbox=box)
-    assert [one.message for one in caplog.records if one.name == "gradientmail"] == []
+    assert [record.message for record in caplog.records if record.name == "gradientmail"] == []

@@ -58,6 +58,7 @@ def test_a_server_that_checks_signatures_takes_every_size(seaweedfs, prefix, che
         (Fault("drop after"), ["POST", "uploadId"], 0),
     ],
 )
+@pytest.mark.one_case
 def test_an_upload_repeats_only_the_request_that_failed(box, proxy, large, fault, words, again):
     proxy.decide = first(3, fault, *words)
     assert put(box, *large) is True
@@ -66,7 +67,8 @@ def test_an_upload_repeats_only_the_request_that_failed(box, proxy, large, fault
 
 
 def test_a_failed_upload_leaves_nothing(box, proxy, prefix, large):
-    lost, busy = always(Fault("drop before"), "partNumber=3"), first(2, BUSY, "DELETE")
+    lost = always(Fault("drop before"), "partNumber=3")
+    busy = first(2, BUSY, "DELETE")
     proxy.decide = lambda request: lost(request) or busy(request)
     with pytest.raises(MailboxUnavailable):
         put(box, *large)
@@ -97,6 +99,7 @@ def test_an_upload_that_the_store_has_forgotten_is_no_success(box, proxy, large)
 
 
 @pytest.mark.parametrize("words", [["partNumber"], ["POST", "uploadId"]])
+@pytest.mark.full_size
 def test_a_payload_goes_whole_if_a_policy_denies_parts(box, proxy, large, words):
     proxy.decide = always(Fault("answer", 403, "AccessDenied"), *words)
     for key, data in large, payload(len(large[1]) + 1):
@@ -124,7 +127,7 @@ def test_an_upload_that_waits_in_a_proxy_gets_more_time(box, proxy, monkeypatch)
     assert put(box, "two", bytes(100_000))
 
 
-def test_the_callers_buffer_is_let_go(box, large):
+def test_the_callers_buffer_is_released(box, large):
     for key, data in payload(100_000), large:
         buffer = bytearray(data)
         assert put(box, key, buffer)
@@ -132,7 +135,8 @@ def test_the_callers_buffer_is_let_go(box, large):
 
 
 def test_a_download_goes_on_where_it_broke(box, proxy, large, part_bytes):
-    (key, data), last = large, f"bytes={2 * part_bytes}-"
+    key, data = large
+    last = f"bytes={2 * part_bytes}-"
     put(box, key, data)
     proxy.decide = always(Fault("truncate"), last)
 
@@ -150,9 +154,11 @@ def test_a_download_goes_on_where_it_broke(box, proxy, large, part_bytes):
 
 
 @pytest.mark.parametrize("new", [b"\xff" * 3 * 2**20, b"short", None], ids=["same", "less", "none"])
+@pytest.mark.one_case
 def test_an_object_that_changes_between_ranges_is_not_mixed(box, proxy, prefix, part_bytes, new):
     put(box, "odd", bytes(3 * part_bytes))
-    s3, place = servers.client(proxy.upstream), {"Bucket": BUCKET, "Key": f"{prefix}/odd"}
+    s3 = servers.client(proxy.upstream)
+    place = {"Bucket": BUCKET, "Key": f"{prefix}/odd"}
 
     def decide(request):
         if not request.header("range").startswith("bytes=0-"):
@@ -164,7 +170,8 @@ def test_an_object_that_changes_between_ranges_is_not_mixed(box, proxy, prefix, 
 
 
 @pytest.mark.parametrize("span", ["bytes 1-4/5", "bytes 0-3/9", "bytes 0-8/9", "nonsense"])
-def test_another_range_than_was_asked_for_is_no_object(box, proxy, span):
+@pytest.mark.one_case
+def test_an_answer_with_the_wrong_range_is_not_accepted(box, proxy, span):
     headers = ('ETag: "1"', f"Content-Range: {span}")
     proxy.decide = always(Fault("answer", 206, headers=headers, body="abcd"))
     with pytest.raises(MailboxUnavailable):
@@ -178,7 +185,8 @@ def test_a_store_may_ignore_ranges(box, proxy, part_bytes):
 
 
 def test_a_transfer_adapts_to_a_limit_on_connections(box, large, monkeypatch):
-    request, only_one = bucket.Bucket.call, threading.Lock()
+    request = bucket.Bucket.call
+    only_one = threading.Lock()
 
     def limited(*arguments, **parameters):
         if not only_one.acquire(blocking=False):
@@ -210,7 +218,7 @@ def test_parts_cover_the_object_within_the_limits_of_s3():
         pieces = parts.cut(nbytes, width)
         assert len(pieces) <= 10_000
         assert (pieces[0][0], pieces[-1][1]) == (0, nbytes)
-        assert all(one[1] == other[0] for one, other in itertools.pairwise(pieces))
+        assert all(piece[1] == other[0] for piece, other in itertools.pairwise(pieces))
         lengths = {stop - start for start, stop in pieces[:-1]}
         assert len(lengths) <= 1  # some stores want parts of one size
         assert all(5 * 2**20 <= length <= 5 * 2**30 for length in lengths)
@@ -219,9 +227,11 @@ def test_parts_cover_the_object_within_the_limits_of_s3():
 
 
 @pytest.mark.parametrize("moment", range(4))
-def test_what_a_cancelled_caller_writes_is_in_no_whole_body(moment):
+def test_a_buffer_changed_after_a_cancellation_never_completes_a_body(moment):
     """The caller is cancelled when the chunk number ``moment`` has been read, but not yet sent."""
-    abandoned, data, sent = threading.Event(), bytearray(3 * CHUNK_BYTES + 1), b""
+    abandoned = threading.Event()
+    data = bytearray(3 * CHUNK_BYTES + 1)
+    sent = b""
     body = Body(memoryview(data), abandoned)
     try:
         for number in range(4):
@@ -237,7 +247,8 @@ def test_what_a_cancelled_caller_writes_is_in_no_whole_body(moment):
 
 
 def test_a_put_that_is_cancelled_after_its_headers_stores_nothing(seaweedfs, prefix):
-    box, abandoned = mailbox(seaweedfs, prefix), threading.Event()
+    box = mailbox(seaweedfs, prefix)
+    abandoned = threading.Event()
     abandoned.set()
     with pytest.raises(MailboxUnavailable):
         box._connections().bucket.put(f"{prefix}/a", Body(memoryview(bytes(100_000)), abandoned))

@@ -86,7 +86,8 @@ def test_apply_writes_in_place() -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
     objects = {name: (p, p.data_ptr(), p.stride()) for name, p in model.named_parameters()}
-    frozen, statistics = model.frozen.detach().clone(), model.statistics.clone()
+    frozen = model.frozen.detach().clone()
+    statistics = model.statistics.clone()
     target = moved(captured(parameters))
     parameters.apply(parameters.stage(target))
     for name, p in model.named_parameters():
@@ -99,7 +100,7 @@ def test_apply_writes_in_place() -> None:
 
 
 @pytest.mark.parametrize("mixing", [0.25, 0.5, 0.75])
-def test_apply_mixes(mixing: float) -> None:
+def test_apply_mixes_the_commit_with_the_local_values(mixing: float) -> None:
     model = Mixed()
     parameters = BACKEND.bind(model)
     before = captured(parameters)
@@ -112,7 +113,7 @@ def test_apply_mixes(mixing: float) -> None:
 
 
 def test_arrays_made_in_inference_mode_are_written_outside() -> None:
-    """Of a search without gradients, whose snapshot becomes a delta on another thread."""
+    """A search without gradients makes such arrays. Another thread turns them into a delta."""
     model = nn.Linear(4, 4)
     parameters = BACKEND.bind(model)
     with torch.inference_mode():
@@ -123,7 +124,8 @@ def test_arrays_made_in_inference_mode_are_written_outside() -> None:
 
 
 def test_ties_and_optimizer_state_survive() -> None:
-    first, second = nn.Linear(4, 4), nn.Linear(4, 4)
+    first = nn.Linear(4, 4)
+    second = nn.Linear(4, 4)
     second.weight = first.weight
     model = nn.Sequential(first, second)
     parameters = BACKEND.bind(model)
@@ -138,7 +140,7 @@ def test_ties_and_optimizer_state_survive() -> None:
     optimizer.step()
 
 
-def test_autograd_does_not_notice() -> None:
+def test_an_exchange_leaves_the_autograd_graph_valid() -> None:
     """A graph made before an exchange still runs backward after it, and so does a new one."""
     model = nn.Linear(3, 3)
     parameters = BACKEND.bind(model)
@@ -165,7 +167,7 @@ def test_a_model_that_was_moved_is_still_the_one_exchanged() -> None:
     assert torch.equal(model.weight.detach(), moved(arrays)["weight"])
 
 
-def test_a_model_of_another_dtype_since_is_an_error() -> None:
+def test_a_model_whose_dtype_changed_after_binding_is_an_error() -> None:
     model = nn.Linear(3, 3)
     parameters = BACKEND.bind(model)
     arrays = host_arrays(parameters)

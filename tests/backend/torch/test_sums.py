@@ -11,9 +11,10 @@ from gradientmail.runtime.pool import PIECE, SMALL
 BACKEND = TorchBackend()
 
 
-def test_products_outside_fp32_of_both_signs() -> None:
+def test_products_that_overflow_fp32_with_both_signs_are_summed_correctly() -> None:
     """In fp32, one piece is inf, and the next -inf."""
-    first, second = PIECE, 500_000
+    first = PIECE
+    second = 500_000
     x = torch.full((first + second,), 1e20)
     y = x.clone()
     y[first:] *= -1.0
@@ -25,8 +26,10 @@ def test_products_outside_fp32_of_both_signs() -> None:
 @pytest.mark.parametrize("count", [SMALL, SMALL + 5, 2**20])
 def test_rows_are_as_exact_as_stated(count: int) -> None:
     draw = torch.Generator().manual_seed(count)
-    x, y = torch.randn(count, generator=draw), torch.randn(count, generator=draw)
-    square, length = float(y.double().square().sum()), float(x.double().norm() * y.double().norm())
+    x = torch.randn(count, generator=draw)
+    y = torch.randn(count, generator=draw)
+    square = float(y.double().square().sum())
+    length = float(x.double().norm() * y.double().norm())
     dot = float(x.double() @ y.double())
     assert BACKEND.sum_of_squares(y) == pytest.approx(square, rel=1e-8, abs=0.0)
     assert BACKEND.dot_squares(x, y) == pytest.approx((dot, square), rel=1e-8, abs=1e-8 * length)
@@ -94,6 +97,7 @@ def formats(count: int) -> list[tuple[str, torch.Tensor, torch.Tensor]]:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("count", [1, SMALL - 1, SMALL + 5, PIECE + 300])
+@pytest.mark.one_case
 def test_the_bits_do_not_depend_on_the_number_of_threads(
     threads: None, count: int, dtype: torch.dtype
 ) -> None:
@@ -103,8 +107,8 @@ def test_the_bits_do_not_depend_on_the_number_of_threads(
     torch.set_num_threads(2)
     others, other_outs = everything(count, dtype)
     assert numbers == others
-    for one, other in zip(outs, other_outs, strict=True):
-        assert torch.equal(one.view(-1).view(torch.uint8), other.view(-1).view(torch.uint8))
+    for out, other in zip(outs, other_outs, strict=True):
+        assert torch.equal(out.view(-1).view(torch.uint8), other.view(-1).view(torch.uint8))
 
 
 @pytest.mark.parametrize("count", [20_000, SMALL - 1, SMALL, 100_003, 131_071])

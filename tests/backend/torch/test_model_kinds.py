@@ -102,9 +102,11 @@ WRAPPERS: dict[str, Callable[[nn.Module], Any]] = {
 
 @pytest.mark.usefixtures("gloo")
 @pytest.mark.filterwarnings("ignore")  # of compilers and process groups; not what is tested
+@pytest.mark.full_size
 def test_wrapped_and_plain_nodes_are_one_run() -> None:
     """One after the other, each trains on through its wrapper from where the last one left."""
-    box, seen = gm.MemoryMailbox(), -1
+    box = gm.MemoryMailbox()
+    seen = -1
     models = {name: net(i) for i, name in enumerate(WRAPPERS)}
     for name, wrap in WRAPPERS.items():
         wrapped = wrap(models[name])
@@ -122,7 +124,9 @@ def test_wrapped_and_plain_nodes_are_one_run() -> None:
     assert names(box) == ["0.bias", "0.weight", "2.bias", "2.weight"]
 
 
-def test_sharding_without_dtensors_is_refused_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sharding_without_dtensors_is_refused_with_a_reason(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """By stand-ins: the real ones ask for several processes, and one takes long to import."""
     where = "torch.distributed.fsdp.fully_sharded_data_parallel"
     sharding = type("FullyShardedDataParallel", (nn.Module,), {})
@@ -170,7 +174,8 @@ class Odd(nn.Module):
 
 
 def test_odd_parameters_are_exchanged_and_keep_their_form() -> None:
-    box, models = gm.MemoryMailbox(), [Odd(1), Odd(2)]
+    box = gm.MemoryMailbox()
+    models = [Odd(1), Odd(2)]
     forms = [{n: (p.data_ptr(), p.stride()) for n, p in m.named_parameters()} for m in models]
     frozen = [model.frozen.detach().clone() for model in models]
     ready = threading.Barrier(2)
@@ -211,14 +216,17 @@ class Adapted(nn.Module):
         super().__init__()
         torch.manual_seed(seed)
         self.base = nn.Linear(4, 3).requires_grad_(requires_grad=False)
-        self.down, self.up = nn.Linear(4, 2, bias=False), nn.Linear(2, 3, bias=False)
+        self.down = nn.Linear(4, 2, bias=False)
+        self.up = nn.Linear(2, 3, bias=False)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return self.base(x) + self.up(self.down(x))
 
 
 def test_only_the_adapter_is_exchanged() -> None:
-    box, model, other = gm.MemoryMailbox(), Adapted(0), Adapted(1)
+    box = gm.MemoryMailbox()
+    model = Adapted(0)
+    other = Adapted(1)
     base = other.base.weight.clone()
     with session(box, model) as joined:
         train(joined, stepper(model))
@@ -241,7 +249,8 @@ class Normed(nn.Module):
     def __init__(self, seed: int = 0) -> None:
         super().__init__()
         torch.manual_seed(seed)
-        self.first, self.last = nn.Linear(4, 8), nn.Linear(8, 3)
+        self.first = nn.Linear(4, 8)
+        self.last = nn.Linear(8, 3)
         self.norm: Any = nn.BatchNorm1d(8)
         self.mean: torch.Tensor
         self.register_buffer("mean", torch.zeros(()))
@@ -257,7 +266,9 @@ FLOATING = ("mean", "norm.running_mean", "norm.running_var")
 
 
 def test_buffers_stay_local_and_an_event_says_so_once() -> None:
-    box, model, heard = gm.MemoryMailbox(), Normed(), Events()
+    box = gm.MemoryMailbox()
+    model = Normed()
+    heard = Events()
     with session(box, model, callbacks=[heard]) as joined:
         train(joined, stepper(model), 4)
     (event,) = heard.of(events.BuffersStayLocal)
@@ -274,7 +285,9 @@ def test_buffers_stay_local_and_an_event_says_so_once() -> None:
 
 
 def test_averaged_buffers_are_part_of_the_run() -> None:
-    box, models, heard = gm.MemoryMailbox(), [Normed(1), Normed(2)], Events()
+    box = gm.MemoryMailbox()
+    models = [Normed(1), Normed(2)]
+    heard = Events()
     ready = threading.Barrier(2)
 
     def life(i: int) -> None:
@@ -306,7 +319,8 @@ RUNNING = ("running_mean", "running_var")
 
 def test_a_commit_holds_the_buffers_mean_however_large_the_outer_step() -> None:
     """Momentum would carry a variance that falls from 1 to 0.01 below zero."""
-    model, lowest = Normed(), [1.0]
+    model = Normed()
+    lowest = [1.0]
     algorithm = gm.DiLoCo(sync_every=4, fragments=1, in_flight=1, overlap_steps=0, outer_lr=1.0)
     with session(gm.MemoryMailbox(), model, algorithm=algorithm, buffers="average") as joined:
         for number in range(40):
@@ -320,8 +334,9 @@ def test_a_commit_holds_the_buffers_mean_however_large_the_outer_step() -> None:
     assert min(lowest) == pytest.approx(0.01)
 
 
-def test_the_option_is_one_of_the_whole_run() -> None:
-    with_buffers, without = gm.MemoryMailbox(), gm.MemoryMailbox()
+def test_averaging_buffers_is_an_option_of_the_whole_run() -> None:
+    with_buffers = gm.MemoryMailbox()
+    without = gm.MemoryMailbox()
     session(with_buffers, Normed(), buffers="average").close()
     session(without, Normed()).close()
     for call in (
@@ -349,8 +364,9 @@ class Root(nn.Module):
         return x * self.variance.sqrt()
 
 
-def test_a_commit_that_leads_to_nan_by_itself_is_told_as_that() -> None:
-    model, heard = Root(), Events()
+def test_a_commit_that_leads_to_nan_again_is_reported_as_a_repetition() -> None:
+    model = Root()
+    heard = Events()
     algorithm = gm.DiLoCo(sync_every=10, fragments=1, overlap_steps=0, momentum_warmup=0)
     with session(gm.MemoryMailbox(), model, algorithm=algorithm, callbacks=[heard]) as joined:
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
@@ -365,7 +381,7 @@ def test_a_commit_that_leads_to_nan_by_itself_is_told_as_that() -> None:
     assert [event.again for event in told[:3]] == [False, True, True]
 
 
-def test_a_model_whose_unknown_attributes_raise_a_key_error():
+def test_a_model_whose_unknown_attributes_raise_a_key_error_trains_and_aligns():
     class Configured(nn.Linear):
         def __getattr__(self, name):
             try:
@@ -373,7 +389,8 @@ def test_a_model_whose_unknown_attributes_raise_a_key_error():
             except AttributeError:
                 raise KeyError(name) from None
 
-    model, box = nn.Linear(2, 2), gm.MemoryMailbox()
+    model = nn.Linear(2, 2)
+    box = gm.MemoryMailbox()
     model.__class__ = Configured
     with session(box, model) as joined:
         train(joined, idle)
@@ -381,7 +398,8 @@ def test_a_model_whose_unknown_attributes_raise_a_key_error():
 
 
 def test_an_average_of_an_averaged_model_aligns():
-    box, model = gm.MemoryMailbox(), nn.Linear(2, 2)
+    box = gm.MemoryMailbox()
+    model = nn.Linear(2, 2)
     session(box, model).close()
     twice = torch.optim.swa_utils.AveragedModel(
         torch.optim.swa_utils.AveragedModel(nn.Linear(2, 2))
@@ -392,7 +410,8 @@ def test_an_average_of_an_averaged_model_aligns():
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_a_scripted_part_is_refused_unless_it_is_frozen_and_its_buffers_stay_local():
-    model, box = nn.Linear(2, 2), gm.MemoryMailbox()
+    model = nn.Linear(2, 2)
+    box = gm.MemoryMailbox()
     nn.utils.parametrize.register_parametrization(model, "weight", torch.jit.script(nn.Softplus()))
     model.norm = torch.jit.script(nn.BatchNorm1d(2))
     with pytest.raises(ValueError, match="the module norm is scripted"):
@@ -411,8 +430,9 @@ def test_a_scripted_part_is_refused_unless_it_is_frozen_and_its_buffers_stay_loc
 )
 def test_a_model_with_fewer_tensors_than_fragments_goes_on(shapes, in_flight):
     """A fragment that was in flight twice would be stale, and its round stay open for good."""
-    heard, model = Events(), nn.ParameterList(map(torch.ones, shapes))
+    heard = Events()
+    model = nn.ParameterList(map(torch.ones, shapes))
     algorithm = gm.DiLoCo(sync_every=4, fragments=4, in_flight=in_flight)
     with session(gm.MemoryMailbox(), model, algorithm=algorithm, callbacks=[heard]) as joined:
-        train(joined, lambda _: [one.data.sub_(0.1) for one in model], 6)
+        train(joined, lambda _: [parameter.data.sub_(0.1) for parameter in model], 6)
     assert heard.of(events.SnapshotRejected) == heard.of(events.GaveUp) == []

@@ -26,7 +26,7 @@ PRECISIONS = [("float32", None, None), ("bfloat16", None, None), ("float32", "F4
 
 
 def arrays(seed: int, dtype: str = "float32") -> dict[str, Any]:
-    """A model, and a counter that is none of it."""
+    """A model, and a counter that is not trained."""
     draw = np.random.default_rng(seed)
     model = {n: np.array(draw.standard_normal(s)).astype(NUMPY[dtype]) for n, s in SHAPES.items()}
     return {**model, "step": np.arange(2)}
@@ -146,7 +146,7 @@ def test_nodes_agree_whatever_closes_their_rounds(
     }[kinds]
     kind = {"torch by numpy": Merging, "arrays by torch": TorchMerging}.get(kinds)
     merging = [kind() if kind else None for _ in range(2)]
-    models = [one(number, dtype) for number, one in enumerate(make)]
+    models = [make_model(number, dtype) for number, make_model in enumerate(make)]
     seen = [Events(), Events()]
     joined = threading.Barrier(2, timeout=90).wait
 
@@ -163,10 +163,10 @@ def test_nodes_agree_whatever_closes_their_rounds(
         )
 
     together(node(0), node(1))
-    for each in seen:
-        assert each.of(events.TaskFailed) == []
+    for heard in seen:
+        assert heard.of(events.TaskFailed) == []
     # Two that close one round both tell of it, as happens when one of them is slow.
-    closed = {event.round for each in seen for event in each.of(events.RoundCommitted)}
+    closed = {event.round for heard in seen for event in heard.of(events.RoundCommitted)}
     records = [json.loads(path.read_bytes()) for path in sorted(tmp_path.glob("rounds/*.json"))]
     assert closed == set(range(len(records)))
     assert len(records) >= 9
@@ -177,14 +177,15 @@ def test_nodes_agree_whatever_closes_their_rounds(
     for model in fresh:
         assert gm.align(model, mailbox=gm.FilesystemMailbox(tmp_path)) == len(records) - 1
     assert contents(fresh[0]) == contents(fresh[1])
-    last = max(each.of(events.Closed)[0].rounds_seen for each in seen)
-    for model, each in zip(models, seen, strict=True):
-        if each.of(events.Closed)[0].rounds_seen == last == len(records) - 1:
+    last = max(heard.of(events.Closed)[0].rounds_seen for heard in seen)
+    for model, heard in zip(models, seen, strict=True):
+        if heard.of(events.Closed)[0].rounds_seen == last == len(records) - 1:
             assert contents(model) == contents(fresh[0])
 
 
-def test_nan_in_an_array_is_put_right(tmp_path: Path) -> None:
-    model, seen = arrays(1), Events()
+def test_nan_in_an_array_is_repaired(tmp_path: Path) -> None:
+    model = arrays(1)
+    seen = Events()
     with gm.Session(
         model,
         algorithm=gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, overlap_steps=0),
@@ -283,7 +284,7 @@ def test_a_machine_without_other_frameworks_trains_closes_and_aligns(
 
 
 @pytest.mark.parametrize("option", ["delta_dtype", "commit_dtype"])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_precision_that_this_machine_cannot_compute_is_refused_at_once(
     option: str, tmp_path: Path
 ) -> None:

@@ -13,7 +13,7 @@ import tracemalloc
 from pathlib import Path
 
 import pytest
-from tests.mailbox.folders import delete, get, keys, names, put, refuse
+from tests.mailbox.filesystem.folders import delete, get, keys, names, put, refuse
 
 from gradientmail import FilesystemMailbox
 from gradientmail.testing.mailbox_contract import MailboxContract
@@ -25,6 +25,7 @@ class TestWithHardLinks(MailboxContract):
         return lambda: FilesystemMailbox(tmp_path)
 
 
+@pytest.mark.one_case
 class TestWithoutHardLinks(MailboxContract):
     examples = 10
 
@@ -65,7 +66,7 @@ def test_an_object_and_a_folder_cannot_share_a_name(box, tmp_path):
     assert (keys(box), names(tmp_path / ".tmp")) == (["empty", "folder/object", "object"], [])
 
 
-def test_keys_that_a_folder_cannot_hold(box):
+def test_keys_that_a_folder_cannot_hold_are_refused(box):
     for key in ("k" * 256, "folder/" + "é" * 128, "k" * 256 + "/object", ".tmp", ".TMP/file"):
         with pytest.raises(ValueError, match=r"too long|reserves"):
             put(box, key)
@@ -74,7 +75,8 @@ def test_keys_that_a_folder_cannot_hold(box):
 
 
 def test_links_pipes_and_odd_names_are_no_objects(tmp_path):
-    outside, root = tmp_path / "outside", tmp_path / "root"
+    outside = tmp_path / "outside"
+    root = tmp_path / "root"
     box = FilesystemMailbox(root)
     put(FilesystemMailbox(outside), "secret")
     (root / ".DS_Store").touch()
@@ -124,7 +126,7 @@ def test_two_dots_after_a_link_lead_where_they_do_for_other_programs(tmp_path):
         ("missing", False, FileNotFoundError),
     ],
 )
-def test_a_root_that_cannot_be_used(tmp_path, monkeypatch, path, create, error):
+def test_an_unusable_root_is_refused(tmp_path, monkeypatch, path, create, error):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "file").touch()
     with pytest.raises(error):
@@ -139,7 +141,7 @@ def test_a_reader_changes_nothing(tmp_path):
     assert names(tmp_path) == ["key"]
 
 
-def test_a_large_object_is_not_copied_and_its_buffer_is_let_go(box):
+def test_a_large_object_is_not_copied_and_its_buffer_is_released(box):
     async def main():
         await box.put_if_absent("key", data)
         found = await box.get("key")
@@ -177,7 +179,8 @@ def test_nothing_blocks_the_event_loop(box, monkeypatch):
 
 def test_a_listing_reads_only_folders_that_matter(box, tmp_path, monkeypatch):
     assert all(put(box, f"snapshots/{number:03d}/a.json") for number in range(12))
-    scanned, real = [], os.scandir
+    scanned = []
+    real = os.scandir
     monkeypatch.setattr(os, "scandir", lambda path: scanned.append(Path(path).name) or real(path))
     assert len(keys(box, "snapshots/00", after="snapshots/007/a.json")) == 2
     assert scanned == ["snapshots", "007", "008", "009"]
@@ -205,8 +208,8 @@ def test_bytes_and_names_are_flushed_before_a_put_returns(box, tmp_path, monkeyp
     def record(name, real):
         def call(*given):
             real(*given)
-            what = given[-1] if name == "link" else Path(f"/proc/self/fd/{given[0]}").readlink()
-            log.append(f"{name} {os.path.relpath(what, tmp_path)}".partition(" .tmp/")[0])
+            target = given[-1] if name == "link" else Path(f"/proc/self/fd/{given[0]}").readlink()
+            log.append(f"{name} {os.path.relpath(target, tmp_path)}".partition(" .tmp/")[0])
 
         monkeypatch.setattr(os, name, call)
 

@@ -1,4 +1,4 @@
-"""Parameters of one memory: each commit would write one over the other, unless they are apart."""
+"""Parameters that overlap in memory are refused: a commit would write one over the other."""
 
 from collections.abc import Callable
 from typing import Self
@@ -20,7 +20,8 @@ class Two(nn.Module):
 
     def __init__(self, a: torch.Tensor, b: torch.Tensor) -> None:
         super().__init__()
-        self.a, self.b = nn.Parameter(a), nn.Parameter(b)
+        self.a = nn.Parameter(a)
+        self.b = nn.Parameter(b)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return (x.sum(1, keepdim=True) * self.a.sum()) + self.b.sum()
@@ -77,7 +78,7 @@ def expanded_apart() -> Pair:
 
 
 @pytest.mark.parametrize("make", [tied, transposed, overlapping, of_two_dtypes, expanded])
-def test_what_shares_memory_is_refused_by_name(make: Callable[[], Pair]) -> None:
+def test_parameters_that_share_memory_are_refused_by_name(make: Callable[[], Pair]) -> None:
     model = Two(*make())
     with pytest.raises(ValueError, match="'a' and 'b' share memory"):
         TorchBackend().bind(model)
@@ -101,7 +102,8 @@ def test_a_buffer_that_is_averaged_must_not_lie_in_a_parameter() -> None:
 
 
 def test_columns_of_one_matrix_train_to_what_was_committed() -> None:
-    model, mailbox = Two(*columns()), gm.MemoryMailbox()
+    model = Two(*columns())
+    mailbox = gm.MemoryMailbox()
     algorithm = gm.DiLoCo(sync_every=2, fragments=2)
     with gm.Session(model, algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         train_until(session, model, 6)
@@ -122,5 +124,5 @@ class NoMemory(torch.Tensor):
         raise NotImplementedError
 
 
-def test_tensors_without_memory_share_none() -> None:
+def test_tensors_without_memory_do_not_count_as_overlapping() -> None:
     check_memory({"a": NoMemory(), "b": NoMemory(), "c": torch.ones(4)})
