@@ -98,18 +98,20 @@ def test_training_together_is_compared_with_training_alone(
         assert (session.algorithm.total_samples, session.progress) == (98_304, 1)
 
 
+@pytest.mark.full_size
 def test_a_learner_goes_by_its_own_steps_in_a_run_without_a_length(monkeypatch):
     monkeypatch.syspath_prepend(str(EXAMPLES))
     import byte_lm
 
-    model, progress = byte_lm.ByteModel(32, 1), byte_lm.Progress()
+    model = byte_lm.ByteModel(32, 1)
+    progress = byte_lm.Progress()
     monkeypatch.setattr(byte_lm.Progress, "send", lambda *_: None)
     with byte_lm.gm.Session(model, byte_lm.gm.MemoryMailbox(), callbacks=()) as session:
         byte_lm.train(model, 3, progress, None, session)
     assert (progress.made, progress.step) == (3, 3)
 
 
-def test_the_time_left_is_that_of_the_slowest(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_time_left_is_that_of_the_slowest_learner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(EXAMPLES))
     from bars import Progress, summary
 
@@ -127,7 +129,7 @@ def test_others_join_and_go_on_after_a_kill_and_ctrl_c_ends_all(tmp_path: Path) 
     endless = ["--steps", "1000000", "--mailbox", str(run), "--learners"]
 
     def committed_by(names: set[str], after: int = -1) -> list[int]:
-        return [number for number, who in participants(run, after) if who == names]
+        return [number for number, present in participants(run, after) if present == names]
 
     def learners(count: int) -> set[str] | None:
         names = {path.name for path in run.glob("leases/*")}
@@ -198,9 +200,11 @@ def held_out_losses(process) -> list[float]:
     return [float(loss) for loss in re.findall(r"held-out loss (\S+)", process.stdout)]
 
 
+@pytest.mark.full_size
 def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    run, tokens = tmp_path / "run", f"--tokens={10**9}"
+    run = tmp_path / "run"
+    tokens = f"--tokens={10**9}"
 
     def node(name):
         own = "--name", name, "--out", name, "--save-every=20", "--batch-size=4"
@@ -229,7 +233,8 @@ def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, mo
     gm.align(committed, run)
     assert all((saved[name].numpy() == array).all() for name, array in committed.items())
 
-    run, tokens = tmp_path / "another", "--tokens=5000"
+    run = tmp_path / "another"
+    tokens = "--tokens=5000"
     with node("a") as again:  # finds the checkpoint of the first run
         assert again.wait() == 0
         assert "since the run has its total_samples" in again.stderr

@@ -24,18 +24,20 @@ def example(tmp_path, monkeypatch):
 
 @pytest.fixture
 def loaders(example, monkeypatch):
-    def of(*flags):
+    def loaders_for(*flags):
         monkeypatch.setattr("sys.argv", ["", "run", "--tiny", *flags])
         return example["loaders"](example["parse_options"]())
 
-    return of
+    return loaders_for
 
 
 def test_each_window_of_the_joined_files_is_trained_on_or_held_out(loaders):
     tokens = np.arange(40_000, dtype=np.uint16)
     for name, part in zip("abcde", np.split(tokens, [5, 5, 12, 20_001]), strict=True):
         part.tofile(name)
-    training, held_out = (torch.cat([*one]).tolist() for one in loaders("--token-files", *"abcde"))
+    training, held_out = (
+        torch.cat([*loader]).tolist() for loader in loaders("--token-files", *"abcde")
+    )
     assert sorted(training + held_out) == torch.arange(40_000).unfold(0, 33, 32).tolist()
     assert len(held_out) == 256
     assert {window[0] // 4000 for window in held_out} == set(range(10))
@@ -53,6 +55,7 @@ def test_a_corpus_stays_on_the_disk(loaders):
     assert len(training.dataset) == 2**25 - 256
 
 
+@pytest.mark.full_size
 def test_tokens_train_if_the_vocabulary_has_them(example, capsys):
     np.tile(np.arange(290, 300, dtype=np.uint16), 1000).tofile("a.bin")
     line = PATH, "run", "--tiny", "--token-files=a.bin", "--tokens=5000"
@@ -76,7 +79,9 @@ def test_tokens_train_if_the_vocabulary_has_them(example, capsys):
         ("Mac", "mps in torch.float32", 4),
     ],
 )
-def test_it_fits_the_machine(machine, said, batch, example, monkeypatch, capsys):
+def test_the_device_and_the_precision_fit_the_machine(
+    machine, said, batch, example, monkeypatch, capsys
+):
     monkeypatch.setattr("torch.cuda.is_available", lambda: machine != "Mac")
     monkeypatch.setattr("torch.cuda.set_device", lambda _: None)
     monkeypatch.setattr("torch.backends.mps.is_available", lambda: machine == "Mac")
@@ -92,7 +97,8 @@ def test_it_fits_the_machine(machine, said, batch, example, monkeypatch, capsys)
 
 @pytest.mark.parametrize(("gradient", "weight"), [(0.25, -0.25), (4.0, -1), (math.inf, 0)])
 def test_scaled_gradients_are_clipped_at_their_true_size_or_dropped(gradient, weight, example):
-    model, scaler = torch.nn.Linear(1, 1, bias=False), torch.amp.GradScaler("cpu")
+    model = torch.nn.Linear(1, 1, bias=False)
+    scaler = torch.amp.GradScaler("cpu")
     torch.nn.init.zeros_(model.weight)
     example["accumulate"](model, (torch.tensor([gradient]),), scaler)
     idle = torch.nn.Parameter(torch.ones(1))
@@ -103,6 +109,7 @@ def test_scaled_gradients_are_clipped_at_their_true_size_or_dropped(gradient, we
     assert (model.weight.item(), idle.item()) == pytest.approx((weight, 1))
 
 
+@pytest.mark.full_size
 def test_muon_trains_the_blocks_and_resumes_with_either_optimizer(example):
     def run(optimizer):
         flags = "--tiny", f"--tokens={10**9}", "--save-every=5", f"--optimizer={optimizer}"

@@ -33,10 +33,13 @@ def test_few_rows_hold_all_combinations(strength, most):
     kept = [rows[index] for index in covering(rows, strength)]
     assert len(kept) <= most
     for columns in combinations(range(4), min(strength, 4)):
-        found, wanted = ({tuple(row[c] for c in columns) for row in some} for some in (kept, rows))
+        found, wanted = (
+            {tuple(row[c] for c in columns) for row in table} for table in (kept, rows)
+        )
         assert found == wanted
 
 
+@pytest.mark.full_size
 def test_the_two_runs_leave_nothing_out(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]))
@@ -47,6 +50,7 @@ def test_the_two_runs_leave_nothing_out(tmp_path, monkeypatch):
         command = [sys.executable, "-m", "pytest", "-qs", "-p", "tests.conftest", *options]
         return re.findall(r"<(\w+)>", subprocess.check_output(command, cwd=tmp_path, text=True))
 
-    plain, rest = run(), run("--full-size", "-m", "reduced")
+    plain = run()
+    rest = run("--full-size", "-m", "reduced")
     assert (plain[2:], rest[2:]) == (["usual", "small"], ["added", "large"])
     assert sorted(plain[:2] + rest[:2]) == ["a1", "a2", "b1", "b2"]

@@ -34,7 +34,9 @@ import gradientmail as gm
 MIB = 2**20
 ROOT = Path(__file__).parents[2]
 BUCKET = "bench"
-KEY, SECRET = "testing", "testing-secret"  # as tests/mailbox/s3/servers.py has them
+# The credentials that tests/mailbox/s3/servers.py gives its servers.
+KEY = "testing"
+SECRET = "testing-secret"
 
 
 def main() -> None:
@@ -53,7 +55,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.one is not None:
         kind, operation, size = args.one
-        print(json.dumps(one(kind, operation, int(size), args.endpoint)))
+        print(json.dumps(measure_transfer(kind, operation, int(size), args.endpoint)))
         return
     from measure import show  # it imports torch, which the processes above do without
 
@@ -129,7 +131,7 @@ def compared(what: str, pairs: list[dict[str, _Figures]]) -> dict[str, object]:
     }
 
 
-def one(kind: str, operation: str, nbytes: int, endpoint: str) -> _Figures:
+def measure_transfer(kind: str, operation: str, nbytes: int, endpoint: str) -> _Figures:
     """Move an object of ``nbytes`` several times; the figures."""
     moves = _mailbox(endpoint) if kind == "mailbox" else _boto3(endpoint)
     put, get, remove = moves
@@ -148,7 +150,8 @@ def one(kind: str, operation: str, nbytes: int, endpoint: str) -> _Figures:
     cpu: list[float] = []
     peak = _Peak()
     for _ in range(5 if nbytes < 512 * MIB else 2):
-        began, cpu_began = time.perf_counter(), time.process_time()
+        began = time.perf_counter()
+        cpu_began = time.process_time()
         if data is None:
             get(name)
         else:

@@ -21,7 +21,7 @@ from gradientmail.backend.base import Backend, Combination
 from gradientmail.runtime.pool import PIECE
 from gradientmail.schema import TensorSpec
 
-pytestmark = pytest.mark.pairwise
+pytestmark = pytest.mark.each_value
 
 type Arrays = dict[str, torch.Tensor]
 
@@ -47,7 +47,10 @@ def combined(backend: Backend, delta: Combination, shape: tuple[int, ...]) -> to
 def merged(backend, merge, contributions, weights, averaged=()) -> tuple[float | None, Arrays]:
     """The cosine, and the merged deltas as fp32 tensors. The contributions must not change."""
     specs = specs_of(contributions[0])
-    placed = [{name: put(backend, x) for name, x in one.items()} for one in contributions]
+    placed = [
+        {name: put(backend, x) for name, x in contribution.items()}
+        for contribution in contributions
+    ]
     deltas = zip(map(encoded, placed), weights, strict=True)
     tensors, cosine = merge_of(backend, merge, specs, deltas, averaged)
     for before, after in zip(contributions, placed, strict=True):
@@ -62,7 +65,8 @@ def phi(x: torch.Tensor) -> torch.Tensor:
 def expected_delta(
     merge: Rda | WeightedMean, name: str, xs: Sequence[torch.Tensor], weights: Sequence[float]
 ) -> torch.Tensor:
-    vs, total = [x.double() for x in xs], math.fsum(weights)
+    vs = [x.double() for x in xs]
+    total = math.fsum(weights)
     zero = torch.zeros_like(vs[0])
     # One element has no direction: that of the heavier learner would be all there is.
     if isinstance(merge, WeightedMean) or merge.direct_pattern in name or zero.numel() == 1:
@@ -116,7 +120,8 @@ def random_contributions(
 @counts
 @every_merge
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_agrees_with_the_formulas(
+@pytest.mark.one_case
+def test_the_merge_agrees_with_the_formulas(
     backend: Backend, merge: Rda | WeightedMean, count: int, dtype: str
 ) -> None:
     for seed in range(3):
@@ -169,14 +174,14 @@ def test_only_ratios_of_weights_count(
 
 
 @every_merge
-def test_weights_of_very_different_size(backend: Backend, merge: Rda | WeightedMean) -> None:
+def test_weights_may_differ_greatly_in_size(backend: Backend, merge: Rda | WeightedMean) -> None:
     contributions, _ = random_contributions(4, 4, "F32", [1.0])
     check(backend, merge, contributions, [1.0, 1e30, 1e-30, 2e30])
 
 
 @counts
 @every_merge
-def test_equal_contributions_are_their_own_merge(
+def test_equal_contributions_merge_to_the_same_value(
     backend: Backend, merge: Rda | WeightedMean, count: int
 ) -> None:
     contributions, weights = random_contributions(5, 1, "F32", [1.0])
@@ -204,20 +209,20 @@ def test_opposite_directions_cancel_to_exactly_zero(
     backend: Backend, count: int, factor: float, scale: float
 ) -> None:
     """Whatever their lengths: RDA averages directions, and these have none in common."""
-    one, _ = random_contributions(9, 1, "F32", [scale])
-    other = {name: x * -factor for name, x in one[0].items()}
+    forward, _ = random_contributions(9, 1, "F32", [scale])
+    other = {name: x * -factor for name, x in forward[0].items()}
     _, found = merged(
-        backend, Rda(direct_pattern="no such"), [one[0], other] * (count // 2), [2.5] * count
+        backend, Rda(direct_pattern="no such"), [forward[0], other] * (count // 2), [2.5] * count
     )
     for name, delta in found.items():
         assert torch.equal(delta, torch.zeros_like(delta)) or SHAPES[name] == ()
 
 
 @pytest.mark.parametrize("count", [2, 4, 6, 8])
-def test_exact_opposites_have_no_mean(backend: Backend, count: int) -> None:
-    one, _ = random_contributions(9, 1, "F32", [1.0])
-    other = {name: -x for name, x in one[0].items()}
-    _, found = merged(backend, WeightedMean(), [one[0], other] * (count // 2), [0.3] * count)
+def test_the_mean_of_exact_opposites_is_zero(backend: Backend, count: int) -> None:
+    forward, _ = random_contributions(9, 1, "F32", [1.0])
+    other = {name: -x for name, x in forward[0].items()}
+    _, found = merged(backend, WeightedMean(), [forward[0], other] * (count // 2), [0.3] * count)
     for delta in found.values():
         assert torch.equal(delta, torch.zeros_like(delta))
 
@@ -245,8 +250,9 @@ def test_nearly_opposite_directions_keep_full_length(
     """What is left of them, far above rounding, is a direction, and the merge follows it."""
     rng = torch.Generator().manual_seed(13)
     x, y = torch.linalg.qr(torch.randn(500, 2, generator=rng).double())[0].t()
-    one, other = x.float(), (-math.cos(angle) * x + math.sin(angle) * y).float()
-    contributions = [{"w": one}, {"w": other}, {"w": torch.zeros(500)}][:count]
+    first = x.float()
+    other = (-math.cos(angle) * x + math.sin(angle) * y).float()
+    contributions = [{"w": first}, {"w": other}, {"w": torch.zeros(500)}][:count]
     _, found = merged(backend, Rda(), contributions, [1.0] * count)
     assert float(found["w"].double().norm()) == pytest.approx(2.0 / count, rel=1e-6)
     # What is left points along y, turned by half the angle. Its error is fp32's, over the angle.
@@ -255,7 +261,7 @@ def test_nearly_opposite_directions_keep_full_length(
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_what_is_left_within_rounding_is_zero(backend: Backend, count: int) -> None:
+def test_a_remainder_within_the_rounding_error_counts_as_zero(backend: Backend, count: int) -> None:
     rng = torch.Generator().manual_seed(17)
     x = torch.randn(400, generator=rng)
     nudged = -x * (1.0 + 0.5 * NOISE * torch.sign(torch.randn(400, generator=rng)))
@@ -266,6 +272,7 @@ def test_what_is_left_within_rounding_is_zero(backend: Backend, count: int) -> N
 
 @counts
 @every_merge
+@pytest.mark.one_case
 def test_zero_contributions_count_with_their_weight(
     backend: Backend, merge: Rda | WeightedMean, count: int
 ) -> None:
@@ -278,7 +285,9 @@ def test_zero_contributions_count_with_their_weight(
 
 @counts
 @every_merge
-def test_nothing_but_zeros_is_zero(backend: Backend, merge: Rda | WeightedMean, count: int) -> None:
+def test_zero_contributions_merge_to_zero(
+    backend: Backend, merge: Rda | WeightedMean, count: int
+) -> None:
     zero = {name: torch.zeros(shape) for name, shape in SHAPES.items()}
     cosine, found = merged(backend, merge, [zero] * count, [1.0] * count)
     for delta in found.values():
@@ -321,6 +330,7 @@ def test_same_order_gives_the_same_bytes(backend: Backend, merge: Rda | Weighted
         max_size=7,
     )
 )
+@pytest.mark.one_case
 def test_no_finite_input_gives_nan_or_infinity(
     backend: Backend, drawn: list[tuple[list[float], float]]
 ) -> None:
@@ -359,8 +369,11 @@ def test_weight_is_tokens_squared_over_steps() -> None:
 
 
 @counts
-def test_variances_that_all_fall_to_zero_do_not_fall_below_it(backend: Backend, count: int) -> None:
-    name, variances = "norm.running_var", torch.linspace(800, 1000, 512)
+def test_variances_that_all_fall_to_zero_do_not_become_negative(
+    backend: Backend, count: int
+) -> None:
+    name = "norm.running_var"
+    variances = torch.linspace(800, 1000, 512)
     weights = [3.0 + 4 * learner for learner in range(count)]
     _, found = merged(backend, Rda(), [{name: variances}] * count, weights, {name})
     left = variances - found[name]
@@ -368,9 +381,12 @@ def test_variances_that_all_fall_to_zero_do_not_fall_below_it(backend: Backend, 
 
 
 @pytest.mark.parametrize("dtype", [None, "F4", "F8_E4M3"])
+@pytest.mark.one_case
 def test_large_tensors_are_merged_by_pieces_as_the_formulas_say(backend, dtype) -> None:
-    specs, draw = [TensorSpec("w", "F32", (PIECE + 45,))], torch.Generator().manual_seed(0)
-    deltas, decoded = [], []
+    specs = [TensorSpec("w", "F32", (PIECE + 45,))]
+    draw = torch.Generator().manual_seed(0)
+    deltas = []
+    decoded = []
     for weight in (1.0, 2.0, 4.0):
         payload = blank_payload(backend, delta_specs(specs, dtype))
         x = put(backend, torch.randn(specs[0].shape, generator=draw) * weight + 1)

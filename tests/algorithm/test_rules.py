@@ -34,7 +34,7 @@ def test_the_default_rate_falls_from_one_and_any_other_holds():
         (0.25, 0, 2, True, 0.25),
     ],
 )
-def test_carry(wanted, commits, learners, is_short, share):
+def test_the_carried_share_follows_its_formula(wanted, commits, learners, is_short, share):
     found = rules.rules_of(NEW, Generation.PLAIN).carry(
         wanted, commits, late=0.15, learners=learners, is_short=is_short
     )
@@ -104,5 +104,5 @@ def test_the_reference_follows_the_majority(norms, reference):
 def test_sketches_keep_the_cosine(cosine):
     x, noise = np.random.default_rng(0).standard_normal((2, 40_000), np.float32)
     deltas = (x, cosine * x + (1 - cosine**2) ** 0.5 * noise)
-    sketches = [guard.sketch(NumpyBackend(), [(one, one.size)], 200) for one in deltas]
+    sketches = [guard.sketch(NumpyBackend(), [(delta, delta.size)], 200) for delta in deltas]
     assert guard.cosine(*sketches) == pytest.approx(cosine, abs=0.2 * (1 - cosine**2))

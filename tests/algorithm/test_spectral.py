@@ -18,7 +18,8 @@ norm = np.linalg.norm
 
 
 def merged(deltas, merge=Spectral, backend=NumpyBackend, averaged=(), bounded=True):
-    backend, shape = backend(), deltas[0].shape
+    backend = backend()
+    shape = deltas[0].shape
     buffers = [memoryview(np.float32(delta).tobytes()) for delta in deltas]
     given = [(Encoded({"w": buffer}.get, None), 1.0) for buffer in buffers]
     tensors, _ = merge_of(
@@ -51,12 +52,12 @@ def by_the_formula(block, bound):
 def test_each_block_of_the_shorter_side_follows_the_formula(backend, count, bound):
     deltas = skewed(count)
     expected = np.vstack([by_the_formula(x, bound) for x in np.split(merged(deltas, Rda), [64])])
-    how = {"backend": backend, "bounded": bool(bound)}
-    assert norm(merged(deltas, **how) - expected) < 1e-3 * norm(expected)
-    assert norm(merged(deltas.swapaxes(1, 2), **how).T - expected) < 1e-3 * norm(expected)
+    options = {"backend": backend, "bounded": bool(bound)}
+    assert norm(merged(deltas, **options) - expected) < 1e-3 * norm(expected)
+    assert norm(merged(deltas.swapaxes(1, 2), **options).T - expected) < 1e-3 * norm(expected)
 
 
-def test_a_large_matrix_follows_it_in_all_pieces(monkeypatch):
+def test_a_large_matrix_follows_the_formula_in_all_pieces(monkeypatch):
     monkeypatch.setattr("gradientmail.algorithm.spectral.PIECE", 2**14)
     for rows, columns in ((200, 1000), (330, 335)):
         deltas = skewed(2, rows, columns)
@@ -77,7 +78,7 @@ def test_the_size_of_the_deltas_does_not_matter():
     assert norm(merged(1e30 * skewed(2)) / 1e30 - expected) < 1e-5 * norm(expected)
 
 
-def test_pytorch_alone_computes_the_same(monkeypatch):
+def test_pytorch_without_numpy_computes_the_same(monkeypatch):
     deltas = skewed(2, 90, 70)
     expected = merged(deltas)
     with monkeypatch.context() as patch:
@@ -86,7 +87,7 @@ def test_pytorch_alone_computes_the_same(monkeypatch):
     assert norm(found - expected) < 1e-5 * norm(expected)
 
 
-def test_what_nobody_moved_stays_still():
+def test_weights_that_no_node_changed_stay_unchanged():
     deltas = skewed(3)
     deltas[:, 5] = deltas[:, 64:] = deltas[:, :, 7] = 0
     deltas *= np.random.default_rng(0).random(deltas[0].shape) < 0.5  # a pruned layer
@@ -95,8 +96,10 @@ def test_what_nobody_moved_stays_still():
 
 def test_it_does_not_matter_whether_a_sum_cancels_exactly_or_nearly():
     """That depends on the order of the contributions, which ``verify`` does not know."""
-    exactly, nearly = skewed(2), skewed(2)
-    exactly[:, 3, 4], nearly[:, 3, 4] = 0, 1e-7
+    exactly = skewed(2)
+    nearly = skewed(2)
+    exactly[:, 3, 4] = 0
+    nearly[:, 3, 4] = 1e-7
     assert norm(merged(exactly) - merged(nearly)) < 1e-5 * norm(merged(nearly))
 
 
@@ -112,7 +115,7 @@ def test_the_rounding_noise_of_a_low_rank_stays_small():
     [(skewed(1), ()), (skewed(2), {"w"}), (skewed(2)[:, 0], ())],
     ids=["one node", "a buffer", "a vector"],
 )
-def test_what_is_left_as_it_is(deltas, averaged):
+def test_tensors_that_are_not_flattened_get_the_plain_merge(deltas, averaged):
     assert (merged(deltas, averaged=averaged) == merged(deltas, Rda, averaged=averaged)).all()
 
 
@@ -122,7 +125,7 @@ def test_a_kernel_is_cut_at_its_output_channels_in_either_layout():
     assert matrix_shape(()) == (1, 1)
 
 
-def test_it_is_stored_as_a_kind_that_older_versions_refuse():
+def test_the_rule_is_stored_as_a_kind_that_older_versions_refuse():
     row = DiLoCo(merge=Spectral()).to_json()
     assert row["merge"]["kind"] == "spectral"
     assert DiLoCo.from_json(row).merge == DiLoCo.auto().merge == Spectral() != DiLoCo().merge

@@ -1,4 +1,4 @@
-"""Choosing a backend, and what importing one costs everybody else."""
+"""Which backend a model gets, and that choosing one imports no other framework."""
 
 import subprocess
 import sys
@@ -27,17 +27,17 @@ class Own(nn.Sequential):
 
 
 @pytest.mark.parametrize("model", [nn.Linear(2, 2), Own()], ids=["torch's", "own"])
-def test_a_torch_module_is_torchs(model: object) -> None:
+def test_a_torch_module_gets_the_torch_backend(model: object) -> None:
     assert isinstance(backend_for(model), TorchBackend)
     assert backend_for(model).name == "torch"
 
 
 class OwnMlx(mlx.nn.Linear):
-    """Another one."""
+    """A user's subclass of MLX's module."""
 
 
 @pytest.mark.parametrize("model", [mlx.nn.Linear(2, 2), OwnMlx(2, 2)], ids=["MLX's", "own"])
-def test_an_mlx_module_is_mlxs(model: object) -> None:
+def test_an_mlx_module_gets_the_mlx_backend(model: object) -> None:
     assert isinstance(backend_for(model), MlxBackend)
     assert backend_for(model).name == "mlx"
 
@@ -54,17 +54,17 @@ def test_an_mlx_module_is_mlxs(model: object) -> None:
     ],
     ids=lambda model: type(model).__name__,
 )
-def test_a_mapping_with_an_array_is_numpys(model: object) -> None:
-    """What of it cannot be trained, its backend says in better words."""
+def test_a_mapping_with_an_array_gets_the_numpy_backend(model: object) -> None:
+    """Even if some values cannot be trained, since that backend gives the better error."""
     assert isinstance(backend_for(model), NumpyBackend)
     assert backend_for(model).name == "numpy"
 
 
-@pytest.mark.parametrize("thing", [None, 3, "model", object(), {"w": 1}, dict, [np.zeros(3)]])
-def test_anything_else_is_a_type_error_that_says_what_is_accepted(thing: object) -> None:
+@pytest.mark.parametrize("model", [None, 3, "model", object(), {"w": 1}, dict, [np.zeros(3)]])
+def test_anything_else_is_a_type_error_that_says_what_is_accepted(model: object) -> None:
     with pytest.raises(TypeError, match=r"a torch\.nn\.Module.* NumPy arrays, not a .*") as caught:
-        backend_for(thing)
-    assert type(thing).__qualname__ in str(caught.value)
+        backend_for(model)
+    assert type(model).__qualname__ in str(caught.value)
 
 
 @pytest.mark.parametrize("name", ["MlxBackend", "NumpyBackend", "TorchBackend"])
@@ -76,7 +76,7 @@ def test_backends_are_found_by_name(name: str) -> None:
 
 
 def test_pinned_memory_lives_as_long_as_its_views() -> None:
-    """They outlive even their pool."""
+    """The views outlive even their pool."""
     with simulated("cuda") as gpu:
         views = [PinnedPool(torch, gpu.device).take(5_000_000)[10:30] for _ in range(4)]
     for index, view in enumerate(views):
@@ -103,15 +103,16 @@ def test_refusing_an_object_loads_no_framework() -> None:
 import sys
 from gradientmail.backend import backend_for
 import gradientmail.algorithm.merge, gradientmail.algorithm.outer
-for thing in ({}, {"w": [1.0]}, 3):
+for model in ({}, {"w": [1.0]}, 3):
     try:
-        backend_for(thing)
+        backend_for(model)
     except TypeError:
         print({"torch", "numpy", "mlx"} & set(sys.modules))
 """
     assert run_python(code) == "set()\n" * 3
 
 
+@pytest.mark.full_size
 def test_a_dict_of_arrays_loads_no_other_framework() -> None:
     code = """
 import sys
@@ -131,6 +132,7 @@ print({"torch", "mlx", "ml_dtypes"} & set(sys.modules))
         ("mlx", "MlxBackend", "'mlx[cpu]'"),
     ],
 )
+@pytest.mark.one_case
 def test_a_missing_framework_names_the_package(module: str, name: str, package: str) -> None:
     code = f"""
 import sys
@@ -146,6 +148,7 @@ except MissingExtra as error:
     )
 
 
+@pytest.mark.full_size
 def test_an_mlx_module_needs_no_torch() -> None:
     code = """
 import sys
@@ -165,7 +168,8 @@ print(gm.align(fresh, mailbox=box), bool((fresh.weight == model.weight).all()))
     assert run_python(code) == "1 True\n"
 
 
-def test_bfloat16_alone_needs_ml_dtypes() -> None:
+@pytest.mark.full_size
+def test_only_bfloat16_needs_ml_dtypes() -> None:
     code = """
 import sys
 sys.modules["ml_dtypes"] = None
@@ -189,6 +193,7 @@ except MissingExtra as error:
     )
 
 
+@pytest.mark.full_size
 def test_numpy_is_not_needed_and_read_only_buffers_do_not_warn() -> None:
     code = """
 import gc, sys

@@ -17,11 +17,12 @@ import gradientmail as gm
 
 def differing(*models, box=None, **options):
     """The names that each of the models is warned of, when they join one run in turn."""
-    box, named = box or gm.MemoryMailbox(), []
+    box = box or gm.MemoryMailbox()
+    named = []
     for model in models:
         heard = Events()
         gm.Session(model, box, callbacks=[heard], **QUICK, **options).close()
-        named.append([n for one in heard.of(gm.events.UntrainedPartsDiffer) for n in one.parts])
+        named.append([n for event in heard.of(gm.events.UntrainedPartsDiffer) for n in event.parts])
     return named
 
 
@@ -41,8 +42,11 @@ def torch_model(seed):
 def mlx_model(seed):
     mx.random.seed(seed)
     model = mlx.nn.Linear(4, 1)
-    model.norm, model.waves = mlx.nn.BatchNorm(4), mlx.nn.Linear(40, 40).freeze()
-    model.seen, model.phases, model.empty = mx.array(seed), mx.array([1j]), mx.zeros(0)
+    model.norm = mlx.nn.BatchNorm(4)
+    model.waves = mlx.nn.Linear(40, 40).freeze()
+    model.seen = mx.array(seed)
+    model.phases = mx.array([1j])
+    model.empty = mx.zeros(0)
     model.norm(mx.random.normal((3, 4)))
     return model.freeze(keys=["seen", "phases", "empty"], recurse=False)
 
@@ -64,7 +68,7 @@ def test_constants_that_each_node_draws_are_named(make, names):
     assert differing(make(1), make(1), make(2)) == [[], [], names]
 
 
-def test_align_names_them_too(caplog):
+def test_align_names_differing_constants_too(caplog):
     differing(torch_model(1), box=(box := gm.MemoryMailbox()))
     gm.align(torch_model(1), box)
     assert "features" not in caplog.text
@@ -73,7 +77,7 @@ def test_align_names_them_too(caplog):
 
 
 @pytest.mark.parametrize("buffers", ["local", "average"])
-def test_what_training_changes_or_a_commit_sets_is_not_named(buffers):
+def test_tensors_that_training_changes_or_a_commit_sets_are_not_named(buffers):
     def trained(seed):
         torch.manual_seed(seed)
         normed = nn.utils.spectral_norm(nn.Linear(8, 8))
@@ -81,7 +85,8 @@ def test_what_training_changes_or_a_commit_sets_is_not_named(buffers):
         model.append(parametrizations.spectral_norm(nn.Linear(8, 8)))
         model(torch.randn(4, 8))
         model.register_buffer("steps", torch.tensor(seed))
-        model.row, model._cache = normed.bias.detach()[1:], torch.randn(2)
+        model.row = normed.bias.detach()[1:]
+        model._cache = torch.randn(2)
         return model
 
     assert differing(trained(1), trained(2), buffers=buffers) == [[], []]
@@ -101,9 +106,10 @@ def test_a_copy_in_another_precision_is_equal(first):
 
 
 def test_the_sample_covers_added_tokens_and_more_than_one_column():
-    table, mask = torch.arange(32_002 * 4).view(-1, 4), torch.ones(1024, 1024)
-    for one, other in (table, torch.cat([table[:-2], -table[-2:]])), (mask, mask.tril()):
-        assert differing(with_table(one), with_table(other)) == [[], ["table"]]
+    table = torch.arange(32_002 * 4).view(-1, 4)
+    mask = torch.ones(1024, 1024)
+    for original, other in (table, torch.cat([table[:-2], -table[-2:]])), (mask, mask.tril()):
+        assert differing(with_table(original), with_table(other)) == [[], ["table"]]
 
 
 def test_a_tensor_that_cannot_be_read_is_listed_for_export_and_not_compared(tmp_path):
@@ -120,7 +126,8 @@ def recorded_model(shift=0, dtype=torch.float32):
     model.register_buffer("order", (values * 7).long()[:9])
     model.register_buffer("cos_cached", torch.zeros(4) + shift, persistent=False)
     model.register_buffer("graph", torch.eye(3).to_sparse())
-    model.phases, model.bases = values[:5] * 1j, [values[:5].clone()]
+    model.phases = values[:5] * 1j
+    model.bases = [values[:5].clone()]
     return model
 
 
@@ -136,7 +143,7 @@ def test_the_fingerprints_that_e221aca_has_stored_are_compared(tmp_path):
 
 
 @pytest.mark.parametrize(("frozen", "compared"), [(100, True), (1000, False)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, frozen, compared):
     def model():
         rest = (nn.Linear(4, 4, bias=False).requires_grad_(False) for _ in range(frozen))

@@ -20,10 +20,14 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks" / "costs"
         ("nothing like it", []),
     ],
 )
-def test_a_part_of_a_name_chooses(
+def test_a_part_of_a_name_chooses_the_workloads(
     monkeypatch: pytest.MonkeyPatch, only: str | None, chosen: list[int]
 ) -> None:
     monkeypatch.setattr(sys, "path", [str(BENCHMARKS), *sys.path])
     exchange = importlib.import_module("exchange")  # as its command does
-    found = [i for i, one in enumerate(exchange.WORKLOADS) if exchange.is_chosen(one.name, only)]
+    found = [
+        i
+        for i, workload in enumerate(exchange.WORKLOADS)
+        if exchange.is_chosen(workload.name, only)
+    ]
     assert found == chosen

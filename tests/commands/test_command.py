@@ -15,7 +15,7 @@ from gradientmail.exchange import layout
 READERS = ["status", "report", "export {} out", "stop", "verify --backend none"]
 
 
-def on(url, command):
+def command_line(url, command):
     return command.format(url) if "{}" in command else f"{command} {url}"
 
 
@@ -50,16 +50,17 @@ def test_the_script_is_installed():
         "report run -o missing/run.html",
     ],
 )
-def test_a_wrong_command_line(line, recorded, cli):
+def test_a_wrong_command_line_is_refused(line, recorded, cli):
     ended = cli(line)
     assert (ended.status, ended.out) == (2, "")
     assert ended.err
 
 
 @pytest.mark.parametrize("command", READERS)
-def test_where_no_run_is_nothing_is_made(command, cli):
+def test_an_address_without_a_run_is_left_untouched(command, cli):
     Path("empty").mkdir()
-    missing, empty = cli(on("mistyped", command)), cli(on("empty", command))
+    missing = cli(command_line("mistyped", command))
+    empty = cli(command_line("empty", command))
     assert (missing.status, empty.status) == (1, 1)
     assert "mistyped" in missing.err
     assert "no run in empty" in empty.out + empty.err
@@ -69,12 +70,12 @@ def test_where_no_run_is_nothing_is_made(command, cli):
 @pytest.mark.parametrize("command", READERS)
 def test_a_run_that_is_being_created_is_worth_another_try(command, cli):
     plant(layout.claim_key(None, 1), b'{"learner":"node-1"}')
-    ended = cli(on("run", command))
+    ended = cli(command_line("run", command))
     assert ended.status == 1
     assert "try again later" in (ended.out + ended.err).lower()
 
 
-def test_a_store_that_does_not_answer_is_one_line(cli, monkeypatch):
+def test_a_store_that_does_not_answer_is_reported_in_one_line(cli, monkeypatch):
     async def away(*_, **__):
         raise gm.MailboxUnavailable("connection refused")
 
@@ -85,9 +86,10 @@ def test_a_store_that_does_not_answer_is_one_line(cli, monkeypatch):
     assert "connection refused" in ended.err
 
 
-def test_the_reader_of_the_output_may_go(recorded):
+def test_a_closed_pipe_ends_the_command_quietly(recorded):
     command = [sys.executable, "-m", "gradientmail", "status", "run"]
-    pipe, buffered = subprocess.PIPE, {**os.environ, "PYTHONUNBUFFERED": ""}
+    pipe = subprocess.PIPE
+    buffered = {**os.environ, "PYTHONUNBUFFERED": ""}
     with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True, env=buffered) as process:
         process.stdout.close()
         assert process.stderr.read() == ""
@@ -102,7 +104,7 @@ def test_closed_streams_are_no_error(recorded, cli, monkeypatch):
 
 
 @pytest.mark.parametrize(("encoding", "shown"), [("latin-1", rb"\u0434"), ("utf-8", "д".encode())])
-def test_it_prints_in_any_locale(encoding, shown, recorded, cli, monkeypatch):
+def test_the_command_prints_in_any_locale(encoding, shown, recorded, cli, monkeypatch):
     (recorded / "д").touch()
     with monkeypatch.context() as patch:
         patch.setattr(sys, "stdout", out := io.TextIOWrapper(io.BytesIO(), encoding))

@@ -168,7 +168,9 @@ def examined(box, **extent):
         return found
 
     found = run_virtual(main, limit_seconds=1000)
-    return found, {one.check: one.state for one in found.findings if one.state != "ok"}
+    return found, {
+        finding.check: finding.state for finding in found.findings if finding.state != "ok"
+    }
 
 
 def keys_of(box):
@@ -180,7 +182,7 @@ def test_a_store_that_keeps_its_promises_is_left_as_it_was():
     before = keys_of(box)
     found, states = examined(box)
     assert (found.usable, states, keys_of(box)) == (True, {}, before)
-    assert [one.operation for one in found.latency] == ["put", "get", "list", "delete"]
+    assert [latency.operation for latency in found.latency] == ["put", "get", "list", "delete"]
     assert "here already" in found.findings[-1].detail
 
 
@@ -325,6 +327,7 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
     assert "a month of training: $9.16" in ended.out
 
 
+@pytest.mark.full_size
 def test_the_run_at_the_address_is_priced_unless_flags_say_otherwise(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     history(3, learners=lambda number: "abc"[number:], step_seconds=4.0)
@@ -341,7 +344,7 @@ def test_a_file_is_no_store(cli):
     assert cli("doctor file").status == 1
 
 
-def test_the_keys_of_the_json(cli):
+def test_the_json_has_the_expected_keys(cli):
     estimates = cli("doctor --sync-every 4 --json").json
     found = cli(f"doctor memory://keys --sync-every 4 --json {QUICK}").json
     assert estimates.keys() == {
@@ -360,7 +363,7 @@ def test_the_keys_of_the_json(cli):
     "change",
     [{"sync_every": 400}, {"fragments": 5}, {"poll": 5.0}, {"nodes": 2}, {"delta_dtype": "F4"}],
 )
-def test_what_lowers_the_bill(change):
+def test_each_saving_lowers_the_bill(change):
     usual = Workload(nodes=4, parameters=350_000_000, fragments=10)
     dollars = [
         sum(monthly_dollars(x, Prices()).values()) for x in (replace(usual, **change), usual)
@@ -380,9 +383,10 @@ def test_what_lowers_the_bill(change):
         ("--params 4M --uplink 10 --step-seconds 2", [24, 5, 4], "delay"),
     ],
 )
-def test_a_link_gets_its_period(cli, flags, periods, limit):
+@pytest.mark.one_case
+def test_the_period_follows_the_speed_of_the_link(cli, flags, periods, limit):
     found = cli(f"doctor --nodes 3 {flags} --json").json
-    assert [one["sync_every"] for one in found["choices"]] == periods
+    assert [choice["sync_every"] for choice in found["choices"]] == periods
     assert (found["plan"]["sync_every"], found["choices"][0]["limit"]) == (periods[0], limit)
     shown = cli(f"doctor --nodes 3 {flags}").out
     assert ("merge`" in shown) == (periods[2] < periods[1])
@@ -413,6 +417,7 @@ def test_a_months_bill_is_for_the_period_that_grows_in_a_bucket(cli):
     assert ratio == pytest.approx(1.058, abs=0.005)
 
 
+@pytest.mark.full_size
 def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     model = {f"w{n}": np.zeros(10_000 if n else 140_000, "f4") for n in range(8)}
@@ -424,6 +429,7 @@ def test_a_large_tensor_of_a_file_or_a_run_lengthens_the_period(cli, monkeypatch
     assert cli("doctor --model run").status == cli("doctor --model . --params 1").status == 2
 
 
+@pytest.mark.full_size
 def test_a_large_tensor_that_is_cut_does_not_lengthen_the_period(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     monkeypatch.setattr("gradientmail.algorithm.auto.CUT_FROM", 0)
@@ -432,12 +438,14 @@ def test_a_large_tensor_that_is_cut_does_not_lengthen_the_period(cli, monkeypatc
     gm.Session(model, "run").close()
     gm.Session(model, "uncut", algorithm=gm.DiLoCo.auto(cut_tensors=False)).close()
     sources = ("--params 210k", "--model model.safetensors", f"run {QUICK}", f"uncut {QUICK}")
-    even, *cut, uncut = (cli(f"doctor {it} --uplink 0.1 --json").json["plan"] for it in sources)
+    even, *cut, uncut = (
+        cli(f"doctor {source} --uplink 0.1 --json").json["plan"] for source in sources
+    )
     assert cut == [even | {"sync_every": pytest.approx(even["sync_every"], rel=0.05)}] * 2
     assert uncut["fragments"] == 2
 
 
-def test_egress_is_what_the_nodes_read():
+def test_egress_counts_the_bytes_that_the_nodes_read():
     plan = Workload(nodes=4, parameters=350_000_000, fragments=10)
     # 3 followers read 140 MB of commits and the closer 3 deltas of 140 MB, every 10 s.
     dollars = monthly_dollars(plan, Prices(egress=0.09))["egress"]

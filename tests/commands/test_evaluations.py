@@ -23,24 +23,26 @@ MARKUP = "<img src=x onerror=labels=0>&"
 
 
 def session(**options):
-    model, algorithm = {"w": np.ones(3, np.float32)}, gm.DiLoCo(2, 1, overlap_steps=0)
+    model = {"w": np.ones(3, np.float32)}
+    algorithm = gm.DiLoCo(2, 1, overlap_steps=0)
     return gm.Session(model, "run", algorithm=algorithm, learner_id="a", **QUICK, **options)
 
 
 def shown(cli):
     found = cli("status run --json").json["status"]["evaluations"]
-    return [(one["name"], one["value"], one["model"], one["round"]) for one in found]
+    return [(row["name"], row["value"], row["model"], row["round"]) for row in found]
 
 
 def page():
     return Path("run.html").read_text("utf-8")
 
 
+@pytest.mark.full_size
 def test_metrics_of_step_are_shown_however_long_ago_they_came(cli):
     rare = {0: {"bleu": 7}, 4: {"held_out": 2.5}, 8: {"held_out": 1.25}}
-    with session() as one:
+    with session() as node:
         for step in range(70):
-            one.step(samples=1, loss=1.0, metrics={"rate": 0.5} | rare.get(step, {}))
+            node.step(samples=1, loss=1.0, metrics={"rate": 0.5} | rare.get(step, {}))
     assert shown(cli) == [("held_out", 1.25, "", 3), ("bleu", 7, "", -1)]
     cli("report run")
     name, (line,) = data_of(page())["evaluations"][0]
@@ -56,10 +58,12 @@ class SlowSnapshots(WrappedMailbox):
         return await act()
 
 
+@pytest.mark.full_size
 def test_a_metric_arrives_although_its_snapshot_misses_the_round():
     async def main():
         world = World(gm.DiLoCo(8, 2))
-        quick, slow = world.node("a"), world.node("b", wrap=SlowSnapshots)
+        quick = world.node("a")
+        slow = world.node("b", wrap=SlowSnapshots)
         await quick.join()
         training = asyncio.ensure_future(quick.train(600))
         await slow.join()
@@ -70,18 +74,20 @@ def test_a_metric_arrives_although_its_snapshot_misses_the_round():
         assert "held_out" not in str(records(world.archive))
         return await EvaluationLog(world.store.view(), quick.node.exchange.run_id).summary()
 
-    assert [(one.learner, one.value) for one in run_virtual(main)] == [("b", 1.5)]
+    assert [(evaluation.learner, evaluation.value) for evaluation in run_virtual(main)] == [
+        ("b", 1.5)
+    ]
 
 
 def test_an_evaluation_says_whose_model_it_is_of(cli):
-    with session() as one:
+    with session() as node:
         for _ in range(6):
-            one.step(samples=1)
-        one.log_evaluation({"val_loss": np.float32(3)}, commit=1)
-        one.log_evaluation({"val_loss": np.nan})
+            node.step(samples=1)
+        node.log_evaluation({"val_loss": np.float32(3)}, commit=1)
+        node.log_evaluation({"val_loss": np.nan})
     assert shown(cli) == [("val_loss", 3, "commit", 1), ("val_loss", None, "node", 2)]
     assert "val_loss NaN (the model of a" in cli("status run").out
-    one.log_evaluation({"val_loss": 2})
+    node.log_evaluation({"val_loss": 2})
     assert shown(cli) == [("val_loss", 2, "commit", 2)]
     assert len(evaluations_in("run")) == 3
 
@@ -91,13 +97,13 @@ def test_a_bad_argument_raises_and_a_refusing_store_only_warns(monkeypatch):
         raise gm.MailboxRefused("no room")
 
     events = []
-    (one := session(callbacks=[events.append])).close()
+    (node := session(callbacks=[events.append])).close()
     with pytest.raises(ValueError, match="'a' must be one number"):
-        one.log_evaluation({"a": np.ones(2)})
+        node.log_evaluation({"a": np.ones(2)})
     with pytest.raises(ValueError, match="commit"):
-        one.log_evaluation({"a": 1}, commit=True)
+        node.log_evaluation({"a": 1}, commit=True)
     monkeypatch.setattr(gm.FilesystemMailbox, "put_if_absent", refuse)
-    one.log_evaluation({"a": 1})
+    node.log_evaluation({"a": 1})
     assert "no room" in str(events[-1])
 
 
@@ -161,6 +167,7 @@ def test_runs_are_compared_at_the_loss_that_all_have_reached(runs, cli):
     ]
 
 
+@pytest.mark.full_size
 def test_the_last_commits_of_three_trainers_do_not_hide_the_way_there(runs, cli):
     history()
     evaluate({4: 3.0, 9: 2.0, 19: 1.5, 29: 1.2}, model="node")
@@ -194,6 +201,7 @@ def test_without_a_shared_evaluation_the_training_loss_decides(runs, cli):
 
 
 @pytest.mark.parametrize("width", [1400, 390])
+@pytest.mark.full_size
 def test_a_browser_draws_the_runs_together_and_their_names_stay_text(runs, width, cli, tmp_path):
     cli(f"report {runs}")
     found = drawn(page(), tmp_path, width)
@@ -204,6 +212,7 @@ def test_a_browser_draws_the_runs_together_and_their_names_stay_text(runs, width
     assert found["wide"] <= found["window"] <= width
 
 
+@pytest.mark.full_size
 def test_a_browser_draws_the_evaluations_of_a_run_first(cli, tmp_path):
     history()
     evaluate({5: 70.0, 30: 90.0}, MARKUP)

@@ -56,7 +56,7 @@ def start_of(address):
         (THIN, [31, 55, 63]),
     ],
 )
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
     trained(**options)
     assert [number for number, _ in cli("status run --json").json["status"]["kept"]] == kept
@@ -65,13 +65,14 @@ def test_status_lists_the_kept_rounds_and_export_takes_them(options, kept, cli):
         assert load_file(f"{number}.safetensors")["c"][0] == number + 1
     gone = cli("export run gone.safetensors --round 10")
     assert gone.status == 1
-    assert "".join(f"{one}, " for one in kept) + "67 to 69" in gone.err
+    assert "".join(f"{kept_round}, " for kept_round in kept) + "67 to 69" in gone.err
     assert cli("verify run").status == 0
     if "full_every" not in options:
         assert len(list(Path("run/blobs/rounds").glob("*/*"))) == 2 * len(kept) + 8
 
 
-def test_verify_misses_a_kept_version(cli):
+@pytest.mark.full_size
+def test_verify_reports_a_damaged_kept_version(cli):
     trained()
     (lost,) = Path("run/blobs/rounds/0000000031").iterdir()
     lost.write_bytes(b"")
@@ -92,6 +93,7 @@ def test_a_fork_begins_with_the_newest_kept_state_up_to_the_round(options, flags
     assert cli("verify new").status == 0
 
 
+@pytest.mark.full_size
 def test_a_fork_takes_other_options(cli):
     trained()
     changes = (
@@ -112,6 +114,7 @@ def test_a_fork_takes_other_options(cli):
     assert start_of("new") == [69, 70, 70]
 
 
+@pytest.mark.full_size
 def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
     trained()
 
@@ -120,14 +123,16 @@ def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
 
     monkeypatch.setattr(Exchange, "create_manifest", full)
     assert cli("fork run new").status == 1
-    assert [one for one in Path("new").rglob("*") if one.is_file()] == []
+    assert [path for path in Path("new").rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.full_size
 def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
-    state, heard = trained(keep_every=20), []
+    state = trained(keep_every=20)
+    heard = []
     with gm.Session(model(), "run", callbacks=[heard.append]) as session:
         session.load_state_dict(state)
-    (warning,) = (one for one in heard if isinstance(one, gm.events.CheckpointOutdated))
+    (warning,) = (event for event in heard if isinstance(event, gm.events.CheckpointOutdated))
     assert "gradientmail fork URL NEW_URL --round 40" in str(warning)
     assert cli("fork run new --round 40").status == cli("fork new newer").status == 0
     for address in ("new", "newer"):
@@ -141,11 +146,13 @@ def test_an_old_checkpoint_warns_and_goes_on_in_forks(cli):
         session.load_state_dict(forked)
 
 
+@pytest.mark.full_size
 def test_fork_and_merge_need_no_pytorch():
     trained(**THIN)
     code = "import sys; sys.modules['torch'] = None; from gradientmail.commands import main; main()"
     subprocess.run([sys.executable, "-c", code, "fork", "run", "new"], check=True)
-    heard, own = [], model()
+    heard = []
+    own = model()
     with subprocess.Popen(
         [sys.executable, "-c", code, "merge", "new"], stderr=subprocess.PIPE, text=True
     ) as merger:
@@ -162,7 +169,7 @@ def test_fork_and_merge_need_no_pytorch():
         finally:
             merger.send_signal(signal.SIGTERM)
         assert "left the run at round 29" in merger.stderr.read()
-    assert not [one for one in heard if isinstance(one, gm.events.RoundCommitted)]
+    assert not [event for event in heard if isinstance(event, gm.events.RoundCommitted)]
     assert own["c"][0] == 100
     assert " merges " in status.stdout
-    assert [one for one in Path("new/leases").rglob("*") if one.is_file()] == []
+    assert [path for path in Path("new/leases").rglob("*") if path.is_file()] == []

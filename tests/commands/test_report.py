@@ -99,7 +99,7 @@ def drawn(page: str, folder: Path, width: int, choice: str = "") -> dict[str, An
 
 def long_run(rounds: int) -> dict[str, Any]:
     numbers = list(range(rounds))
-    values = [2 + 3 / (1 + one / 100) for one in numbers]
+    values = [2 + 3 / (1 + number / 100) for number in numbers]
     learners = [
         {
             "name": f"n{i}{MARKUP}",
@@ -116,8 +116,8 @@ def long_run(rounds: int) -> dict[str, Any]:
         "about": MARKUP,
         "facts": [[MARKUP, MARKUP]],
         "rounds": numbers,
-        "times": [1.8e9 + 10 * one for one in numbers],
-        "samples": [1000 * (one + 1) for one in numbers],
+        "times": [1.8e9 + 10 * number for number in numbers],
+        "samples": [1000 * (number + 1) for number in numbers],
         "presence_note": MARKUP,
         "learners": learners,
         "metrics": [[MARKUP * 5, values]],
@@ -126,6 +126,7 @@ def long_run(rounds: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("width", [1400, 390])
+@pytest.mark.full_size
 def test_a_browser_draws_20000_rounds_on_a_laptop_and_on_a_phone(
     width: int, tmp_path: Path
 ) -> None:
@@ -137,6 +138,7 @@ def test_a_browser_draws_20000_rounds_on_a_laptop_and_on_a_phone(
     assert found["wide"] <= found["window"] <= width
 
 
+@pytest.mark.full_size
 def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
     metrics = [
         ["a", [20_000 + n for n in range(31)]],
@@ -155,8 +157,9 @@ def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
         ("log.checked = true", {"0.001", "0.01", "0.1"}),
     ],
 )
+@pytest.mark.one_case
 def test_the_axes_follow_the_choice(choice: str, ticks: set[str], tmp_path: Path) -> None:
-    data = long_run(600) | {"loss": [10 ** (-one / 150) for one in range(600)]}
+    data = long_run(600) | {"loss": [10 ** (-number / 150) for number in range(600)]}
     script = f"with (document.forms[0]) {{ {choice} }}"
     assert ticks <= set(drawn(as_html(data), tmp_path, 1400, script)["labels"])
 
@@ -168,7 +171,7 @@ def test_the_last_loss_is_that_of_status(cli):
     assert float(facts["last loss"]) == cli("status run --json").json["status"]["loss"] == 2.5
 
 
-def test_the_page_has_what_the_records_say(cli):
+def test_the_page_has_the_figures_of_the_records(cli):
     history(4, learners=lambda number: "ab" if number % 2 else "a", loss=float)
     assert cli("report run").status == 0
     data = data_of(Path("run.html").read_text("utf-8"))
@@ -187,6 +190,7 @@ def test_the_cosine_is_that_of_the_period(cli):
     assert data_of(Path("run.html").read_text("utf-8"))["cosine"] == [0.5, 0.5, 0.4, 0.4]
 
 
+@pytest.mark.full_size
 def test_no_line_bridges_an_absence_and_the_last_commit_has_a_ring(cli, tmp_path):
     history(learners=lambda number: "b" if 10 <= number < 30 or number == 35 else "ab")
     evaluate({2: 3.0, 8: 2.8, 29: 2.5, 38: 2.4}, model="node")
@@ -205,6 +209,7 @@ def test_a_restart_of_all_nodes_breaks_every_line(cli):
     assert data_of(Path("run.html").read_text("utf-8"))["breaks"] == [24.5]
 
 
+@pytest.mark.full_size
 def test_a_sample_of_a_long_run_gives_the_figures_of_the_whole(cli, monkeypatch):
     def reported(line):
         assert cli(line).status == 0
@@ -235,14 +240,15 @@ def test_a_sample_of_a_long_run_gives_the_figures_of_the_whole(cli, monkeypatch)
     assert reported("report run run")["table"] == table
 
 
-def test_text_stays_text():
+def test_text_from_the_run_is_escaped():
     page = as_html({"title": MARKUP})
     assert MARKUP not in page
     assert data_of(page) == {"title": MARKUP}
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
-def test_the_runs_of_releases(recorded, cli):
+@pytest.mark.one_case
+def test_the_runs_of_releases_get_a_report(recorded, cli):
     assert cli(f"report {recorded / 'run'}").status == 0
     data = data_of(Path("run.html").read_text("utf-8"))
     assert data["rounds"]

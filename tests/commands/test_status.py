@@ -24,9 +24,10 @@ def seen(cli):
 
     def look():
         ended = cli("status run --json")
-        status, problems = ended.json["status"], ended.json["problems"]
+        status = ended.json["status"]
+        problems = ended.json["problems"]
         assert ended.status == bool(problems)
-        return status, {one["learner"]: one for one in status["learners"]}, problems
+        return status, {learner["learner"]: learner for learner in status["learners"]}, problems
 
     return look
 
@@ -74,7 +75,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert all(x in text for x in ("sync_every=20, delta_dtype='F16'", "360 rounds", "loss 2.615"))
 
 
-def test_the_records_and_leases_of_real_nodes():
+def test_status_reads_the_records_and_leases_of_real_nodes():
     async def main():
         world = World(gm.DiLoCo(sync_every=20, fragments=2, sync_warmup=0))
         a, b, c = (world.node(name, poll=1.0) for name in "abc")
@@ -82,13 +83,14 @@ def test_the_records_and_leases_of_real_nodes():
         await asyncio.gather(a.train(20), b.train(20), c.train(20))
         await c.kill()
         await asyncio.gather(a.train(300), b.train(300))
-        exchange, now = reading_exchange(world.archive), a.clock.wall()
+        exchange = reading_exchange(world.archive)
+        now = a.clock.wall()
         status = await read_status(exchange, await find_run(exchange, ""), now)
         await asyncio.gather(a.kill(), b.kill())
         return status, problems_of(status, now)
 
     status, (problem,) = run_virtual(main, limit_seconds=6000)
-    assert [one.state for one in status.learners] == ["live", "live", "silent"]
+    assert [learner.state for learner in status.learners] == ["live", "live", "silent"]
     assert status.rounds_per_hour == pytest.approx(360, rel=0.1)
     assert status.tokens_per_second == pytest.approx(16, rel=0.1)
     assert " c " in problem.text
@@ -97,7 +99,8 @@ def test_the_records_and_leases_of_real_nodes():
 def test_a_long_run_takes_few_requests(seen, monkeypatch):
     history(600)
     evaluate(dict.fromkeys(range(0, 600, 10), 2.0))
-    keys, get = [], gm.FilesystemMailbox.get
+    keys = []
+    get = gm.FilesystemMailbox.get
     monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
     assert seen()[0]["round"] == 599
     assert len(keys) < 50
@@ -119,7 +122,8 @@ def test_a_long_run_takes_few_requests(seen, monkeypatch):
         (range(30, 40), None, "left", 1.0, False),
     ],
 )
-def test_the_state_of_a_learner(rounds, beat, state, share, is_problem, seen):
+@pytest.mark.one_case
+def test_each_learner_is_shown_in_its_state(rounds, beat, state, share, is_problem, seen):
     history(learners=lambda number: "ab" if number in rounds else "a", live="a")
     if beat is not None:
         lease("b", **beat)
@@ -141,6 +145,7 @@ def test_the_state_of_a_learner(rounds, beat, state, share, is_problem, seen):
         ({"cosine": lambda _: 0.95}, "0.950", False),
     ],
 )
+@pytest.mark.one_case
 def test_each_problem_is_one_line_and_an_exit_status(run, fact, is_labelled, seen, cli):
     history(**run)
     (problem,) = seen()[2]
@@ -169,6 +174,7 @@ def test_rates_count_the_pauses_of_a_job_but_not_the_time_between_jobs(joined_ag
     ("stop", "counts"),
     [(["round", 38], True), (["round", 5], False), (["samples", 6000], True), (["samples", 9], 0)],
 )
+@pytest.mark.one_case
 def test_a_run_that_has_ended_on_request_is_fine(stop, counts, seen):
     history(live="")
     plant(layout.stop_key(*stop), b"{}")
@@ -186,12 +192,13 @@ def test_stale_leases_do_not_fill_the_screen(seen, cli):
     history()
     for number in range(200):
         plant(layout.beat_key(f"gone-{number}", 1), b"{}")
-    assert [one["state"] for one in seen()[1].values()] == ["live"] * 2 + ["unknown"] * 200
+    assert [learner["state"] for learner in seen()[1].values()] == ["live"] * 2 + ["unknown"] * 200
     assert cli("status run").out.count("\n") < 40
 
 
 @pytest.mark.parametrize("recorded", RECORDED, ids=lambda path: "-".join(path.parts[-2:]))
-def test_the_runs_of_releases(recorded, cli):
+@pytest.mark.one_case
+def test_the_runs_of_releases_have_a_status(recorded, cli):
     newest = json.loads((recorded / "reached.json").read_text())["newest"][0]
     ended = cli(f"status {recorded / 'run'}")
     assert (ended.status, f"round {newest}" in ended.out) == (1, True)
@@ -202,7 +209,9 @@ def watch(cli, monkeypatch):
     """``watch(line, *errors)`` looks once for each error or None. Returns also the pauses."""
 
     def look(line, *errors):
-        left, pauses, get = list(errors), [], gm.FilesystemMailbox.get
+        left = list(errors)
+        pauses = []
+        get = gm.FilesystemMailbox.get
 
         async def failing(box, key):
             if left[0]:
@@ -229,10 +238,14 @@ def watch(cli, monkeypatch):
 @pytest.mark.parametrize(
     ("line", "seconds"), [("--watch run", 10), ("run --watch", 10), ("--watch 2 run", 2)]
 )
+@pytest.mark.one_case
 def test_watch_may_stand_before_the_url(line, seconds, watch):
     ended, pauses = watch(f"status {line} --json", None, None)
     assert (ended.status, pauses) == (130, [seconds] * 2)
-    assert [json.loads(one)["status"]["round"] for one in ended.out.splitlines()] == [39, 39]
+    assert [json.loads(printed)["status"]["round"] for printed in ended.out.splitlines()] == [
+        39,
+        39,
+    ]
 
 
 @pytest.mark.parametrize("terminal", [True, False])
@@ -258,7 +271,8 @@ def test_watching_ends_if_the_keys_never_worked(watch):
         (None, "", 1, "finished"),
     ],
 )
-def test_the_share_that_is_done_and_the_time_left(total, live, status, shown, cli):
+@pytest.mark.one_case
+def test_status_shows_the_progress_and_the_time_left(total, live, status, shown, cli):
     history(total=total, live=live)  # 6,400 samples, 16 a second
     found = cli("status run")
     assert found.status == status

@@ -34,13 +34,15 @@ def test_a_recorded_run_holds_and_every_commit_is_computed_again(run, cli):
     assert ended.json["recomputed"] == ended.json["rounds"] > 4
 
 
-def test_damage_is_told_with_its_key_and_what_to_do_and_nothing_is_written(recorded, cli):
+def test_damage_is_reported_with_its_key_and_advice_and_nothing_is_written(recorded, cli):
     payload = min(recorded.glob("blobs/rounds/0000000004/*"))
     payload.write_bytes(payload.read_bytes()[:-1] + b"\x7f")
     (recorded / "rounds/0000000003.json").unlink()
     plant("rounds/notes.txt", b"not ours")
     keys = {"payloads": payload.relative_to(recorded).as_posix(), "records": layout.round_key(3)}
-    before, text, found = times(), cli("verify run"), cli("verify run --json")
+    before = times()
+    text = cli("verify run")
+    found = cli("verify run --json")
     assert (text.status, found.status, times()) == (1, 1, before)
     assert {row["invariant"]: row["key"] for row in found.json["violations"]} == keys
     assert found.json["strays"] == ["rounds/notes.txt"]
@@ -61,6 +63,7 @@ def test_damage_is_told_with_its_key_and_what_to_do_and_nothing_is_written(recor
         ("3.json", 0),
     ],
 )
+@pytest.mark.one_case
 def test_a_second_copy_of_a_record_is_a_violation(name, status, recorded, cli):
     plant(f"rounds/{name}", (recorded / layout.round_key(3)).read_bytes())
     ended = cli("verify run --backend none --since 7 --json")
@@ -83,7 +86,7 @@ def test_many_violations_are_summed_up(recorded, cli):
 
 
 @pytest.mark.parametrize(("since", "rounds"), [(4, 5), (9999, 1)])
-def test_options_that_check_less(since, rounds, recorded, cli):
+def test_flags_limit_the_rounds_and_turn_off_the_arithmetic(since, rounds, recorded, cli):
     found = cli(f"verify run --since {since} --backend none --json").json
     assert (found["holds"], found["rounds"], found["recomputed"]) == (True, rounds, 0)
     assert "without arithmetic" in cli("verify run --backend none").out
@@ -105,6 +108,7 @@ def test_auto_goes_on_to_a_backend_that_has_bfloat16(cli, monkeypatch):
     assert cli(f"verify {GOLDEN / 'bf16-f4-zstd'} --json").json["backend"] == "torch"
 
 
+@pytest.mark.full_size
 def test_a_live_run_is_read_again_and_again_without_a_false_alarm():
     """At every moment of a run of three nodes, with sweeps and commits between any two reads."""
 
@@ -113,7 +117,8 @@ def test_a_live_run_is_read_again_and_again_without_a_false_alarm():
         nodes = [world.node(name) for name in "abc"]
         for node in nodes:
             await node.join()
-        training, looks = asyncio.gather(*(node.train(60) for node in nodes)), 0
+        training = asyncio.gather(*(node.train(60) for node in nodes))
+        looks = 0
         while not training.done():
             link = Connection([0.0, 0.03, 0.3][looks % 3])
             report = await check(world.store.view(link), NumpyBackend(), pause=0.5)
@@ -126,16 +131,17 @@ def test_a_live_run_is_read_again_and_again_without_a_false_alarm():
     assert run_virtual(main, limit_seconds=900) >= 5
 
 
-def test_a_run_that_could_never_delete_is_no_recording():
+def test_a_run_that_could_never_delete_has_leftovers_and_is_not_checked_whole():
     class Keeps(gm.MemoryMailbox):
         async def delete(self, keys):
             pass
 
-    box, model = Keeps(), {"w": np.zeros(2, np.float32)}
+    box = Keeps()
+    model = {"w": np.zeros(2, np.float32)}
     algorithm = gm.DiLoCo(1, 1, overlap_steps=0)
     with gm.Session(model, box, algorithm=algorithm, poll_interval=0.002) as session:
         for _ in range(30):
             session.step(samples=1)
     report = asyncio.run(check(box, None, pause=0))
-    assert [one.invariant for one in report.violations] == ["leftovers"]
+    assert [violation.invariant for violation in report.violations] == ["leftovers"]
     assert 0 < report.payloads < 15

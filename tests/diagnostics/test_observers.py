@@ -44,10 +44,12 @@ def idle(node: SimulatedNode, seconds: float) -> "asyncio.Task[None]":
     return asyncio.ensure_future(run())
 
 
+@pytest.mark.full_size
 def test_a_machine_that_does_nothing_for_long_says_so() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
-        works, idles = world.node("works", step_seconds=20.0, **SLOW), world.node("idles", **SLOW)
+        works = world.node("works", step_seconds=20.0, **SLOW)
+        idles = world.node("idles", **SLOW)
         await asyncio.gather(life(works, 70), idle(idles, 1400.0))
         assert {event.learner for event in happened(idles, LearnerMissing)} == {"idles"}
         for node in (works, idles):
@@ -56,6 +58,7 @@ def test_a_machine_that_does_nothing_for_long_says_so() -> None:
     run_virtual(main, limit_seconds=5000)
 
 
+@pytest.mark.full_size
 def test_nodes_that_evaluate_in_turn_draw_no_warning() -> None:
     async def evaluating(node: SimulatedNode, first: int) -> None:
         await node.join()
@@ -67,7 +70,7 @@ def test_nodes_that_evaluate_in_turn_draw_no_warning() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
         nodes = [world.node("a"), world.node("b")]
         await asyncio.gather(evaluating(nodes[0], 20), evaluating(nodes[1], 90))
-        assert sum(len(one["participants"]) == 1 for one in records(world.archive)) > 24
+        assert sum(len(record["participants"]) == 1 for record in records(world.archive)) > 24
         for node in nodes:
             assert happened(node, LearnerMissing) == happened(node, TrainsWithout) == []
             await node.kill()
@@ -85,7 +88,8 @@ class SlowUploads(WrappedMailbox):
         return await act()
 
 
-def test_uploads_slower_than_rounds_are_told_where_they_are_the_cause() -> None:
+@pytest.mark.full_size
+def test_uploads_slower_than_rounds_are_reported_where_they_are_the_cause() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
         quick = world.node("quick")
@@ -106,7 +110,7 @@ def sick(model: object, local_step: int) -> None:
             parameter.fill_(float("nan"))
 
 
-def test_a_learner_whose_snapshots_are_all_rejected_is_told_of() -> None:
+def test_a_learner_whose_snapshots_are_all_rejected_is_reported() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2, quorum_size=2))
         nodes = [world.node("well"), world.node("sick", change=sick)]
@@ -122,12 +126,13 @@ def test_a_learner_whose_snapshots_are_all_rejected_is_told_of() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_a_round_held_up_by_one_that_does_nothing_is_told_of() -> None:
+def test_a_round_held_up_by_an_idle_learner_is_reported() -> None:
     """With a quorum of two no round closes at all, so that no record can tell."""
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2, quorum_size=2))
-        idles, works = world.node("idles"), world.node("works")
+        idles = world.node("idles")
+        works = world.node("works")
         await asyncio.gather(idle(idles, 80.0), life(works, 80))
         assert records(world.archive) == []
         told = [event for node in (works, idles) for event in happened(node, RoundWaits)]
@@ -143,7 +148,7 @@ def test_a_round_held_up_by_one_that_does_nothing_is_told_of() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_a_node_alone_whose_snapshots_cannot_count_is_told_of() -> None:
+def test_a_lone_node_whose_snapshots_cannot_count_is_reported() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
         node = world.node("a", change=sick)
@@ -157,6 +162,7 @@ def test_a_node_alone_whose_snapshots_cannot_count_is_told_of() -> None:
 
 
 @pytest.mark.parametrize("others", [0, 1])
+@pytest.mark.one_case
 def test_a_node_that_nobody_joins_is_told_so(others: int) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2, quorum_size=2))
@@ -171,7 +177,8 @@ def test_a_node_that_nobody_joins_is_told_so(others: int) -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_whoever_has_joined_is_company_before_its_first_step() -> None:
+@pytest.mark.full_size
+def test_a_node_is_not_alone_once_another_has_joined_even_without_a_step() -> None:
     """Eight rounds take less here than the time between two listings of leases."""
 
     async def main() -> None:
@@ -194,11 +201,11 @@ def stay(_model: object, _local_step: int) -> None:
     """As where the optimizer has the parameters of another model."""
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("delta_dtype", [None, "F4"])
 @pytest.mark.parametrize("others", [0, 1])
-def test_a_model_that_nobody_trains_is_told_of(others: int, delta_dtype: str | None) -> None:
-    """By its own node alone, after all fragments and three rounds, then twice as many."""
+@pytest.mark.one_case
+def test_a_model_that_nobody_trains_is_reported(others: int, delta_dtype: str | None) -> None:
+    """Only its own node reports it: after all fragments and three rounds, then twice as many."""
 
     async def main() -> None:
         algorithm = DiLoCo(sync_every=8, fragments=4, quorum_size=1 + others)
@@ -214,7 +221,7 @@ def test_a_model_that_nobody_trains_is_told_of(others: int, delta_dtype: str | N
     run_virtual(main, limit_seconds=2000)
 
 
-def test_a_model_that_moves_evenly_or_is_frozen_in_part_is_none() -> None:
+def test_a_model_that_moves_evenly_or_is_frozen_in_part_is_not_reported() -> None:
     def shift(model: object, _local_step: int) -> None:
         """The same delta in each round, and one tensor, which is a fragment, that stays."""
         assert isinstance(model, torch.nn.Module)
@@ -234,6 +241,7 @@ def test_a_model_that_moves_evenly_or_is_frozen_in_part_is_none() -> None:
 
 
 @pytest.mark.parametrize(("steps", "poll"), [((4, 7), 0.5), ((40, 75), 1.0)])
+@pytest.mark.one_case
 def test_waiting_for_a_slower_learners_step_is_no_warning(steps, poll):
     async def main():
         warnings = []
@@ -243,7 +251,9 @@ def test_waiting_for_a_slower_learners_step_is_no_warning(steps, poll):
             await asyncio.gather(a.join(), b.join())
             await asyncio.gather(a.train(gap + 3), b.train(gap))
             await asyncio.gather(a.kill(), b.kill())
-            warnings += [one.round for one in a.events + b.events if isinstance(one, RoundWaits)]
+            warnings += [
+                event.round for event in a.events + b.events if isinstance(event, RoundWaits)
+            ]
         return warnings
 
     assert run_virtual(main, limit_seconds=5000) == []
@@ -252,7 +262,8 @@ def test_waiting_for_a_slower_learners_step_is_no_warning(steps, poll):
 def test_a_learner_that_has_left_is_not_missing():
     async def main():
         world = World(DiLoCo(sync_every=4, fragments=2))
-        stays, leaves = world.node("a", poll=1.0), world.node("b", poll=1.0)
+        stays = world.node("a", poll=1.0)
+        leaves = world.node("b", poll=1.0)
         await asyncio.gather(train_together([stays], 60), train_together([leaves], 20))
         assert len(records(world.archive)) > 25
         assert happened(stays, LearnerMissing) == []

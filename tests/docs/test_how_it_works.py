@@ -19,11 +19,13 @@ def defined_in(path: Path) -> set[str]:
     for node in ast.parse(path.read_text("utf-8")).body:
         if isinstance(node, kinds):
             found.add(node.name)
-            found |= {f"{node.name}.{one.name}" for one in node.body if isinstance(one, kinds)}
+            found |= {
+                f"{node.name}.{member.name}" for member in node.body if isinstance(member, kinds)
+            }
     return found
 
 
-def test_what_the_page_names_is_there() -> None:
+def test_the_code_that_the_page_names_exists() -> None:
     assert len(STOPS) >= 5
     assert [stop for stop in STOPS if stop[0] not in defined_in(PACKAGE / stop[1])] == []
 

@@ -83,8 +83,8 @@ def run(page, heading, names):
         exec(block.replace("100_000", "2_000").replace("parties=2", "parties=1"), names)
 
 
-def same(one, other):
-    return all(map(torch.equal, one.parameters(), other.parameters()))
+def same(model, other):
+    return all(map(torch.equal, model.parameters(), other.parameters()))
 
 
 def newest_commit(names, **options):
@@ -94,6 +94,7 @@ def newest_commit(names, **options):
 
 
 @pytest.mark.parametrize(("page", "heading"), SECTIONS)
+@pytest.mark.one_case
 def test_the_model_ends_with_a_trained_commit(page, heading, names):
     if heading == "Evaluation":
         run(page, "The loop", names)
@@ -109,7 +110,7 @@ def test_the_model_ends_with_a_trained_commit(page, heading, names):
     assert same(commit, names.get("committed", names["model"]))
 
 
-def test_the_loop_of_the_readme(names):
+def test_the_loop_of_the_readme_trains(names):
     exec(snippets("README.md")[""][0].replace("1_000_000", "16_000"), names)
     assert names["session"].progress == 1
     inputs, targets = names["held_out_set"][:]
@@ -151,6 +152,7 @@ def test_sigterm_ends_the_loop_and_leaves_no_lease(names):
 
 
 @pytest.mark.parametrize("resets", [False, True])
+@pytest.mark.one_case
 def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     events = []
     run("troubleshooting.md", "After a NaN", names)
@@ -158,9 +160,10 @@ def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     callbacks = [events.append, *names["callbacks"] * resets]
     with gm.Session(names["model"], "run", callbacks=callbacks) as session:
         train(session, names)
-    assert any(isinstance(one, gm.events.StepsDropped) for one in events) != resets
+    assert any(isinstance(event, gm.events.StepsDropped) for event in events) != resets
 
 
+@pytest.mark.full_size
 def test_the_published_methods_train(names):
     page = (ROOT / "docs/settings.md").read_text("utf-8").split("## Published methods")[1]
     methods = re.findall(r"\| `(.*)` \|$", page, re.MULTILINE)

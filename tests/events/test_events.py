@@ -24,12 +24,12 @@ def example(kind, flag):
     if kind in (bool, int, float, str):
         return {bool: flag, int: 3, float: 2.5, str: "x"}[kind]
     types = get_type_hints(kind)
-    return kind(**{one.name: example(types[one.name], flag) for one in fields(kind)})
+    return kind(**{field.name: example(types[field.name], flag) for field in fields(kind)})
 
 
 def one_of_each(flag=True):
     kinds = [getattr(events, name) for name in events.__all__]
-    kinds = [one for one in kinds if isinstance(one, type) and issubclass(one, Event)]
+    kinds = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, Event)]
     return [example(kind, flag) for kind in kinds if kind is not Event]
 
 
@@ -42,7 +42,7 @@ def test_every_event_is_a_frozen_value_that_is_logged_as_one_line_at_its_level(f
         with pytest.raises(FrozenInstanceError):
             setattr(event, fields(event)[0].name, None)
     assert len(made) > 50
-    assert [(one.levelno, one.getMessage()) for one in caplog.records] == [
+    assert [(record.levelno, record.getMessage()) for record in caplog.records] == [
         (event.level, str(event)) for event in made
     ]
     assert [event for event in made if "\n" in str(event) or str(event) == repr(event)] == []
@@ -61,11 +61,13 @@ def test_every_event_is_a_frozen_value_that_is_logged_as_one_line_at_its_level(f
         (5 * 2**40, "5120.0 GiB"),
     ],
 )
-def test_a_size_is_never_shown_as_nothing(count: int, shown: str) -> None:
+def test_a_small_size_is_never_shown_as_zero(count: int, shown: str) -> None:
     assert shown_bytes(count) == shown
 
 
-def test_what_is_so_of_many_learners_is_one_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_same_event_for_many_learners_is_logged_as_one_line(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level("DEBUG", logger="gradientmail")
     learners = [f"spot-{number:04d}" for number in range(1000)]
     told = together(
@@ -82,7 +84,7 @@ def test_what_is_so_of_many_learners_is_one_line(caplog: pytest.LogCaptureFixtur
     assert together(few) == few
 
 
-def test_callbacks_are_called_in_order_and_one_that_raises_hurts_none(
+def test_callbacks_are_called_in_order_even_after_one_raises(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     calls: list[tuple[str, Event]] = []
@@ -94,7 +96,8 @@ def test_callbacks_are_called_in_order_and_one_that_raises_hurts_none(
     announce = Announcer(
         (lambda event: calls.append(("first", event)), bad, lambda e: calls.append(("last", e)))
     )
-    first, second = RoundClaimed(round=1, claim=1), RoundClaimed(round=2, claim=1)
+    first = RoundClaimed(round=1, claim=1)
+    second = RoundClaimed(round=2, claim=1)
     announce(first)
     announce(second)
     assert calls == [

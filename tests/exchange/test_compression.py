@@ -1,4 +1,4 @@
-"""zstd payloads: what the format says, recorded ones, and what broken or hostile ones get."""
+"""zstd payloads: the format, recorded payloads, and the errors for broken or hostile ones."""
 
 import json
 import random
@@ -39,7 +39,9 @@ def by_definition(layout: PayloadLayout, payload: bytes) -> bytes:
 
 
 @given(chosen=specs(), seed=st.integers(0, 2**16))
-def test_stored_form_is_the_definition(chosen: list[TensorSpec], seed: int) -> None:
+def test_the_stored_bytes_follow_the_definition_of_the_format(
+    chosen: list[TensorSpec], seed: int
+) -> None:
     layout = PayloadLayout(chosen)
     payload = bytes(own_bytes(layout, random_data(chosen, seed)))
     stored = compress(layout, payload, take)
@@ -68,7 +70,8 @@ def test_shuffles_agree_at_every_chunk_border(
 ) -> None:
     monkeypatch.setattr(compression, "_CHUNK", 8 * width)
     data = random.Random(count).randbytes(count * width)
-    out, back = take(len(data)), take(len(data))
+    out = take(len(data))
+    back = take(len(data))
     shuffle(memoryview(data), out, width)
     assert out == b"".join(data[byte::width] for byte in range(width))
     unshuffle(out.toreadonly(), back, width)
@@ -81,7 +84,8 @@ def test_shuffling_needs_memory_for_one_chunk(
     shuffle: Callable[..., None], unshuffle: Callable[..., None], width: int
 ) -> None:
     data = memoryview(bytearray(random.Random(7).randbytes(2**20)) * 8)
-    out, back = take(len(data)), take(len(data))
+    out = take(len(data))
+    back = take(len(data))
     tracemalloc.start()
     try:
         shuffle(data, out, width)
@@ -94,6 +98,7 @@ def test_shuffling_needs_memory_for_one_chunk(
     assert same
 
 
+@pytest.mark.full_size
 def test_large_tensors_pass_through_many_chunks() -> None:
     count = 2 * compression._CHUNK + 5
     chosen = [TensorSpec("w", "F32", (count,)), TensorSpec("h", "F16", (3 * count,))]
@@ -140,7 +145,7 @@ def test_bytes_that_do_not_compress_still_fit() -> None:
 
 
 @pytest.mark.parametrize("dtype", ["F32", "F4"])
-def test_zeros_become_next_to_nothing(dtype: str) -> None:
+def test_zeros_compress_to_a_few_bytes(dtype: str) -> None:
     layout = PayloadLayout([TensorSpec("w", dtype, (2_000_000,))])
     payload = layout.header + bytes(layout.nbytes - len(layout.header))
     stored = compress(layout, payload, take)
@@ -166,7 +171,7 @@ SKIPPABLE = b"\x50\x2a\x4d\x18\x03\0\0\0abc"
 
 
 @pytest.mark.parametrize("stored", VALID.values(), ids=VALID)
-def test_other_frames_are_read(stored: bytes) -> None:
+def test_frames_of_other_writers_are_read(stored: bytes) -> None:
     assert decompress(LAYOUT, stored, take) == PAYLOAD
 
 
@@ -190,7 +195,7 @@ def raw_blocks(content: bytes, size: int, window_log: int = 21) -> bytes:
     return b"\x28\xb5\x2f\xfd" + b"\0" + bytes([window_log - 10 << 3]) + head
 
 
-def test_raw_blocks_are_read_but_not_very_many() -> None:
+def test_raw_blocks_are_read_up_to_a_limit() -> None:
     assert decompress(LAYOUT, raw_blocks(SHUFFLED, 100), take) == PAYLOAD
     with pytest.raises(PayloadCorrupt, match="too many blocks"):
         decompress(LAYOUT, raw_blocks(SHUFFLED, 3), take)
@@ -263,7 +268,9 @@ def test_payloads_with_another_header_are_read(
     names: list[str], extra: dict[str, Any], *, known: bool
 ) -> None:
     """As they are without compression: another order of the tensors, free text, padding."""
-    entries, data, values = dict(extra), b"", dict[str, bytes]()
+    entries = dict(extra)
+    data = b""
+    values = dict[str, bytes]()
     for spec in sorted(SPECS, key=lambda spec: names.index(spec.name)):
         slot = LAYOUT.slots[spec.name]
         values[spec.name] = PAYLOAD[slot.start : slot.stop]
@@ -300,12 +307,12 @@ def accepts_or_refuses(stored: bytes) -> None:
 
 
 @given(stored=st.binary(max_size=100), magic=st.booleans())
-def test_arbitrary_bytes(stored: bytes, magic: bool) -> None:
+def test_arbitrary_bytes_are_read_or_refused(stored: bytes, magic: bool) -> None:
     accepts_or_refuses(b"\x28\xb5\x2f\xfd" * magic + stored)
 
 
 @given(data=st.data())
-def test_valid_frames_cut_and_changed(data: st.DataObject) -> None:
+def test_cut_and_changed_frames_are_read_or_refused(data: st.DataObject) -> None:
     stored = data.draw(st.sampled_from([STORED, *VALID.values()]))
     start = data.draw(st.integers(0, len(stored)) | st.integers(0, 20))
     stop = data.draw(st.integers(start, min(len(stored), start + 4)))

@@ -1,4 +1,4 @@
-"""Objects that are created once: what counts when the store has something there, or says so."""
+"""Objects that are created once, when the store already has the key or claims to have it."""
 
 import asyncio
 from collections.abc import Buffer
@@ -24,7 +24,7 @@ RECORD = RoundRecord(0, 1, 0, 1, (), (), None, REF, REF, None, 0.0, 0.0, NONE)
 
 
 class Denying(MemoryMailbox):
-    """Says so many times that an object is there that nobody finds."""
+    """For a given number of puts, claims that the object exists although no read finds it."""
 
     def __init__(self, times: int) -> None:
         super().__init__()
@@ -37,8 +37,8 @@ class Denying(MemoryMailbox):
 
 
 @pytest.mark.parametrize("there", ["whole", "flipped", "cut", "longer", "nothing"])
-def test_a_payload_that_is_there_and_damaged_is_replaced(there: str) -> None:
-    """By the commit of a run that went back and took the same steps again, for one."""
+def test_an_existing_damaged_payload_is_replaced(there: str) -> None:
+    """This happens when a run goes back and commits the same steps again."""
     payload_layout = PayloadLayout([TensorSpec("w", "F32", (4,))])
     buffer = payload_layout.blank(lambda nbytes: memoryview(bytearray(nbytes)))
     found = {
@@ -51,14 +51,14 @@ def test_a_payload_that_is_there_and_damaged_is_replaced(there: str) -> None:
 
     async def main() -> tuple[bytes, bool]:
         mailbox = MemoryMailbox()
-        one = exchange(mailbox)
+        writer = exchange(mailbox)
 
         def key_of(digest: str, extension: str) -> str:
             return layout.round_blob_key(0, digest, extension)
 
-        sealed = await one.seal(PayloadBuffer(buffer, payload_layout), key_of)
+        sealed = await writer.seal(PayloadBuffer(buffer, payload_layout), key_of)
         await mailbox.put_if_absent(sealed.ref.key, found)
-        payload = await one.store(sealed)
+        payload = await writer.store(sealed)
         data = await mailbox.get(sealed.ref.key)
         return bytes(data or b""), payload.buffer is buffer
 
@@ -66,8 +66,8 @@ def test_a_payload_that_is_there_and_damaged_is_replaced(there: str) -> None:
 
 
 @pytest.mark.parametrize("keeps", [True, False])
-def test_a_view_that_was_kept_by_a_call_that_failed_counts_as_kept(*, keeps: bool) -> None:
-    """Else the commit made from a delta would be written over it under the store."""
+def test_a_buffer_that_a_failed_put_still_holds_is_not_exclusive(*, keeps: bool) -> None:
+    """Otherwise a commit would overwrite the delta's buffer while the store still reads it."""
     kept: list[Buffer] = []
 
     class Losing(MemoryMailbox):
@@ -80,15 +80,15 @@ def test_a_view_that_was_kept_by_a_call_that_failed_counts_as_kept(*, keeps: boo
             return False
 
     async def main() -> tuple[bool, bool]:
-        one = exchange(Losing())
+        writer = exchange(Losing())
         payload_layout = PayloadLayout([TensorSpec("w", "F32", (4,))])
         buffer = payload_layout.blank(lambda nbytes: memoryview(bytearray(nbytes)))
-        sealed = await one.seal(
+        sealed = await writer.seal(
             PayloadBuffer(buffer, payload_layout), lambda d, e: layout.round_blob_key(0, d, e)
         )
         with pytest.raises(OSError, match="lost"):
-            await one.store(sealed)
-        payload = await one.store(sealed)
+            await writer.store(sealed)
+        payload = await writer.store(sealed)
         return payload.is_exclusive, bool(kept)
 
     assert asyncio.run(main()) == (not keeps, keeps)
@@ -98,13 +98,13 @@ def exchange(mailbox: MemoryMailbox) -> Exchange:
     return Exchange(mailbox, offload=inline, take=lambda nbytes: memoryview(bytearray(nbytes)))
 
 
-def test_a_record_that_is_not_there_was_not_created() -> None:
+def test_a_put_is_repeated_if_it_lost_to_a_record_that_does_not_exist() -> None:
     mailbox = Denying(CREATE_ATTEMPTS - 1)
     assert asyncio.run(exchange(mailbox).commit(RECORD)) is RECORD
     assert asyncio.run(mailbox.list("")) == (RECORD.key,)
 
 
-def test_a_record_that_can_neither_be_created_nor_read_is_told() -> None:
+def test_a_record_that_can_neither_be_created_nor_read_is_reported() -> None:
     with pytest.raises(ProtocolError, match=f"{RECORD.key} can neither be created nor read"):
         asyncio.run(exchange(Denying(10**6)).commit(RECORD))
 
@@ -116,10 +116,12 @@ def test_a_record_that_nobody_could_read_is_not_written() -> None:
     assert asyncio.run(mailbox.list("")) == ()
 
 
+@pytest.mark.full_size
 def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     many = tuple(TensorSpec(f"{number:0500d}", "F32", (1,)) for number in range(70_000))
-    mailbox, init = MemoryMailbox(), layout.init_blob_key(0, SHA256, layout.RAW_EXT)
-    plan = (tuple(one.name for one in many),)
+    mailbox = MemoryMailbox()
+    init = layout.init_blob_key(0, SHA256, layout.RAW_EXT)
+    plan = (tuple(spec.name for spec in many),)
     manifest = Manifest(many, plan, {}, (Ref(init, SHA256, 1),), "a", ())
     with pytest.raises(ValueError, match="70000 parameters are too many for a manifest"):
         asyncio.run(exchange(mailbox).create_manifest(manifest))

@@ -41,7 +41,8 @@ def test_a_beat_at_the_end_of_the_range_does_not_stop_a_learner() -> None:
 def test_the_newer_of_two_processes_with_one_id_wins() -> None:
     async def main() -> tuple[bool, bool]:
         mailbox = MemoryMailbox()
-        older, newer = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        older = Lease(mailbox, "a", "old")
+        newer = Lease(mailbox, "a", "new")
         await older.acquire()
         await newer.acquire()
         return await older.renew(), await newer.renew()
@@ -50,13 +51,17 @@ def test_the_newer_of_two_processes_with_one_id_wins() -> None:
 
 
 @pytest.mark.parametrize("call", [0.2, 0.5, 0.6, 0.7, 0.8, 0.9, 1.2])
-def test_no_rhythm_of_renewals_keeps_out_who_begins(call: float) -> None:
-    """On a slow link, whose calls take that share of ``lease_every``."""
+@pytest.mark.one_case
+def test_a_new_process_gets_the_lease_however_the_old_one_times_its_renewals(call: float) -> None:
+    """The link is slow: each call takes the share ``call`` of ``lease_every``."""
 
     async def begin(after: float) -> tuple[float, bool]:
-        store, loop = SimulatedStore(seed=0), asyncio.get_running_loop()
+        store = SimulatedStore(seed=0)
+        loop = asyncio.get_running_loop()
         link = Connection(latency_seconds=call / 2)
-        older, newer = (Lease(store.view(link), "a", who, now=loop.time) for who in ("old", "new"))
+        older, newer = (
+            Lease(store.view(link), "a", token, now=loop.time) for token in ("old", "new")
+        )
         await older.acquire()
 
         async def renew() -> bool:
@@ -82,7 +87,7 @@ def test_no_rhythm_of_renewals_keeps_out_who_begins(call: float) -> None:
 
 @pytest.mark.parametrize("renewed", [0, 1, 3])
 @pytest.mark.parametrize("waking", ["between", "ahead", "meanwhile", "losing"])
-def test_who_was_away_for_two_successors_is_older_than_the_second_too(
+def test_a_process_that_slept_through_two_successors_loses_to_the_second(
     renewed: int, waking: str
 ) -> None:
     """The first successor left and took all beats with it, so the second counts from 1 again.
@@ -129,7 +134,7 @@ class _FailingDeletes(MemoryMailbox):
         await super().delete(keys)
 
 
-def test_who_begins_while_an_older_one_wakes_goes_past_it() -> None:
+def test_a_new_process_wins_against_an_older_one_that_wakes_meanwhile() -> None:
     """The older one writes between the newer one's listing, which shows nobody, and its beat."""
 
     class Waking(MemoryMailbox):
@@ -137,14 +142,16 @@ def test_who_begins_while_an_older_one_wakes_goes_past_it() -> None:
 
         @override
         async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-            woken, self.older = self.older, None
+            woken = self.older
+            self.older = None
             if woken is not None:
                 assert await woken.renew()
             return await super().put_if_absent(key, data)
 
     async def main() -> tuple[bool, bool, Sequence[str]]:
         mailbox = Waking()
-        older, newer = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        older = Lease(mailbox, "a", "old")
+        newer = Lease(mailbox, "a", "new")
         await older.acquire()
         for _ in range(3):
             await older.renew()
@@ -157,7 +164,7 @@ def test_who_begins_while_an_older_one_wakes_goes_past_it() -> None:
 
 
 @pytest.mark.parametrize("body", [b"{}", b'{"token":"other"}'])
-def test_versions_that_do_not_say_whom_they_know_are_newer_if_their_beat_is(body: bytes) -> None:
+def test_a_beat_that_names_no_older_processes_wins_if_its_number_is_higher(body: bytes) -> None:
     async def main(number: int) -> tuple[bool, Sequence[str]]:
         mailbox = MemoryMailbox()
         lease = Lease(mailbox, "a", "token")
@@ -175,7 +182,8 @@ def test_versions_that_do_not_say_whom_they_know_are_newer_if_their_beat_is(body
 def test_a_beat_near_the_end_of_the_range_leaves_room_for_the_next_process(below: int) -> None:
     async def main() -> tuple[bool, bool, Sequence[str]]:
         mailbox = MemoryMailbox()
-        older, newer = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        older = Lease(mailbox, "a", "old")
+        newer = Lease(mailbox, "a", "new")
         await older.acquire()
         await mailbox.put_if_absent(layout.beat_key("a", LAST_BEAT - below), b"{}")
         await newer.acquire()
@@ -214,7 +222,7 @@ def test_beats_that_cannot_be_deleted_or_are_listed_too_long_stop_nobody() -> No
     assert lists <= 2 * MOST_LOOKS + 2
 
 
-def test_who_leaves_after_a_newer_one_came_and_went_leaves_the_newest_ones_beat() -> None:
+def test_a_replaced_process_does_not_delete_the_newest_beat_when_it_leaves() -> None:
     async def main() -> Sequence[str]:
         mailbox = MemoryMailbox()
         oldest, between, newest = (Lease(mailbox, "a", token) for token in ("old", "mid", "new"))
@@ -257,7 +265,7 @@ def test_a_beat_that_no_listing_shows_stops_nobody(token: str) -> None:
     )  # 1 and 3 were taken; one more is left free each time
 
 
-def test_who_finds_its_last_beat_by_key_has_not_been_replaced() -> None:
+def test_a_process_keeps_its_lease_if_its_beat_exists_but_is_not_listed() -> None:
     """A sleeper wakes, and the newest one's own beats are in no listing."""
 
     class Hiding(MemoryMailbox):
@@ -278,7 +286,8 @@ def test_who_finds_its_last_beat_by_key_has_not_been_replaced() -> None:
         await newest.acquire()
         mailbox.hidden = layout.beat_key("a", newest.beat)
         await mailbox.put_if_absent(layout.beat_key("a", 3), Beat("old", ()).to_bytes())
-        won, lost = await newest.renew(), await sleeper.renew()
+        won = await newest.renew()
+        lost = await sleeper.renew()
         mailbox.hidden = ""
         return won, lost, newest.beat, await mailbox.list("")
 
@@ -293,9 +302,11 @@ def test_beats_that_may_not_be_deleted_hold_up_no_renewal_and_no_restart() -> No
 
     async def main() -> tuple[list[int], list[str]]:
         mailbox = Denying()
-        killed, again = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        killed = Lease(mailbox, "a", "old")
+        again = Lease(mailbox, "a", "new")
         await killed.acquire()
-        beats, told = list[int](), list[str]()
+        beats = list[int]()
+        told = list[str]()
         await again.acquire()
         for _ in range(3):
             beats.append(again.beat)
@@ -308,7 +319,7 @@ def test_beats_that_may_not_be_deleted_hold_up_no_renewal_and_no_restart() -> No
     assert asyncio.run(main()) == ([2, 3, 4], ["deletes are denied"] * 3)
 
 
-def test_junk_that_cannot_be_deleted_is_gone_past() -> None:
+def test_a_renewal_skips_junk_that_cannot_be_deleted() -> None:
     class Undeletable(MemoryMailbox):
         @override
         async def delete(self, keys: Iterable[str], /) -> None:
@@ -359,9 +370,10 @@ def test_a_beat_names_the_newest_of_the_older_processes() -> None:
     assert asyncio.run(main()) == Beat(f"t{last}", named)
 
 
-def test_of_two_that_were_swept_the_newer_wins_whoever_wakes_first() -> None:
+def test_the_newer_of_two_swept_processes_wins_whichever_wakes_first() -> None:
     async def main(first: int) -> list[bool]:
-        mailbox, hours = MemoryMailbox(), [0.0]
+        mailbox = MemoryMailbox()
+        hours = [0.0]
         older, newer = (
             Lease(mailbox, "a", token, now=lambda: 3600 * hours[0]) for token in ("old", "new")
         )
@@ -378,12 +390,13 @@ def test_of_two_that_were_swept_the_newer_wins_whoever_wakes_first() -> None:
     assert asyncio.run(main(1)) == [True, False, True]
 
 
-def test_what_was_swept_since_of_another_learner_does_not_make_a_sleeper_the_newer_one() -> None:
-    """One sleeps and is swept, one with its id begins; then a learner that had come further is."""
+def test_sweeping_another_learner_does_not_let_a_replaced_process_win() -> None:
+    """A sleeper is swept and replaced. Then another learner with a higher beat is swept."""
 
     async def main() -> list[bool]:
         mailbox = MemoryMailbox()
-        older, newer = Lease(mailbox, "a", "old"), Lease(mailbox, "a", "new")
+        older = Lease(mailbox, "a", "old")
+        newer = Lease(mailbox, "a", "new")
         await older.acquire()
         for _ in range(4):
             await older.renew()
@@ -407,16 +420,17 @@ def test_what_was_swept_since_of_another_learner_does_not_make_a_sleeper_the_new
     ],
 )
 @pytest.mark.parametrize("first", [0, 1])
-def test_who_was_away_for_two_successors_knows_when_it_was_not_swept(
+def test_a_process_that_slept_through_two_successors_loses_despite_other_sweeps(
     swept: str, minutes: float, first: int
 ) -> None:
-    """Beats of another learner were, which had come further, so that a note covers its own.
+    """Another learner's higher beats were swept, so the sweep's note covers the sleeper's too.
 
-    Who slept for an hour, while there was a sweep, cannot know.
+    A process that slept for an hour during a sweep cannot tell whether it was swept.
     """
 
     async def main() -> list[bool]:
-        mailbox, clock = MemoryMailbox(), [0.0]
+        mailbox = MemoryMailbox()
+        clock = [0.0]
         sleeper, between, newest = (
             Lease(mailbox, "a", token, now=lambda: clock[0]) for token in ("old", "mid", "new")
         )
@@ -438,14 +452,14 @@ def test_who_was_away_for_two_successors_knows_when_it_was_not_swept(
         await newest.acquire()
         if swept == "while it slept":
             await sweep()
-        two = [sleeper, newest] if first == 0 else [newest, sleeper]
-        await asyncio.gather(*(lease.renew() for lease in two))
+        in_order = [sleeper, newest] if first == 0 else [newest, sleeper]
+        await asyncio.gather(*(lease.renew() for lease in in_order))
         return [await sleeper.renew(), await newest.renew()]
 
     assert asyncio.run(main()) == [False, True]
 
 
-def test_a_beat_whose_answer_was_lost_goes_with_the_others() -> None:
+def test_release_deletes_a_beat_whose_answer_was_lost() -> None:
     class Unheard(MemoryMailbox):
         unheard = False
 
@@ -491,7 +505,7 @@ def test_a_beat_with_long_tokens_does_not_make_the_next_ones_too_long_to_be_read
 
 
 def test_a_renewal_reads_few_beats_however_many_there_are() -> None:
-    """Where deleting is not allowed there is one more at every poll."""
+    """In a store that forbids deleting, every poll adds a beat."""
 
     class Counting(MemoryMailbox):
         reads = 0
@@ -516,8 +530,8 @@ def test_a_renewal_reads_few_beats_however_many_there_are() -> None:
     assert left == (layout.beat_key("a", 1001),)
 
 
-def test_who_finds_its_last_beat_deleted_and_nobody_there_goes_on() -> None:
-    """By a person, say; what is there is no beat, or one of its own that was not deleted."""
+def test_a_process_whose_beat_was_deleted_goes_on_if_it_has_no_successor() -> None:
+    """A person deleted it, say. Only junk and an older beat of the same process are left."""
 
     async def main() -> tuple[bool, tuple[str, ...]]:
         mailbox = MemoryMailbox()
@@ -533,8 +547,8 @@ def test_who_finds_its_last_beat_deleted_and_nobody_there_goes_on() -> None:
     assert asyncio.run(main()) == (True, (layout.beat_key("a", 6),))
 
 
-def test_who_was_swept_goes_on_and_its_next_process_is_newer_all_the_same() -> None:
-    """One sleeps so long that its beat is swept, one with its id begins, the first wakes up."""
+def test_a_swept_process_loses_to_its_successor_which_survives_a_sweep() -> None:
+    """A process sleeps until its beat is swept. Another begins with its id, and then it wakes."""
 
     async def main() -> tuple[bool, bool, bool, tuple[str, ...]]:
         mailbox = MemoryMailbox()
@@ -559,10 +573,10 @@ def test_who_was_swept_goes_on_and_its_next_process_is_newer_all_the_same() -> N
 
 
 @pytest.mark.parametrize(("noted", "deleted"), [(0, 0), (0, 1), (0, 2), (1, 1), (1, 2), (2, 2)])
-def test_a_beginner_sees_what_a_sweep_leaves_however_they_interleave(
+def test_a_new_process_counts_on_from_swept_beats_however_the_sweep_interleaves(
     noted: int, deleted: int
 ) -> None:
-    """A sweep notes, then deletes; who begins lists its own beats, then what was noted.
+    """A sweep writes a note, then deletes. A new process lists its own beats, then the notes.
 
     Each of the sweep's writes comes before both listings, between them, or after both.
     """
@@ -589,7 +603,7 @@ def test_a_beginner_sees_what_a_sweep_leaves_however_they_interleave(
     assert asyncio.run(main()) == 6
 
 
-def test_a_sweep_notes_before_it_deletes() -> None:
+def test_a_sweep_records_the_beat_number_before_it_deletes() -> None:
     class Deleting(MemoryMailbox):
         noted: tuple[Sequence[str], ...] = ()
 
@@ -608,7 +622,7 @@ def test_a_sweep_notes_before_it_deletes() -> None:
 
 
 @pytest.mark.parametrize("writes", range(6))
-def test_who_is_killed_in_a_sweep_leaves_nothing_that_the_next_sweep_does_not_find(
+def test_the_next_sweep_finishes_a_sweep_that_was_killed(
     writes: int,
 ) -> None:
     """SIGKILL after so many of the sweep's writes, each deleted key being one, as in a folder."""
@@ -680,9 +694,10 @@ def test_sweeps_note_only_the_furthest_beat_and_no_garbage() -> None:
     }
 
 
-def test_silence_is_what_was_listened_to() -> None:
-    """An hour in which nobody could look is none in which anybody was silent."""
-    book, keys = LeaseBook(120.0), [layout.beat_key("a", 1), layout.beat_key("b", 1)]
+def test_only_observed_time_counts_as_silence() -> None:
+    """An hour in which the node could not list the leases counts as nobody's silence."""
+    book = LeaseBook(120.0)
+    keys = [layout.beat_key("a", 1), layout.beat_key("b", 1)]
     kept = kept_seconds(120.0)
     assert kept == 3600.0
     assert kept_seconds(600.0) == 12_000.0

@@ -44,7 +44,9 @@ class Life:
     """One process: its lease, and a mailbox that waits before each call and each answer."""
 
     def __init__(self, store: Mailbox, number: int, draw: random.Random) -> None:
-        self.store, self.number, self.draw = store, number, draw
+        self.store = store
+        self.number = number
+        self.draw = draw
         self.lease = Lease(self, "a", f"t{number}")
         self.faults = 0.0
         self.turn: asyncio.Future[None] | None = None
@@ -98,7 +100,8 @@ class Life:
 
 async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
     """One history: what the processes came to, and what is in the store. Asserts who ends."""
-    draw, store = random.Random(seed), MemoryMailbox()
+    draw = random.Random(seed)
+    store = MemoryMailbox()
     lives: list[Life] = []
     tasks: list[asyncio.Task[None]] = []
     leaves = [draw.random() < 0.5 for _ in range(PROCESSES)]
@@ -106,7 +109,8 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
 
     async def let_run(life: Life) -> None:
         """Until its next wait."""
-        turn, life.turn = life.turn, None
+        turn = life.turn
+        life.turn = None
         if turn is not None:
             turn.set_result(None)
         for _ in range(4):
@@ -117,7 +121,7 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
 
     awake = -1
     for _ in range(STEPS):
-        if len(lives) < PROCESSES and all(one.acquired for one in lives) and draw.random() < 0.15:
+        if len(lives) < PROCESSES and all(life.acquired for life in lives) and draw.random() < 0.15:
             lives.append(Life(store, len(lives), draw))
             lives[-1].faults = faults
             tasks.append(asyncio.create_task(lives[-1].live(leaves[len(lives) - 1])))
@@ -126,15 +130,15 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
             if draw.random() < 0.3:
                 awake = draw.randrange(len(lives))
             await let_run(lives[min(awake, len(lives) - 1)])
-    for one in lives:
-        one.faults = 0.0
+    for process in lives:
+        process.faults = 0.0
     while lives and not lives[-1].acquired:
         await let_run(lives[-1])
-    before = [one.renewals for one in lives]
+    before = [life.renewals for life in lives]
     while waiting := [
-        one
-        for one, count in zip(lives, before, strict=True)
-        if not one.done and one.renewals < count + DRAIN
+        life
+        for life, count in zip(lives, before, strict=True)
+        if not life.done and life.renewals < count + DRAIN
     ]:
         await let_run(draw.choice(waiting))
     for task in tasks:
@@ -145,10 +149,10 @@ async def history(seed: int) -> tuple[list[Life], Sequence[str]]:
 
 @pytest.mark.parametrize("first", [0, 100, 200, *full_size(*range(300, 800, 100))])
 @pytest.mark.one_case
-def test_the_newest_goes_on_and_all_others_end(first: int) -> None:
+def test_the_newest_process_goes_on_and_all_others_end(first: int) -> None:
     for seed in range(first, first + 100):
         lives, left = asyncio.run(history(seed))
-        going = [one for one in lives if not one.done]
+        going = [life for life in lives if not life.done]
         newest = lives[-1]
         assert not newest.ended, seed
         assert len(going) <= 1, seed
@@ -179,7 +183,9 @@ def test_a_first_beat_that_lands_after_a_cancellation_is_released():
         assert await landing[0]
         return list(await box.list(layout.LEASES))
 
-    box, landing, begun = Slow(), [], asyncio.Event()
+    box = Slow()
+    landing = []
+    begun = asyncio.Event()
     assert asyncio.run(cancelled()) == []
 
 
@@ -199,7 +205,8 @@ def test_a_first_beat_whose_answer_never_comes_is_released():
         await asyncio.wait([asyncio.create_task(lease.release())], timeout=1)
         return list(await box.list(layout.LEASES))
 
-    box, begun = Mute(), asyncio.Event()
+    box = Mute()
+    begun = asyncio.Event()
     assert asyncio.run(cancelled()) == []
 
 

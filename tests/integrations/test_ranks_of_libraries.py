@@ -14,7 +14,9 @@ def wrapped(library, folder):
     os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0", OMP_NUM_THREADS="1")
     training = Training("plain")
-    training.share, training.shares, training.group = int(rank), 2, dist.group.WORLD
+    training.share = int(rank)
+    training.shares = 2
+    training.group = dist.group.WORLD
     if library == "accelerate":
         from accelerate import Accelerator
 
@@ -31,5 +33,5 @@ def wrapped(library, folder):
 
 
 @pytest.mark.parametrize("library", ["accelerate", "fabric"])
-def test_wrappers_of_libraries(library, tmp_path):
+def test_ranks_wrapped_by_a_library_commit_what_one_process_commits(library, tmp_path):
     assert_as_one_process(on_ranks(2, wrapped, library, tmp_path / "ranks"), tmp_path, lockstep())

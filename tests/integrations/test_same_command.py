@@ -22,7 +22,10 @@ class Node:
     """Notes each step's batch and rate. Alone, its rate would fall from 20 to 1 thousandths."""
 
     def __init__(self, total, name="a", dies_at=None):
-        self.batches, self.rates, self.events, self.dies_at = [], [], [], dies_at
+        self.batches = []
+        self.rates = []
+        self.events = []
+        self.dies_at = dies_at
         algorithm = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=total)
         self.options = {"algorithm": algorithm, "learner_id": name, "count": "samples"}
         self.options["callbacks"] = [self.events.append]
@@ -57,7 +60,8 @@ def lightning(node, interval="step", length=STEPS, workers=0, data=64, size=2, *
 
     L.seed_everything(0)
     callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
-    module, loader = Scheduled(), DataLoader(rows(data), size, True, num_workers=workers)
+    module = Scheduled()
+    loader = DataLoader(rows(data), size, True, num_workers=workers)
     node.watch(module.model, module.optimizers)
     arguments |= {"max_steps": STEPS, "max_epochs": -1}
     test_lightning.fitted(callback, module=module, data=loader, **arguments)
@@ -68,7 +72,7 @@ def lightning_with_workers(node):
     return lightning(node, workers=1)
 
 
-both = pytest.mark.parametrize("script", [transformers, lightning])
+in_both_trainers = pytest.mark.parametrize("script", [transformers, lightning])
 
 
 @pytest.mark.parametrize("script", [transformers, lightning, lightning_with_workers])
@@ -86,17 +90,18 @@ def test_a_replacement_goes_on_at_the_rate_of_the_run_on_other_batches(script, c
     assert "schedule" not in caplog.text
 
 
-@both
+@in_both_trainers
 def test_the_schedule_waits_for_a_run_that_is_longer_than_the_trainer(script):
     assert script(node := Node(80)).rates == [20 - step // 2 for step in range(STEPS)]
-    assert [one.progress for one in kit.of_kind(node.events, gm.events.RunUnfinished)] == [0.5]
+    assert [event.progress for event in kit.of_kind(node.events, gm.events.RunUnfinished)] == [0.5]
 
 
-@both
-def test_without_a_length_a_second_start_is_warned_of_both(script, caplog):
-    first, second = script(Node(None)), script(Node(None, "b"))
+@in_both_trainers
+def test_without_a_length_a_second_start_is_warned_of_its_rate_and_its_batches(script, caplog):
+    first = script(Node(None))
+    second = script(Node(None, "b"))
     assert (first.batches, first.rates) == (second.batches, list(range(20, 0, -1)))
-    assert [one.other for one in kit.of_kind(second.events, gm.events.SameBatches)] == ["a"]
+    assert [event.other for event in kit.of_kind(second.events, gm.events.SameBatches)] == ["a"]
     assert caplog.text.count("starts anew") == 1
 
 
@@ -143,7 +148,7 @@ def length_and_progress():
         return session.algorithm.total_samples, session.progress
 
 
-@both
+@in_both_trainers
 def test_nodes_with_other_batch_sizes_share_the_steps_of_the_creator(script, caplog):
     with pytest.raises(ZeroDivisionError):
         script(first := planning(dies_at=8))
@@ -180,7 +185,7 @@ def test_a_trainer_alone_ends_the_run_with_its_last_step_though_epochs_end_in_sh
     assert length_and_progress() == (36, 1)
 
 
-@both
+@in_both_trainers
 def test_a_length_in_examples_is_warned_of_at_the_first_step_if_tokens_count(script, caplog):
     node = Node(None, dies_at=1)
     node.options |= {"count": "auto", "total_samples": 2 * STEPS - 12}
@@ -219,7 +224,8 @@ def test_reloaded_loaders_keep_an_order_of_the_node_in_every_epoch():
 
     orders = set()
     for name in "ab":
-        node, module = Node(1000, name), Reloading()
+        node = Node(1000, name)
+        module = Reloading()
         node.watch(module.model, module.optimizers)
         callback = test_lightning.GradientMailCallback(RUN, **node.options)
         reloading = {"max_epochs": 3, "reload_dataloaders_every_n_epochs": 1}
@@ -234,7 +240,8 @@ def test_a_late_node_unfreezes_by_the_progress_of_the_run():
 
     with pytest.raises(ZeroDivisionError):
         lightning(Node(24, dies_at=6))
-    node, module = Node(24, "b"), Module()
+    node = Node(24, "b")
+    module = Module()
     node.watch(module.model, module.optimizers)
     module.configure_optimizers = lambda: torch.optim.SGD(module.parameters(), lr=0.0)
     callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
@@ -246,7 +253,8 @@ def test_a_late_node_unfreezes_by_the_progress_of_the_run():
 def test_the_progress_of_the_run_can_be_read_in_any_hook():
     with pytest.raises(ZeroDivisionError):
         lightning(Node(24, dies_at=6))
-    node, seen = Node(24, "b"), []
+    node = Node(24, "b")
+    seen = []
     callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
     hooks = "on_fit_start", "on_train_epoch_start", "on_train_end"
     note = dict.fromkeys(hooks, lambda *_: seen.append(callback.progress))

@@ -27,11 +27,14 @@ def _no_outage(monkeypatch):
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.one_case
 def test_a_program_reads_no_worse_than_with_any_release(name):
     today = harm(name, read(PROGRAMS[name]))
     releases = {path: json.loads((path / "read.json").read_text("utf-8")) for path in RECORDED}
     before = {
-        path.parent.name: harm(name, one[name]) for path, one in releases.items() if name in one
+        path.parent.name: harm(name, recorded[name])
+        for path, recorded in releases.items()
+        if name in recorded
     }
     print(today, before)
     assert len(before) >= 2
@@ -42,6 +45,7 @@ def test_a_program_reads_no_worse_than_with_any_release(name):
 
 @pytest.mark.parametrize("name", BEGUN)
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
+@pytest.mark.one_case
 def test_a_cursor_goes_on_without_skipping(release, name, tmp_path):
     begun = GOLDEN / f"version-{release}" / "reading" / name.replace(" ", "-")
     run = shutil.copytree(begun / "run", tmp_path / "run")
@@ -50,6 +54,7 @@ def test_a_cursor_goes_on_without_skipping(release, name, tmp_path):
     if name == "mixture":
         assert set(range(300)) <= set(rows)
     else:  # the second pass ends in the order in which it began, and the third has a new one
-        second, third = rows[240:480], rows[480:]
+        second = rows[240:480]
+        third = rows[480:]
         assert sorted(second) == sorted(third) == list(range(240))
         assert second != third

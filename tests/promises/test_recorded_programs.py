@@ -8,12 +8,17 @@ import pytest
 import torch
 from tests.promises.interface import GOLDEN, RELEASES
 from tests.promises.programs import PROGRAMS, as_node, one_learner, take_units
+from tests.sizes import full_size
 
 from gradientmail.commands import main
 
 RECORDED = sorted(path.parent for path in GOLDEN.glob("version-*/*/reached.json"))
+NEWEST = [path for path in RECORDED if path.parent.name == f"version-{RELEASES[-1]}"]
+"""The runs of the newest release. Those of earlier releases need ``--full-size``."""
 every_run = pytest.mark.parametrize(
-    "recorded", RECORDED, ids=lambda path: f"{path.parent.name}-{path.name}"
+    "recorded",
+    [*NEWEST, *full_size(*(path for path in RECORDED if path not in NEWEST))],
+    ids=lambda path: f"{path.parent.name}-{path.name}",
 )
 
 
@@ -28,7 +33,7 @@ def reached(recorded):
 
 
 @every_run
-def test_it_opens_whole(recorded, run):
+def test_a_recorded_run_opens_with_all_its_values(recorded, run):
     newest, values = PROGRAMS[recorded.name].aligned(run)
     assert [newest, values] == reached(recorded)["newest"]
     assert main(["verify", str(run), "--backend", "torch"]) == 0
@@ -37,7 +42,7 @@ def test_it_opens_whole(recorded, run):
 @every_run
 @pytest.mark.parametrize("way", ["went on", "resumed"])
 @pytest.mark.each_value
-def test_it_goes_on_as_it_did(way, recorded, run):
+def test_a_recorded_run_continues_as_it_did_in_its_release(way, recorded, run):
     program = PROGRAMS[recorded.name]
     state = torch.load(recorded / "state.pt", weights_only=True) if way == "resumed" else None
     as_node(program, one_learner, run, state)
@@ -55,6 +60,7 @@ def test_it_goes_on_as_it_did(way, recorded, run):
 
 @pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.2.0") :])
 @pytest.mark.parametrize("name", ["node-0", "another"])
+@pytest.mark.one_case
 def test_a_queue_gives_out_what_the_release_left_unfinished(release, name, tmp_path):
     folder = Path(shutil.copytree(GOLDEN / f"version-{release}" / "queue", tmp_path / "queue"))
     assert sorted(take_units(folder, name)) == list("cdef")

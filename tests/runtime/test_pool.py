@@ -26,7 +26,8 @@ def pool():
 
 
 def test_nested_work_uses_all_threads_and_no_more(pool):
-    together, names = threading.Barrier(3, timeout=60), set()
+    together = threading.Barrier(3, timeout=60)
+    names = set()
 
     def part(number):
         names.add(threading.current_thread().name)
@@ -40,7 +41,9 @@ def test_nested_work_uses_all_threads_and_no_more(pool):
 
 @pytest.mark.parametrize("on_the_caller", [True, False])
 def test_an_error_ends_the_work_and_keeps_nothing_alive(pool, on_the_caller):
-    together, caller, ended = threading.Barrier(3, timeout=60), threading.get_ident(), []
+    together = threading.Barrier(3, timeout=60)
+    caller = threading.get_ident()
+    ended = []
 
     def part(item):
         together.wait()
@@ -58,13 +61,14 @@ def test_an_error_ends_the_work_and_keeps_nothing_alive(pool, on_the_caller):
         pool.others.shutdown()
         pool.others.join(time.monotonic() + 60)
         items.clear()
-        assert [one() for one in alive] == [None] * 3
+        assert [reference() for reference in alive] == [None] * 3
     finally:
         gc.enable()
 
 
 def test_the_largest_tensors_begin_first():
-    counts, begun = {"a": 1, "b": SMALL, "c": 2 * SMALL, "d": 2}, []
+    counts = {"a": 1, "b": SMALL, "c": 2 * SMALL, "d": 2}
+    begun = []
     specs = [TensorSpec(name, "F32", (count,)) for name, count in counts.items()]
     found = each_tensor(lambda spec: begun.append(spec.name) or spec.count, specs)
     assert (list(found.items()), begun) == (list(counts.items()), list("cbad"))
@@ -74,8 +78,8 @@ def test_the_largest_tensors_begin_first():
 @pytest.mark.one_case
 def test_commits_have_the_same_bytes_on_any_number_of_threads(dtype):
     shapes = {"tall": (PIECE // 100 + 7, 130), "wide": (70, 1001), "bias": (9,)}
-    both = {"quorum_size": 2, "overlap_steps": 0, "delta_dtype": dtype, "commit_dtype": dtype}
-    options = gm.DiLoCo(1, 1, merge=gm.Spectral(), **both)
+    settings = {"quorum_size": 2, "overlap_steps": 0, "delta_dtype": dtype, "commit_dtype": dtype}
+    options = gm.DiLoCo(1, 1, merge=gm.Spectral(), **settings)
 
     def train(mailbox, seed, threads, joined):
         model = {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
@@ -85,10 +89,10 @@ def test_commits_have_the_same_bytes_on_any_number_of_threads(dtype):
         ) as session:
             joined.wait()
             for _ in range(2):
-                for one in model.values():
-                    one[:] += random.random(one.shape, np.float32)
+                for array in model.values():
+                    array[:] += random.random(array.shape, np.float32)
                 session.step(samples=1 + seed)
-        return b"".join(one.tobytes() for one in model.values())
+        return b"".join(array.tobytes() for array in model.values())
 
     found = set()
     for threads in (1, 3):
@@ -102,7 +106,8 @@ def test_commits_have_the_same_bytes_on_any_number_of_threads(dtype):
 
 def test_a_pytorch_model_is_computed_by_numpy_if_that_is_installed(monkeypatch):
     def steps_of_pytorch():
-        calls, model = [], torch.nn.Linear(2, 2).bfloat16()
+        calls = []
+        model = torch.nn.Linear(2, 2).bfloat16()
         with monkeypatch.context() as patch:
             step = TorchBackend.nesterov
             patch.setattr(

@@ -317,7 +317,7 @@ def contract_of(backend: type[Backend]) -> BackendContract:
 def cases(test: Any) -> Iterator[dict[str, Any]]:
     """The arguments of each run of a parametrized test."""
     marks = [m.args for m in getattr(test, "pytestmark", []) if m.name == "parametrize"]
-    for values in itertools.product(*(each for _, each in marks)):
+    for values in itertools.product(*(choices for _, choices in marks)):
         arguments: dict[str, Any] = {}
         for (names, _), value in zip(marks, values, strict=True):
             several = isinstance(names, tuple)
@@ -342,11 +342,12 @@ def fails(backend: type[Backend], part: str) -> bool:
 @pytest.mark.parametrize(
     ("broken", "part"), BROKEN.items(), ids=lambda x: getattr(x, "__name__", x)
 )
-def test_a_wrong_one_is_found(broken: type[Backend], part: str) -> None:
+@pytest.mark.one_case
+def test_the_suite_fails_a_broken_backend(broken: type[Backend], part: str) -> None:
     assert fails(broken, part)
 
 
-def test_a_right_one_passes_the_tests_that_find_them() -> None:
+def test_a_correct_backend_passes_the_tests_that_fail_the_broken_ones() -> None:
     for part in ("f4_decodes", "no_number", "opposites", "outside", "moment", "mixes", "schema"):
         assert not fails(NumpyBackend, part), part
 

@@ -21,7 +21,7 @@ PLAIN = ("F32", "F16", "BF16")
 
 
 class Checked(BackendFormats):
-    """For its ``check``."""
+    """Gives access to the suite's ``check``."""
 
     __test__ = False
 
@@ -31,7 +31,9 @@ class Checked(BackendFormats):
 
 @pytest.mark.parametrize("dtype", [*PLAIN, "F8_E4M3", "F4"])
 @pytest.mark.parametrize("values", SMALL.values(), ids=SMALL)
-def test_every_byte_is_the_tables(dtype: str, values: Callable[[], Floats]) -> None:
+def test_every_encoded_byte_agrees_with_the_tables(
+    dtype: str, values: Callable[[], Floats]
+) -> None:
     Checked().check(values(), dtype)
 
 
@@ -53,7 +55,7 @@ def test_half_formats_round_to_even_and_to_infinity(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("code", [127, 255])
-def test_codes_that_are_no_number(code: int) -> None:
+def test_the_codes_for_nan_decode_to_nan(code: int) -> None:
     backend = VectorBackend()
     out = blank(backend, "F32", (2,))
     data = put_bytes(backend, bytes([code, 0x38]), "F8_E4M3", (2,))
@@ -96,11 +98,11 @@ def moved(backend: Backend, dtypes: tuple[str, ...]) -> list[bytes]:
     )
     backend.accumulate(total.array, x, keep=0.0, scale=0.3)
     backend.accumulate(total.array, y, keep=1.0, scale=-1.7)
-    return [one.bytes() for one in (*written, momentum, total)]
+    return [array.bytes() for array in (*written, momentum, total)]
 
 
 @pytest.mark.parametrize("dtypes", list(itertools.product(PLAIN, repeat=3)), ids="-".join)
-def test_its_arithmetic_has_numpys_bytes(dtypes: tuple[str, ...]) -> None:
+def test_the_arithmetic_gives_the_same_bytes_as_numpy(dtypes: tuple[str, ...]) -> None:
     assert moved(VectorBackend(), dtypes) == moved(NumpyBackend(), dtypes)
 
 
@@ -108,9 +110,10 @@ def test_buffers_are_left_local_or_averaged() -> None:
     model = Vector(
         {"w": [1.0, 2.0], "mean": [3.0], "n": [1 / 3]}, dtypes={"n": "BF16"}, buffers=("mean",)
     )
-    local, averaged = VectorBackend().bind(model), VectorBackend().bind_with_buffers(model)
-    assert [(one.name, one.dtype) for one in local.schema] == [("n", "BF16"), ("w", "F32")]
+    local = VectorBackend().bind(model)
+    averaged = VectorBackend().bind_with_buffers(model)
+    assert [(spec.name, spec.dtype) for spec in local.schema] == [("n", "BF16"), ("w", "F32")]
     assert (local.averaged, local.local_buffers) == (frozenset(), ("mean",))
-    assert [one.name for one in averaged.schema] == ["mean", "n", "w"]
+    assert [spec.name for spec in averaged.schema] == ["mean", "n", "w"]
     assert (averaged.averaged, averaged.local_buffers) == ({"mean"}, ())
     assert model.numbers()["n"] == [0.333984375]

@@ -29,8 +29,12 @@ class Store(FrozenMailbox):
     """A run of 60 rounds. ``on_get(key)`` may raise, or change the objects."""
 
     def __init__(self, on_get=lambda key: None, older=40):
-        self.objects, self.on_get = long_run(older), on_get
-        self.read, self.unlisted, self.running, self.most_running = [], set(), 0, 0
+        self.objects = long_run(older)
+        self.on_get = on_get
+        self.read = []
+        self.unlisted = set()
+        self.running = 0
+        self.most_running = 0
         super().__init__(self.objects)
 
     async def get(self, key):
@@ -68,11 +72,13 @@ def retrying(store, **options):
 
 
 def wrong(report):
-    return [one.key for one in report.violations]
+    return [violation.key for violation in report.violations]
 
 
+@pytest.mark.full_size
 def test_old_records_are_read_together_or_left_out():
-    store, told = Store(older=300), []
+    store = Store(older=300)
+    told = []
     store.objects[layout.round_key(100)] = b"{"
     whole = asyncio.run(verify(store))
     assert (whole.rounds, wrong(whole)) == (320, [layout.round_key(100)])
@@ -84,7 +90,8 @@ def test_old_records_are_read_together_or_left_out():
 
 
 def test_progress_counts_the_payloads_too():
-    objects, told = recorded("f32-default", "**/*.*"), []
+    objects = recorded("f32-default", "**/*.*")
+    told = []
     report = asyncio.run(verify(objects, swept=False, on_payload=lambda *x: told.append(x)))
     assert told == [(read, report.payloads) for read in range(report.payloads)]
 
@@ -105,7 +112,7 @@ def test_records_that_a_slow_listing_has_missed_are_not_missing():
 
 
 @pytest.mark.parametrize(("at", "consistent"), [("blobs/", 0), (layout.round_key(0), 2)])
-def test_a_run_that_goes_on_meanwhile_holds_and_is_not_followed(at, consistent):
+def test_a_live_run_holds_and_its_new_rounds_are_not_followed(at, consistent):
     """The newest commits are checked before the old records, or a live run would sweep them."""
     later = long_run(1000)
 

@@ -56,7 +56,8 @@ def token_of(front, box, missing):
 
 @pytest.mark.parametrize(("scheme", "missing"), [("gs", NO_KEY), ("az", NO_BLOB)], ids=["gs", "az"])
 def test_the_machines_identity_is_used_and_renewed(front, scheme, missing):
-    box, tokens = mailbox(front, scheme), set()
+    box = mailbox(front, scheme)
+    tokens = set()
     while len(tokens) < 2:
         tokens.add(token_of(front, box, missing))
     assert all(token.startswith("machine-") for token in tokens)
@@ -106,7 +107,7 @@ def test_without_credentials_a_new_mailbox_is_refused(front, scheme, fault):
     front.decide = always(fault)
     with pytest.raises(gm.MailboxRefused, match=r"GOOGLE_APPLICATION_CREDENTIALS.*az login"):
         get(mailbox(front, scheme), "a")
-    assert all("/token" in one for one in front.requests)
+    assert all("/token" in request for request in front.requests)
 
 
 def test_without_an_account_azure_is_refused(front, monkeypatch):

@@ -25,7 +25,7 @@ def test_a_run_from_a_folder_goes_on_and_outlives_a_kill(url, tmp_path, capsys):
         fleet.ended("a")
         before = check_folder(fleet.root)
     plain = cloud_address(url).connect(60)  # copies as any other program would
-    for path in filter(lambda one: one.is_file(), fleet.root.rglob("*")):
+    for path in filter(lambda entry: entry.is_file(), fleet.root.rglob("*")):
         plain.put(path.relative_to(fleet.root).as_posix(), path)
 
     with Fleet(tmp_path, url) as fleet:
@@ -42,11 +42,13 @@ def test_a_run_from_a_folder_goes_on_and_outlives_a_kill(url, tmp_path, capsys):
         fleet.mirror()
     records = check_folder(fleet.root)
     assert records[: len(before)] == before
-    assert [one["learner"] for one in records[killed_at + 3]["participants"]] == [survivor]
+    assert [participant["learner"] for participant in records[killed_at + 3]["participants"]] == [
+        survivor
+    ]
     assert main(["verify", url]) == 0, capsys.readouterr().out
 
 
-def test_the_doctor_finds_it_fit_and_leaves_it_as_it_was(url, sized, capsys, monkeypatch):
+def test_the_doctor_finds_the_store_fit_and_leaves_it_unchanged(url, sized, capsys, monkeypatch):
     monkeypatch.setattr("gradientmail.commands.stores.checks.RACES", sized(1, 6))
     sizes = ["--large", sized("1", "64"), "--keys", sized("20", "1100"), "--samples", "2"]
     run = ["--nodes", "8", "--params", "350M", "--sync-every", "200", "--step-seconds", "0.5"]
@@ -55,18 +57,19 @@ def test_the_doctor_finds_it_fit_and_leaves_it_as_it_was(url, sized, capsys, mon
     findings = {x["check"]: x for x in json.loads(capsys.readouterr().out)["findings"]}
     # Ten times 1.4 GB in each 100 s are 84,672 GB in a week, at $0.023.
     assert "$1,947" in findings.pop("soft-delete")["detail"]
-    states = {check: one["state"] for check, one in findings.items()}
+    states = {check: finding["state"] for check, finding in findings.items()}
     assert set(states.values()) == {"ok"}
     assert {"create once", "many keys", "large object"} <= set(states)
     assert cloud_address(url).connect().list().collect() == []
 
 
 def test_only_the_node_that_creates_a_run_warns_of_soft_delete(url, cloud):
-    events, model = [], {"w": np.zeros(250_000, "f4")}
+    events = []
+    model = {"w": np.zeros(250_000, "f4")}
     for _ in range(2):
         options = {"algorithm": gm.DiLoCo(2, 1), "learner_id": "a", "callbacks": [events.append]}
         gm.Session(model, url, **options).close()
-    (caution,) = (one for one in events if isinstance(one, gm.events.MailboxCaution))
+    (caution,) = (event for event in events if isinstance(event, gm.events.MailboxCaution))
     # 1 MB in each minute are 10.08 GB in a week. A commit stores twice that.
     assert re.findall(r"\$[\d.]+", caution.detail) == ["$0.46", "$0.23"]
     assert ("gs://tests --clear" if cloud == "google" else "-name account ") in caution.advice
@@ -81,7 +84,7 @@ def test_copies_reach_the_same_objects(url):
         assert get(pickle.loads(pickle.dumps(box)), "a") == get(copy.deepcopy(box), "a") == b"1"
 
 
-def test_wrong_arguments_and_a_missing_extra(monkeypatch):
+def test_wrong_arguments_and_a_missing_extra_are_named(monkeypatch):
     with pytest.raises(TypeError, match="open_mailbox"):
         gm.CloudMailbox("gs://bucket/run")
     with pytest.raises(ValueError, match="max_concurrency"):
@@ -123,6 +126,7 @@ sys.exit(7)
 
 
 @pytest.mark.parametrize("cloud", ["google"])
+@pytest.mark.full_size
 def test_a_program_may_fork_and_exit_with_an_open_session(url):
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", FORKS_AND_EXITS, url]
     ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
@@ -151,6 +155,7 @@ print(asyncio.run(box.get("a")))
 
 
 @pytest.mark.parametrize("cloud", ["google"])
+@pytest.mark.full_size
 def test_the_parent_goes_on_after_forked_children_have_used_obstore(url):
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", CHILDREN_USE_OBSTORE, url]
     assert subprocess.check_output(command, text=True) == "None\n"

@@ -20,7 +20,9 @@ from typing import Any
 
 import pytest
 
-KEY, SECRET, REGION = "testing", "testing-secret", "us-east-1"
+KEY = "testing"
+SECRET = "testing-secret"
+REGION = "us-east-1"
 PATIENCE_SECONDS = 100.0
 
 
@@ -33,8 +35,8 @@ def free_ports(count: int) -> list[int]:
     """Ports that nobody listens on now, drawn at random, as other test processes draw some too."""
     ports: list[int] = []
     for port in Random().sample(PORTS, len(PORTS)):
-        with socket.socket() as one, contextlib.suppress(OSError):
-            one.bind(("127.0.0.1", port))
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
             ports.append(port)
         if len(ports) == count:
             return ports

@@ -19,8 +19,8 @@ SMALL = ["--large", "33", "--samples", "3"]
     # contract suite races 32 there. Each store is tried with much of what is quick for it.
     ("server", "keys", "races"),
     [
-        ("seaweedfs", 110, 1),
         ("moto", 30, 2),
+        pytest.param("seaweedfs", 110, 1, marks=pytest.mark.full_size),
         pytest.param("seaweedfs", 1010, 1, marks=pytest.mark.full_size),
         pytest.param("moto", 110, checks.RACES, marks=pytest.mark.full_size),
     ],
@@ -47,13 +47,13 @@ def test_a_server_is_fit_and_left_as_it_was(
     assert {"create once", "large object"} <= set(states)
     left = servers.client(endpoint).list_objects_v2(Bucket=BUCKET, Prefix=prefix)
     # What the mailbox itself tries out when it is first written to is swept, too.
-    assert [one["Key"] for one in left.get("Contents", ())] == []
+    assert [entry["Key"] for entry in left.get("Contents", ())] == []
     box = gm.open_mailbox(url)
     assert isinstance(box, gm.S3Mailbox)
     assert (box.bucket, box.prefix, box.endpoint_url) == (BUCKET, f"{prefix}/deep", endpoint)
 
 
-def test_what_is_wrong_is_said(moto: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_doctor_names_each_fault(moto: str, capsys: pytest.CaptureFixture[str]) -> None:
     url = f"s3://no-such-bucket/x?endpoint={moto}&region=us-east-1"
     assert main(["doctor", url, *SMALL]) == 1
     shown = capsys.readouterr().out
@@ -62,7 +62,10 @@ def test_what_is_wrong_is_said(moto: str, capsys: pytest.CaptureFixture[str]) ->
     assert shown.endswith("\nThis store cannot be used from here.\n")
 
 
-def test_nobody_listens(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.full_size
+def test_the_doctor_names_an_address_where_no_server_listens(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{unused.getsockname()[1]}"

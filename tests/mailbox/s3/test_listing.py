@@ -24,26 +24,30 @@ def listing(order, *, cuts=True):
     """Answers with ``KEYS`` in this order, four a page."""
 
     def decide(request):
-        query = {name: one for name, [one] in parse_qs(urlsplit(request.path).query).items()}
+        query = {name: value for name, [value] in parse_qs(urlsplit(request.path).query).items()}
         after = query.get("start-after", "") if cuts else ""
         names = sorted((f"run/{key}" for key in KEYS), key=order)
         names = [x for x in names if x.startswith(query["prefix"]) and order(x) > order(after)]
-        at = int(query.get("continuation-token", 0))
-        page = "".join(f"<Contents><Key>{quote(x)}</Key></Contents>" for x in names[at : at + 4])
+        start = int(query.get("continuation-token", 0))
+        page = "".join(
+            f"<Contents><Key>{quote(x)}</Key></Contents>" for x in names[start : start + 4]
+        )
         return Fault(
             "answer",
             200,
             body=f"<ListBucketResult><EncodingType>url</EncodingType>{page}"
-            f"<NextContinuationToken>{at + 4}</NextContinuationToken>"
-            f"<IsTruncated>{str(at + 4 < len(names)).lower()}</IsTruncated></ListBucketResult>",
+            f"<NextContinuationToken>{start + 4}</NextContinuationToken>"
+            f"<IsTruncated>{str(start + 4 < len(names)).lower()}</IsTruncated></ListBucketResult>",
         )
 
     return decide
 
 
 @pytest.mark.parametrize(("order", "cuts"), [("bytes", True), ("folders", True), ("bytes", False)])
-def test_no_store_can_lose_a_key(proxy, order, cuts):
-    proxy.decide, box = listing(ORDERS[order], cuts=cuts), mailbox(proxy.endpoint, "run")
+@pytest.mark.one_case
+def test_a_listing_has_every_key_however_the_store_orders_and_pages(proxy, order, cuts):
+    proxy.decide = listing(ORDERS[order], cuts=cuts)
+    box = mailbox(proxy.endpoint, "run")
 
     async def main():
         for prefix in ("", "rounds/", "leases/", "leases/a"):
@@ -76,14 +80,15 @@ def test_a_directory_bucket_is_asked_only_for_whole_folders(proxy):
 
 
 def test_a_throttled_page_does_not_restart_the_listing(proxy):
-    busy, pages = first(3, Fault("answer", 503), "continuation-token=8"), listing(str.encode)
+    busy = first(3, Fault("answer", 503), "continuation-token=8")
+    pages = listing(str.encode)
     proxy.decide = lambda request: busy(request) or pages(request)
     assert len(keys(mailbox(proxy.endpoint, "run"))) == len(KEYS) - 1
     assert len(proxy.requests) == 3 + 3
 
 
 @pytest.mark.parametrize("token", ["", "<NextContinuationToken>same</NextContinuationToken>"])
-def test_pages_that_lead_nowhere_end(proxy, token):
+def test_a_listing_whose_pages_never_advance_is_an_outage(proxy, token):
     body = f"<ListBucketResult><IsTruncated>true</IsTruncated>{token}</ListBucketResult>"
     proxy.decide = always(Fault("answer", 200, body=body))
     with pytest.raises(MailboxUnavailable):

@@ -9,11 +9,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from tests.mailbox.folders import get, keys, put, refuse
+from tests.mailbox.filesystem.folders import get, keys, put, refuse
 
 from gradientmail import FilesystemMailbox
 
-OWNER, OTHER, EVERYBODY, TEAM = 4001, 4002, 100, 5000
+OWNER = 4001
+OTHER = 4002
+EVERYBODY = 100
+TEAM = 5000
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 
 
@@ -62,6 +65,7 @@ def access(path):
         (0o755, [TEAM], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
     ],
 )
+@pytest.mark.one_case
 def test_only_the_roots_group_gets_its_permissions(shared, mode, groups, folder, file):
     shared.chmod(mode)
     with as_user(OWNER, *groups):
@@ -100,6 +104,7 @@ def test_two_users_write_into_each_others_folders(shared, monkeypatch, has_links
 @as_root
 @pytest.mark.parametrize("mode", [0o755, 0o700])
 @pytest.mark.parametrize(("below", "key"), [("", "new/a"), ("new", "a"), ("new/one/two", "a")])
+@pytest.mark.one_case
 def test_a_folder_that_is_about_to_be_shared_is_waited_for(shared, monkeypatch, below, key, mode):
     def share(_):
         os.seteuid(0)
@@ -123,7 +128,7 @@ def test_a_folder_that_stays_closed_is_replaced_only_if_it_is_empty(shared, monk
         assert put(box, "claims/1/a")
         with pytest.raises(PermissionError, match="chgrp -R"):
             put(box, "rounds/1")
-        assert [one.blocks_run for one in asyncio.run(box.cautions())] == [True]
+        assert [caution.blocks_run for caution in asyncio.run(box.cautions())] == [True]
 
 
 @as_root

@@ -97,12 +97,14 @@ def test_any_layout_is_written_in_place(mixing: float) -> None:
     model = mixed()
     parameters = BACKEND.bind(model)
     objects = dict(model)
-    before, step = captured(parameters), model["step"].copy()
+    before = captured(parameters)
+    step = model["step"].copy()
     target = moved(before)
     parameters.apply(parameters.stage(target), mixing=mixing)
     for name in TRAINED:
         assert model[name] is objects[name]
-        x, y = before[name].astype(np.float64), target[name].astype(np.float64)
+        x = before[name].astype(np.float64)
+        y = target[name].astype(np.float64)
         bound = {"float16": 1e-3, "bfloat16": 8e-3}.get(model[name].dtype.name, 1e-6)
         found = np.asarray(model[name]).astype(np.float64)
         error = np.abs(found - (mixing * x + (1.0 - mixing) * y))
@@ -125,7 +127,7 @@ def test_opposite_ends_of_the_range_mix_without_an_infinity() -> None:
     assert model["w"].tolist() == [0.0, 0.0, float(np.float32(3e38))]
 
 
-def test_large_arrays_of_odd_layout_in_pieces() -> None:
+def test_large_arrays_of_odd_layout_are_copied_in_pieces() -> None:
     """More than fits into one buffer of the iterator, forwards and back."""
     model = {"w": draw(300, 400).T[::-1], "h": draw(70_000).astype(np.float16)[::-1]}
     parameters = BACKEND.bind(model)
@@ -142,7 +144,8 @@ def test_large_arrays_of_odd_layout_in_pieces() -> None:
 def test_an_array_that_was_replaced_is_the_one_trained() -> None:
     """``model["w"] = model["w"] - gradient`` is as good as ``-=``."""
     model = {"w": draw(4), "b": draw(2)}
-    parameters, first = BACKEND.bind(model), model["w"]
+    parameters = BACKEND.bind(model)
+    first = model["w"]
     kept = first.copy()
     model["w"] = model["w"] - np.float32(1.0)
     arrays = captured(parameters)
@@ -180,10 +183,11 @@ def test_arithmetic_on_an_array_without_dimensions_gives_a_scalar_that_is_traine
     ],
     ids=["float64", "shape", "half", "list", "none"],
 )
-def test_an_array_of_another_kind_since_is_an_error(other: object, message: str) -> None:
+def test_an_array_that_changed_form_after_binding_is_an_error(other: object, message: str) -> None:
     model: Model = {"a": draw(2), "w": draw(4)}
     parameters = BACKEND.bind(model)
-    arrays, before = captured(parameters), model["a"].copy()
+    arrays = captured(parameters)
+    before = model["a"].copy()
     model["w"] = other
     for call in (parameters.capture, parameters.apply):
         with pytest.raises(ValueError, match=message):
@@ -193,10 +197,11 @@ def test_an_array_of_another_kind_since_is_an_error(other: object, message: str)
     assert same(model["a"], before)  # nothing is written when something cannot be
 
 
-def test_an_array_that_was_locked_since_is_an_error_and_nothing_is_written() -> None:
+def test_an_array_made_read_only_after_binding_is_an_error_and_nothing_is_written() -> None:
     model = {"a": draw(2), "w": draw(4)}
     parameters = BACKEND.bind(model)
-    arrays, before = captured(parameters), model["a"].copy()
+    arrays = captured(parameters)
+    before = model["a"].copy()
     model["w"].flags.writeable = False
     parameters.capture(arrays)
     with pytest.raises(ValueError, match=r"'w' is read-only.*\.copy\(\)"):
@@ -232,7 +237,7 @@ REFUSED: dict[str, tuple[Any, type[Exception], str]] = {
 
 
 @pytest.mark.parametrize(("value", "kind", "message"), REFUSED.values(), ids=REFUSED)
-def test_what_cannot_be_trained_is_an_error(
+def test_an_array_that_cannot_be_trained_is_an_error(
     value: Any, kind: type[Exception], message: str
 ) -> None:
     with pytest.raises(kind, match=message):
@@ -253,7 +258,8 @@ def test_a_model_without_a_floating_array_is_an_error(model: Model) -> None:
 
 
 def test_two_names_over_one_memory_are_an_error_that_names_both() -> None:
-    whole, other = draw(6, 4), draw(4, 4)
+    whole = draw(6, 4)
+    other = draw(4, 4)
     pairs: dict[str, tuple[Any, Any]] = {
         "one array": (whole, whole),
         "views of one": (whole[:], whole[:]),
@@ -271,7 +277,7 @@ def test_two_names_over_one_memory_are_an_error_that_names_both() -> None:
         BACKEND.bind({"x": x, "y": y.copy()})
 
 
-def test_views_that_do_not_meet_are_fine() -> None:
+def test_views_that_do_not_overlap_are_accepted() -> None:
     """Also between each other's elements, as in one flat vector of all parameters."""
     flat = draw(40)
     model = {
@@ -296,7 +302,7 @@ def test_many_arrays_are_checked_quickly() -> None:
     assert len(BACKEND.bind(model).schema) == 20_000
 
 
-def test_what_is_loaded_anew_each_time_is_an_error(tmp_path: Any) -> None:
+def test_a_mapping_that_makes_a_new_array_on_every_access_is_an_error(tmp_path: Any) -> None:
     """A ``NpzFile`` is a mapping, and what is written into its arrays is lost."""
     np.savez(tmp_path / "model.npz", w=draw(3))
     with np.load(tmp_path / "model.npz") as stored:

@@ -68,6 +68,7 @@ HARMLESS = {
 
 
 @pytest.mark.parametrize("case", LOSSES | OTHER_TRAINING)
+@pytest.mark.one_case
 def test_the_next_snapshot_names_what_has_changed(case):
     change, name = (LOSSES | OTHER_TRAINING)[case]
     session = joined(model := adapted())
@@ -96,8 +97,11 @@ def test_close_writes_no_raw_values_into_a_weight_whose_parametrization_was_remo
 
 
 @pytest.mark.parametrize("case", HARMLESS)
+@pytest.mark.one_case
 def test_a_change_that_keeps_the_trained_tensors_is_fine(case):
-    model, other, box = adapted(), adapted(), gm.MemoryMailbox()
+    model = adapted()
+    other = adapted()
+    box = gm.MemoryMailbox()
     weight = model.up.weight
     with joined(model, box) as session:
         HARMLESS[case](model)

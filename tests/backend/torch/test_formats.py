@@ -33,7 +33,8 @@ def _draw(seed: int) -> torch.Tensor:
 
 @pytest.mark.parametrize("k", [0, 110, 112, 113, 114, 125, -110, -124, -126, -148])
 @pytest.mark.parametrize("block", [0, COUNT // BLOCK])
-def test_a_large_tensor_is_what_numpy_makes_of_it(k: int, block: int) -> None:
+@pytest.mark.one_case
+def test_a_large_tensor_is_encoded_as_numpy_encodes_it(k: int, block: int) -> None:
     """Also when one block, the first or the last, is very large or very small."""
     x = _draw(1)
     x[block * BLOCK : (block + 1) * BLOCK] *= 2.0**k
@@ -46,11 +47,14 @@ def test_a_large_tensor_is_what_numpy_makes_of_it(k: int, block: int) -> None:
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("place", [0, COUNT - 1])
-def test_a_difference_that_is_not_finite(value: float, place: int) -> None:
+@pytest.mark.one_case
+def test_a_difference_that_is_not_finite_is_reported(value: float, place: int) -> None:
     """Wherever it is, and whether or not another block is tiny."""
     for other in (1.0, 1e-40):
-        x, y = _draw(2), _draw(3)
-        x[64:96], y[64:96] = other, 0.0
+        x = _draw(2)
+        y = _draw(3)
+        x[64:96] = other
+        y[64:96] = 0.0
         data, scale = _blank(COUNT)
         assert BACKEND.encode_difference(x, y, "F4", data, scale, x.clone) is True
         x[place] = value
@@ -58,10 +62,11 @@ def test_a_difference_that_is_not_finite(value: float, place: int) -> None:
 
 
 @pytest.mark.parametrize("offset", [1, 2])
-def test_decodes_into_any_place(offset: int) -> None:
+def test_decoding_writes_to_any_offset(offset: int) -> None:
     """Two elements are written at a time only where that fits."""
     data, scale = _encoded(_draw(4))
-    out, memory = torch.empty(COUNT), torch.full((COUNT + 3,), 7.0)
+    out = torch.empty(COUNT)
+    memory = torch.full((COUNT + 3,), 7.0)
     BACKEND.decode(data, "F4", scale, out)
     BACKEND.decode(data, "F4", scale, memory[offset : offset + COUNT])
     assert torch.equal(memory[offset : offset + COUNT], out)

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import numpy as np
 import pytest
-from tests.patterns.test_work_of_the_dead import all_of, queue_of
+from tests.patterns.test_unfinished_units import all_of, queue_of
 from tests.patterns.waiting import keys, started, until
 
 import gradientmail as gm
@@ -49,7 +49,7 @@ def test_a_crash_frees_the_read_units_whose_steps_no_commits_hold(monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["a", "reader"])
-def test_a_queue_around_its_session(name):
+def test_a_queue_opened_before_its_session_counts_units_by_the_commits(name):
     with queue_of(box := gm.MemoryMailbox(), name, 6) as units:
         until(lambda: keys(box, "units/"))
         with (node := Node(box)).session:
@@ -105,6 +105,7 @@ def test_a_workers_units_are_lent_to_the_node_of_its_parent(worker, tmp_path):
     assert rest(tmp_path, 5) == [1, 2, 3, 4]
 
 
+@pytest.mark.full_size
 def test_a_worker_leaves_the_rest_to_a_node_that_trains(worker, tmp_path):
     with (
         Node(tmp_path, "work").session,
@@ -118,6 +119,7 @@ def test_a_worker_leaves_the_rest_to_a_node_that_trains(worker, tmp_path):
     assert rest(tmp_path, 5) == [held]
 
 
+@pytest.mark.full_size
 def test_a_long_wait_loses_no_steps_and_draws_no_warning(caplog, monkeypatch):
     box = gm.MemoryMailbox()
 
@@ -131,14 +133,15 @@ def test_a_long_wait_loses_no_steps_and_draws_no_warning(caplog, monkeypatch):
         waiting = started(wait)
         until(lambda: "queue/done/u1" in keys(box))
         gm.align(committed := {key: np.zeros(4, "f4") for key in "xy"}, box)
-        assert [one[0] for one in committed.values()] == pytest.approx([7, 7], abs=0.3)
+        assert [array[0] for array in committed.values()] == pytest.approx([7, 7], abs=0.3)
         monkeypatch.setattr("gradientmail.diagnostics.attendance.PAUSE_SECONDS", 0)
         until(lambda: slow.train(1) or slow.session.rounds_seen > 24)
-        assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
+        assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
         assert list(held) == []
     waiting.result(90)
 
 
+@pytest.mark.full_size
 def test_a_fork_has_finished_the_units_of_its_state(tmp_path):
     old, new, third = (str(tmp_path / name) for name in ("old", "new", "third"))
     with (node := Node(old)).session, queue_of(old, "a") as units:
@@ -150,8 +153,10 @@ def test_a_fork_has_finished_the_units_of_its_state(tmp_path):
 
 
 def test_a_unit_whose_steps_the_commits_have_dropped_is_given_out_again():
-    box, run = gm.MemoryMailbox(), gm.DiLoCo(10, 1, overlap_steps=0, quorum_size=1)
-    model, options = {key: np.zeros(4, "f4") for key in "xy"}, {"algorithm": run, "carry": 0}
+    box = gm.MemoryMailbox()
+    run = gm.DiLoCo(10, 1, overlap_steps=0, quorum_size=1)
+    model = {key: np.zeros(4, "f4") for key in "xy"}
+    options = {"algorithm": run, "carry": 0}
     with (
         gm.Session(model, box, learner_id="slow", **options) as slow,
         queue_of(box, "slow") as units,
