@@ -31,7 +31,10 @@ TURNS = {
     ),
     "the node holds the claim": ({"holds_claim": True}, Turn.CLOSE),
     "its own claim never times out": ({"holds_claim": True, "waited": 99.0}, Turn.CLOSE),
-    "a node that is out ignores its claim": ({"stands_by": True, "holds_claim": True}, Turn.STAND_BY),
+    "a node that is out ignores its claim": (
+        {"stands_by": True, "holds_claim": True},
+        Turn.STAND_BY,
+    ),
     "a node that is out claims nothing": ({"stands_by": True, "is_vacant": True}, Turn.STAND_BY),
 }
 

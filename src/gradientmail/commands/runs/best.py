@@ -14,6 +14,8 @@ BEST_HELP = "the state with the lowest held-out loss, which status names"
 
 def best_of(run: Run, latest: RoundRecord | None, stored: Sequence[Evaluation]) -> Best | None:
     """The record's best state, unless one of the newest was found better since."""
+    if run.rules.keep_every == 0:
+        return None
     last = latest.round if latest else -1
     recent = [found for found in stored if found.round >= last - len(run.fragments)]
     return best_after(run, latest, offers_in(recent))

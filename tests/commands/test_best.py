@@ -1,0 +1,109 @@
+"""The best state of a run, and its end, as the commands see them."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import gradientmail as gm
+
+PLAIN = {"sync_every": 2, "fragments": 2, "overlap_steps": 0, "outer_lr": 1.0, "outer_momentum": 0}
+THIN = {"commit_dtype": "F32", "full_every": 4}
+
+
+def new_model():
+    return {name: np.zeros(size, np.float32) for name, size in {"a": 9, "b": 5}.items()}
+
+
+def session_of(model, **options):
+    algorithm = gm.DiLoCo(**PLAIN | options)
+    return gm.Session(model, "run", algorithm=algorithm, learner_id="a", poll_interval=0.005)
+
+
+def train(losses, steps=60, **options):
+    """Each step is a round. Returns the commit that the model held at each of the evaluations."""
+    model = new_model()
+    held = {}
+    with session_of(model, **options) as session:
+        for step in range(steps):
+            for name in model:
+                model[name] += 1
+            session.step(samples=1)
+            if step in losses:
+                held[step] = new_model()
+                assert gm.align(held[step], "run") == step
+                session.log_evaluation({"eval_loss": losses[step]})
+    return held
+
+
+def assert_equal(model, expected):
+    assert {name: array[0] for name, array in model.items()} == {
+        name: array[0] for name, array in expected.items()
+    }
+
+
+@pytest.mark.parametrize("options", [{}, THIN], ids=["whole", "thin"])
+def test_export_and_fork_give_the_state_of_the_lowest_loss(cli, options):
+    held = train({4: 0.9, 10: 0.5, 20: 0.7, 50: 0.6}, **options)
+    status = cli("status run --json").json["status"]
+    assert (status["best"]["round"], status["best"]["value"]) == (10, 0.5)
+    assert 10 not in dict(status["kept"])
+    assert "round 10, the nearest commit to eval_loss 0.5" in cli("status run").out
+
+    assert cli("export run best.safetensors --best").status == 0
+    assert_equal(load_file("best.safetensors"), held[10])
+    assert cli("fork run second --best").status == 0
+    forked = new_model()
+    gm.align(forked, "second")
+    assert_equal(forked, held[10])
+    assert cli("verify run").status == 0
+    assert cli("report run").status == 0
+    assert "best: round 10" in Path("run.html").read_text("utf-8")
+
+
+def test_a_former_best_state_is_swept(cli):
+    train({4: 0.9, 10: 0.5})
+    assert "round 4 is gone" in cli("export run old.safetensors --round 4").err
+
+
+def test_an_evaluation_after_the_last_round_can_be_the_best(cli):
+    train({10: 0.5})
+    with session_of(new_model()) as session:
+        pass
+    session.log_evaluation({"eval_loss": 0.4, "test_loss": 0.1})
+    assert "round 59, with eval_loss 0.4" in cli("export run best.safetensors --best").out
+
+
+@pytest.mark.parametrize(("losses", "options"), [({}, {}), ({10: 0.5}, {"keep_every": 0})])
+def test_without_a_best_state_export_says_what_it_takes(cli, losses, options):
+    train(losses, steps=20, **options)
+    ended = cli("export run best.safetensors --best")
+    assert ended.status != 0
+    assert "held-out loss" in ended.err
+    assert not Path("best.safetensors").exists()
+
+
+def test_a_run_that_its_script_has_ended_is_finished(cli):
+    model = new_model()
+    with session_of(model, total_samples=1000) as session:
+        while not session.stopping:
+            model["a"] += 1
+            session.step(samples=1)
+            if session.rounds_seen == 5:
+                session.end_run()
+    assert session.rounds_seen == 5
+    status = cli("status run")
+    assert status.status == 0
+    assert "the run is finished" in status.out
+    assert cli("verify run").status == 0
+
+
+def test_verify_finds_a_commit_after_the_end(cli):
+    train({}, steps=12, total_samples=10)
+    assert cli("verify run").status == 0
+    Path("run/gates/0000000011.json").unlink()
+    Path("run/gates/0000000011.json").write_text('{"shut":true}')
+    ended = cli("verify run")
+    assert ended.status == 1
+    assert "the run had ended with round 10" in ended.out

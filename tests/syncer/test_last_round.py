@@ -1,0 +1,131 @@
+"""A finished run has one last round, and every node leaves with it."""
+
+import asyncio
+
+import pytest
+from tests.syncer.worlds import World, model_of, same, train_until
+
+import gradientmail as gm
+from gradientmail.exchange import layout
+from gradientmail.syncer.last_round import EarlyStop
+from gradientmail.testing.plans import ending_plan
+from gradientmail.testing.schedules import simulate
+from gradientmail.testing.virtual_time import run_virtual
+
+
+def is_stopping(node):
+    return lambda: node.learner.outlook().stopping
+
+
+async def finish(node):
+    await train_until(node, is_stopping(node))
+    assert await node.close() == ()
+
+
+async def joined(world, names):
+    nodes = [world.node(name) for name in names]
+    await asyncio.gather(*(node.join() for node in nodes))
+    return nodes
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 4}]
+)
+def test_a_node_that_evaluates_through_the_end_commits_nothing(options):
+    async def main():
+        world = World(gm.DiLoCo.auto(total_samples=1000, **options))
+        first, late = await joined(world, "ab")
+        await asyncio.gather(finish(first), late.train(30))
+        rounds = world.archive.rounds()
+        await finish(late)
+        assert world.archive.rounds() == rounds
+        assert same(model_of(first), model_of(late))
+
+    run_virtual(main)
+
+
+def test_a_slower_node_hands_in_its_last_steps():
+    async def main():
+        world = World(gm.DiLoCo.auto(total_samples=1000))
+        quick, slow = await joined(world, "ab")
+
+        async def finish_later():
+            await train_until(slow, is_stopping(slow))
+            await slow.train(3)
+            await slow.close()
+
+        await asyncio.gather(finish(quick), finish_later())
+        last = quick.node.watch.progress.latest
+        assert last.part_of("b").local_step == slow.learner.counts.step
+        assert same(model_of(quick), model_of(slow))
+
+    run_virtual(main)
+
+
+def test_a_lone_loop_that_overruns_keeps_its_training_until_it_closes():
+    async def main():
+        world = World(gm.DiLoCo.auto(total_samples=100))
+        (node,) = await joined(world, "a")
+        await node.train(200)
+        await node.close()
+        assert node.node.watch.progress.latest.part_of("a").local_step == 200
+        rounds = world.archive.rounds()
+
+        (again,) = await joined(world, "a")
+        await again.train(200)
+        await again.close()
+        assert world.archive.rounds() == rounds
+        assert same(model_of(node), model_of(again))
+
+    run_virtual(main)
+
+
+@pytest.mark.parametrize("total", [None, 10**6])
+def test_one_node_ends_the_run_for_all(total):
+    async def main():
+        world = World(gm.DiLoCo.auto(total_samples=total))
+        asking, other = await joined(world, "ab")
+
+        async def end_early():
+            await asking.train(20)
+            asking.node.end_run()
+            await finish(asking)
+
+        await asyncio.gather(end_early(), finish(other))
+        assert other.learner.counts.step < 40
+        assert same(model_of(asking), model_of(other))
+        (later,) = await joined(world, "c")
+        assert later.learner.outlook().stopping
+        await later.close()
+
+    run_virtual(main)
+
+
+@pytest.mark.parametrize("why", EarlyStop)
+def test_an_early_stop_counts_once_all_nodes_have_left(why):
+    async def main():
+        world = World(gm.DiLoCo.auto(total_samples=10**6))
+        first, second = await joined(world, "ab")
+        await asyncio.gather(first.train(20), second.train(20))
+        first.life.early_stop = why
+        await asyncio.gather(first.close(), second.train(20))
+        assert not second.learner.outlook().stopping
+        assert world.archive.now("leases/_") == []
+
+        second.life.early_stop = why
+        await second.close()
+        stop = layout.stop_key("round", world.archive.rounds() - 1)
+        is_for_good = why is EarlyStop.CONVERGED
+        assert world.archive.now("leases/_") == [layout.END if is_for_good else stop]
+        (again,) = await joined(world, "a")
+        assert again.learner.outlook().stopping == is_for_good
+        await again.close()
+
+    run_virtual(main)
+
+
+@pytest.mark.parametrize("first_seed", range(0, 200, 5))
+@pytest.mark.one_case
+def test_random_faults_leave_one_result(first_seed):
+    for seed in range(first_seed, first_seed + 5):
+        assert simulate(ending_plan(seed)).violations == (), seed
