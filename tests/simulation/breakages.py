@@ -469,9 +469,8 @@ LONG = Plan(
     lease_timeout=120.0,
 )
 GONE = plan(replace(TWO, quorum_size=3), 3, at(12.0, "crash", 2, 1.0, again=False), seconds=200.0)
-AWAY_AT_THE_END = plan(
-    DiLoCo.auto(total_samples=500), 2, at(20.0, "partition", 1, 100.0), seconds=30.0
-)
+MIXING = replace(FAST, total_samples=500, mixing=0.5, flush_on_close=True)
+AWAY_AT_THE_END = plan(MIXING, 2, at(20.0, "partition", 1, 100.0), seconds=30.0)
 
 BREAKAGES = [
     Breakage("commits after the end", ignores_the_gate, "end", AWAY_AT_THE_END),

@@ -33,9 +33,10 @@ async def joined(world, names):
 )
 def test_a_node_that_evaluates_through_the_end_commits_nothing(options):
     async def main():
-        world = World(gm.DiLoCo.auto(total_samples=1000, **options))
+        # In long rounds a node keeps a share of its steps, and so has something to hand in.
+        world = World(gm.DiLoCo(200, 2, total_samples=8000, flush_on_close=True, **options))
         first, late = await joined(world, "ab")
-        await asyncio.gather(finish(first), late.train(30))
+        await asyncio.gather(finish(first), late.train(350))
         rounds = world.archive.rounds()
         await finish(late)
         assert world.archive.rounds() == rounds
