@@ -469,8 +469,12 @@ LONG = Plan(
     lease_timeout=120.0,
 )
 GONE = plan(replace(TWO, quorum_size=3), 3, at(12.0, "crash", 2, 1.0, again=False), seconds=200.0)
-MIXING = replace(FAST, total_samples=500, mixing=0.5, flush_on_close=True)
-AWAY_AT_THE_END = plan(MIXING, 2, at(20.0, "partition", 1, 100.0), seconds=30.0)
+AWAY_AT_THE_END = Plan(
+    DiLoCo(200, 2, total_samples=8000, flush_on_close=True),
+    (NodePlan("n0", step_seconds=0.1), NodePlan("n1", step_seconds=0.1)),
+    (at(35.0, "pause", 1, 100.0),),
+    seconds=40.0,
+)
 
 BREAKAGES = [
     Breakage("commits after the end", ignores_the_gate, "end", AWAY_AT_THE_END),
