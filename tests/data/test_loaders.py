@@ -106,7 +106,8 @@ LOADERS = {
 
 @pytest.mark.parametrize("kind", LOADERS)
 def test_nodes_with_other_batch_sizes_go_on_where_the_last_has_left(kind):
-    store, new = gm.MemoryMailbox(), LOADERS[kind]
+    store = gm.MemoryMailbox()
+    new = LOADERS[kind]
     read = life(store, new(2), 9) + life(store, new(3), 4) + life(store, new(5), 6)
     assert sorted(read) == ALL
     assert (read == ALL) == (kind in ("unshuffled", "stream"))
@@ -115,7 +116,8 @@ def test_nodes_with_other_batch_sizes_go_on_where_the_last_has_left(kind):
 
 @pytest.mark.parametrize("kind", [list, iter])
 def test_batches_of_any_library_are_dealt(kind):
-    store, batches = gm.MemoryMailbox(), torch.arange(60).split(2)
+    store = gm.MemoryMailbox()
+    batches = torch.arange(60).split(2)
     assert sorted(life(store, kind(batches), 11) + life(store, kind(batches), 19)) == ALL
 
 
@@ -145,7 +147,8 @@ SHARDS = {
 
 @pytest.mark.parametrize("kind", SHARDS)
 def test_a_node_reads_all_of_its_own_shard_and_nothing_else_across_restarts(kind):
-    store, read = gm.MemoryMailbox(), ([], [])
+    store = gm.MemoryMailbox()
+    read = ([], [])
     for steps, part in itertools.product((6, 24), (0, 1)):
         read[part].extend(life(store, SHARDS[kind](part), steps))
     for part, own in enumerate(read):
@@ -154,7 +157,8 @@ def test_a_node_reads_all_of_its_own_shard_and_nothing_else_across_restarts(kind
 
 
 def test_a_generator_that_the_nodes_have_used_up_ends_the_loop():
-    store, batches = gm.MemoryMailbox(), torch.arange(60).split(6)
+    store = gm.MemoryMailbox()
+    batches = torch.arange(60).split(6)
     assert life(store, iter(batches), 4) + life(store, iter(batches), None) == ALL
 
 
@@ -175,7 +179,8 @@ def test_a_weighted_sampler_keeps_its_weights_in_an_order_for_each_node():
         return DataLoader(ALL, 6, sampler=data.WeightedRandomSampler([1, 0] * 30, 60, True, seeded))
 
     store = gm.MemoryMailbox()
-    first, second = life(store, weighted(), 4), life(store, weighted(), 4)
+    first = life(store, weighted(), 4)
+    second = life(store, weighted(), 4)
     assert first != second
     assert {row % 2 for row in first + second} == {0}
 
@@ -365,7 +370,8 @@ def test_a_store_that_refuses_the_cursor_stops_no_training(kind):
         if key.startswith("cursors/"):
             raise PermissionError(key)
 
-    store, events = FaultyMailbox(gm.MemoryMailbox(), refuse), Events()
+    store = FaultyMailbox(gm.MemoryMailbox(), refuse)
+    events = Events()
     assert set(life(store, LOADERS[kind](6), 20, callbacks=[events])) == set(ALL)
     assert events.of(TaskFailed)[0].task == "deal"
 

@@ -57,10 +57,13 @@ class Loop:
         self.task = asyncio.ensure_future(self.live())
 
     async def live(self):
-        node, batch = self.node, self.source.per_batch
+        node = self.node
+        batch = self.source.per_batch
         await node.join()
         grant_queue = node.deal(self.source)
-        pieces, ready, is_granted = grant_queue.pieces(patience=0), deque(), True
+        pieces = grant_queue.pieces(patience=0)
+        ready = deque()
+        is_granted = True
         while not node.learner.outlook().stopping:
             await self.awake.wait()
             if not self.is_reading:
@@ -105,7 +108,9 @@ class Loop:
 class Fleet:
     def __init__(self, length, seed=0, **options):
         self.world = World(DiLoCo.auto(**{"total_samples": length} | options), seed)
-        self.length, self.loops, self.requests = length, [], Counter()
+        self.length = length
+        self.loops = []
+        self.requests = Counter()
         self.loses_answers = False
         self.written = set()
 
@@ -208,7 +213,8 @@ def test_a_node_that_leaves_takes_no_data_with_it():
     """Its last steps are on other data, so the commits do not show the others how far it read."""
 
     async def story():
-        leaving, _ = fleet.start("a"), fleet.start("b")
+        leaving = fleet.start("a")
+        _ = fleet.start("b")
         await asyncio.sleep(30)
         leaving.is_reading = False
         await asyncio.sleep(5)

@@ -71,7 +71,8 @@ class Bench:
 
     def arrive(self, number: int, value: float, took: Mapping[str, tuple[int, int]]) -> None:
         """A commit that sets all of its fragment to ``value``."""
-        p, version_number = self.schedule.fragment(number), self.schedule.version(number)
+        p = self.schedule.fragment(number)
+        version_number = self.schedule.version(number)
         version = self.version(p, version_number, value)
         ref = version.payload.ref
         commit = replace(

@@ -71,7 +71,8 @@ def test_the_next_round_is_published(news, step):
 @pytest.mark.parametrize("size", [3, 100_000])
 def test_a_signal_handler_finds_usable_weights_while_steps_are_carried_over(size):
     weight, new, origin = (torch.full((size,), value) for value in (10.0, 20.0, 8.0))
-    model, seen = torch.nn.ParameterList([weight]), set()
+    model = torch.nn.ParameterList([weight])
+    seen = set()
     parameters = backend_for(model).bind(model)
     sys.setprofile(lambda *_: seen.add(float(weight[0])))  # around calls, as handlers run
     try:

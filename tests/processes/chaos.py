@@ -167,10 +167,12 @@ class Chaos:
 
     def until_rounds(self, count: int) -> None:
         """Wait for so many rounds. Each has its own time limit, as the machine may be slow."""
-        newest, ends = -1, 0.0
+        newest = -1
+        ends = 0.0
         while (rounds := self.rounds()) < count:
             if rounds > newest:
-                newest, ends = rounds, time.monotonic() + PATIENCE_SECONDS
+                newest = rounds
+                ends = time.monotonic() + PATIENCE_SECONDS
             assert time.monotonic() < ends, f"{rounds} rounds, expected {count}"
             self.look_after()
             time.sleep(0.25)

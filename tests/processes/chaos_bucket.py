@@ -8,7 +8,8 @@ from typing import Self
 
 from tests.mailbox.s3 import servers
 
-BUCKET, PREFIX = "chaos", "run"
+BUCKET = "chaos"
+PREFIX = "run"
 
 
 class Bucket:

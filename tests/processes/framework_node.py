@@ -20,7 +20,9 @@ import gradientmail as gm
 from gradientmail.events import Event, RoundCommitted, TaskFailed
 from gradientmail.timing import waits
 
-LEAVE_AFTER, BACK_AFTER, LAST = 7, 10, 17
+LEAVE_AFTER = 7
+BACK_AFTER = 10
+LAST = 17
 """Rounds: PyTorch's node leaves after the first, joins again after the second; then the end."""
 
 type Parts = tuple[object, Callable[[int], None], Callable[[], dict[str, bytes]]]

@@ -82,7 +82,8 @@ def test_processes_agree_survive_kills_and_restarts(tmp_path: Path) -> None:
 def test_the_closer_is_killed_again_and_again(seed: int, tmp_path: Path, sized) -> None:
     """Kills of whoever closes, at random moments; two others stay."""
     print(f"seed {seed}")
-    random, kills = Random(seed), sized(8, 25)
+    random = Random(seed)
+    kills = sized(8, 25)
     with Fleet(tmp_path) as fleet:
         for learner in ("a", "b", "c"):
             fleet.start(learner)

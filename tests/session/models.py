@@ -61,7 +61,8 @@ def parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 def equal(left: torch.nn.Module, right: torch.nn.Module) -> bool:
     """Whether two models hold the same bits."""
-    a, b = parameters(left), parameters(right)
+    a = parameters(left)
+    b = parameters(right)
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
 
 

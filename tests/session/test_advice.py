@@ -29,7 +29,8 @@ def test_align_warns_where_no_run_is(tmp_path, caplog):
 
 
 def test_a_folder_of_the_run_that_was_moved_and_linked_is_a_fault(tmp_path, capsys):
-    model, run = {"w": np.zeros(2, np.float32)}, tmp_path / "run"
+    model = {"w": np.zeros(2, np.float32)}
+    run = tmp_path / "run"
     gm.Session(model, run).close()
     (run / "blobs").symlink_to((run / "blobs").rename(tmp_path / "larger"))
     assert commands.main(["doctor", str(run), "--large=1", "--keys=2", "--samples=2"]) == 1
@@ -44,7 +45,9 @@ def test_align_beside_a_session_waits_for_a_share_that_has_dropped(tmp_path, mon
         found[2] += str(path).startswith(str(share)) and not away.is_dir()  # st_dev
         return os.stat_result(found)
 
-    share, away, model = tmp_path / "share", tmp_path / "away", {"w": np.zeros(2, np.float32)}
+    share = tmp_path / "share"
+    away = tmp_path / "away"
+    model = {"w": np.zeros(2, np.float32)}
     monkeypatch.setattr(os, "stat", status)
     monkeypatch.setattr(os, "lstat", partial(status, real=os.lstat))
     with gm.Session({"w": np.ones(2, np.float32)}, share / "run"):
@@ -57,7 +60,8 @@ def test_align_beside_a_session_waits_for_a_share_that_has_dropped(tmp_path, mon
 
 @pytest.mark.timeout(20)
 def test_a_mailbox_whose_folder_was_deleted_between_sessions_holds_a_new_run(tmp_path):
-    box, model = gm.FilesystemMailbox(tmp_path / "run"), {"w": np.zeros(2, np.float32)}
+    box = gm.FilesystemMailbox(tmp_path / "run")
+    model = {"w": np.zeros(2, np.float32)}
     gm.Session(model, box).close()
     shutil.rmtree(box.path)
     with pytest.raises(FileNotFoundError):
@@ -86,7 +90,8 @@ def test_a_barrier_beside_a_session_outlasts_a_brief_refusal(monkeypatch, lasts)
             return await super().put_if_absent(key, data)
 
     monkeypatch.setattr(blocking, "REFUSED_SECONDS", 0.1, raising=False)
-    box, refused = Rotating(), []
+    box = Rotating()
+    refused = []
     expected = pytest.raises(gm.MailboxRefused) if lasts else nullcontext()
     with gm.Session({"w": np.zeros(2, np.float32)}, box), expected:
         assert Barrier(mailbox=box, learner_id="a").wait("start", parties=1) == {"a"}
@@ -99,7 +104,9 @@ def test_a_queue_that_was_entered_before_the_session_outlasts_a_brief_refusal():
                 raise refusals.pop()
             return await super().put_if_absent(key, data)
 
-    box, refusals, work = Rotating(), [], dict.fromkeys("abcdefgh")
+    box = Rotating()
+    refusals = []
+    work = dict.fromkeys("abcdefgh")
     with shared_queue(work, mailbox=box, learner_id="a", load=str, prefetch=1) as queue:
         units = iter(queue)
         next(units)
@@ -116,7 +123,8 @@ def test_a_barrier_with_its_own_mailbox_outlasts_a_refusal_once_it_has_worked():
                 raise errors.pop()
             return await super().put_if_absent(key, data)
 
-    errors, barrier = [], Barrier(mailbox=Rotating(), learner_id="a")
+    errors = []
+    barrier = Barrier(mailbox=Rotating(), learner_id="a")
     with gm.Session({"w": np.zeros(2, np.float32)}, gm.MemoryMailbox()):
         barrier.wait("first", parties=1)
         errors.append(gm.MailboxRefused("AccessDenied"))

@@ -259,7 +259,9 @@ def test_alignment_writes_in_place_and_leaves_everything_else() -> None:
             return self.head(self.frozen(self.body(self.embed(x))))
 
     torch.manual_seed(0)
-    model, seen, memory = Tied(), Events(), gm.MemoryMailbox()
+    model = Tied()
+    seen = Events()
+    memory = gm.MemoryMailbox()
     frozen = model.frozen.weight.detach().clone()
     pointers = {name: p.data_ptr() for name, p in model.named_parameters()}
     ids = {name: id(p) for name, p in model.named_parameters()}
@@ -309,7 +311,8 @@ def test_alignment_writes_in_place_and_leaves_everything_else() -> None:
 
 
 def test_a_backward_pass_over_an_alignment_is_not_refused() -> None:
-    model, memory = net(), gm.MemoryMailbox()
+    model = net()
+    memory = gm.MemoryMailbox()
     algorithm = gm.DiLoCo(sync_every=1, fragments=1, in_flight=1, overlap_steps=0)
     with gm.Session(model, algorithm=algorithm, mailbox=memory, **QUICK) as session:
         for _ in range(3):

@@ -55,7 +55,8 @@ LOADERS = {
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("kind", LOADERS)
 def test_each_node_and_each_epoch_has_another_order_until_the_run_ends(kind):
-    store, read = gm.MemoryMailbox(), []
+    store = gm.MemoryMailbox()
+    read = []
     for most in (SIZE // 2, None, None):
         random.seed(0)
         np.random.seed(0)  # noqa: NPY002

@@ -21,7 +21,8 @@ def test_a_step_that_was_interrupted_can_be_followed_by_others(
     session = gm.Session(
         model, algorithm=algorithm, mailbox=gm.MemoryMailbox(), callbacks=[], **QUICK
     )
-    whole, left = getattr(session._member.parameters, where), [3]
+    whole = getattr(session._member.parameters, where)
+    left = [3]
 
     def interrupted(*args: Any, **kwargs: Any) -> Any:
         done = whole(*args, **kwargs)
@@ -34,7 +35,8 @@ def test_a_step_that_was_interrupted_can_be_followed_by_others(
     interrupts: list[int] = []
 
     def train() -> None:
-        optimizer, ends = torch.optim.SGD(model.parameters(), lr=0.05), time.monotonic() + 80
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        ends = time.monotonic() + 80
         while session.rounds_seen < 6 and time.monotonic() < ends:
             train_step(model, optimizer, session.rounds_seen + 2)
             try:

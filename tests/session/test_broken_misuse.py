@@ -21,7 +21,8 @@ from gradientmail.events import Event
 
 def run_until(session: gm.Session, model: torch.nn.Module, rounds: int) -> bool:
     """Train until so many rounds were seen, 80 s at most; whether they were."""
-    optimizer, ends = torch.optim.SGD(model.parameters(), lr=0.05), time.monotonic() + 80
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    ends = time.monotonic() + 80
     while session.rounds_seen < rounds and time.monotonic() < ends:
         train_step(model, optimizer, session.rounds_seen + 2)
         session.step(samples=1)
@@ -31,7 +32,8 @@ def run_until(session: gm.Session, model: torch.nn.Module, rounds: int) -> bool:
 
 def test_a_callback_cannot_close_the_session_and_is_told(caplog: pytest.LogCaptureFixture) -> None:
     """It runs on the thread that closing waits for."""
-    model, sessions = net(), list[gm.Session]()
+    model = net()
+    sessions = list[gm.Session]()
 
     def close(event: Event) -> None:
         if isinstance(event, events.RoundCommitted) and event.round == 0:
@@ -55,7 +57,8 @@ ENDS = [SystemExit, KeyboardInterrupt, asyncio.CancelledError, Odd]
 
 def trained_with(box: gm.Mailbox, callback: Callable[[Event], object]) -> bool:
     """Train four rounds with ``overlap_steps=0``, which waits for the loop; and close."""
-    model, done = net(), list[bool]()
+    model = net()
+    done = list[bool]()
     algorithm = gm.DiLoCo(sync_every=4, fragments=2, overlap_steps=0)
     session = gm.Session(model, algorithm=algorithm, mailbox=box, callbacks=[callback], **QUICK)
     thread = threading.Thread(target=lambda: done.append(run_until(session, model, 4)), daemon=True)
@@ -85,7 +88,9 @@ class Ending(gm.MemoryMailbox):
 
     def __init__(self, end: type[BaseException], operation: str, *, in_a_task: bool) -> None:
         super().__init__()
-        self.end, self.operation, self.in_a_task = end, operation, in_a_task
+        self.end = end
+        self.operation = operation
+        self.in_a_task = in_a_task
         self.calls = 0
 
     async def _raise(self) -> None:
@@ -115,7 +120,8 @@ def test_a_mailbox_that_ends_the_program_does_not_end_the_loop(
     end: type[BaseException], operation: str, in_a_task: bool
 ) -> None:
     """It failed, and is asked again."""
-    box, heard = Ending(end, operation, in_a_task=in_a_task), Events()
+    box = Ending(end, operation, in_a_task=in_a_task)
+    heard = Events()
     with no_threads_left():
         assert trained_with(box, heard)
     assert box.calls > 4
@@ -165,7 +171,8 @@ def test_samples_that_no_record_can_hold_are_refused_at_once() -> None:
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 def test_no_run_begins_with_parameters_that_are_not_finite(value: float) -> None:
     """No delta of theirs could ever be published. Joining replaces them, and is fine."""
-    sick, box = net(), gm.MemoryMailbox()
+    sick = net()
+    box = gm.MemoryMailbox()
     with torch.no_grad():
         next(sick.parameters()).view(-1)[0] = value
     options: dict[str, Any] = {"algorithm": ALGORITHM, "mailbox": box, "callbacks": [], **QUICK}
@@ -178,7 +185,8 @@ def test_no_run_begins_with_parameters_that_are_not_finite(value: float) -> None
 
 
 def test_samples_of_all_steps_together_fit_a_record() -> None:
-    model, heard = net(), Events()
+    model = net()
+    heard = Events()
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=gm.MemoryMailbox(), callbacks=[heard], **QUICK
     ) as session:

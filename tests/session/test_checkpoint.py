@@ -96,7 +96,8 @@ def life(
     It ends when there are so many ``snapshots`` and it has seen so many ``rounds``, for which it
     trains on. ``leaving`` is called when all is saved.
     """
-    model, seen = net(0), Events()
+    model = net(0)
+    seen = Events()
     optimizer = sgd(model)
     saved: dict[str, Any] = {}
 
@@ -141,7 +142,8 @@ def test_a_node_that_comes_back_publishes_what_an_uninterrupted_one_does(
     model_first: bool,
 ) -> None:
     """No step is lost: the same delta, of the same steps, bit for bit."""
-    whole, parts = Keeper(), Keeper()
+    whole = Keeper()
+    parts = Keeper()
     whole_end, _ = life(whole, range(10), snapshots=1)
     state, _ = life(parts, range(4))
     state, _ = life(parts, range(4, 7), state, model_first=model_first)
@@ -180,10 +182,8 @@ def test_a_state_is_plain() -> None:
 @pytest.mark.parametrize("mixing", [0.0, 0.25])
 def test_what_the_run_committed_meanwhile_is_aligned_with(mixing: float) -> None:
     """As a live learner does: Θ, or the mix, and the counters that mixing leaves."""
-    box, algorithm = (
-        Keeper(),
-        gm.DiLoCo(sync_every=20, fragments=2, in_flight=2, mixing=mixing, sync_warmup=0),
-    )
+    box = Keeper()
+    algorithm = gm.DiLoCo(sync_every=20, fragments=2, in_flight=2, mixing=mixing, sync_warmup=0)
     state, _ = life(box, range(7), algorithm=algorithm)
     # Another node commits round 0 alone.
     other = net(1)
@@ -198,7 +198,9 @@ def test_what_the_run_committed_meanwhile_is_aligned_with(mixing: float) -> None
         pass
     (record,) = records(box, "rounds/")
     plan = json.loads(bytes(asyncio.run(box.get("manifest.json")) or b""))["plan"]
-    newest, seen, model = net(5), Events(), net(0)
+    newest = net(5)
+    seen = Events()
+    model = net(0)
     assert gm.align(newest, mailbox=box) == record["round"] == 0
     model.load_state_dict(state["model"])
     try:
@@ -206,7 +208,8 @@ def test_what_the_run_committed_meanwhile_is_aligned_with(mixing: float) -> None
             model, algorithm=algorithm, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
         ) as session:
             session.load_state_dict(state["session"])
-            found, committed = parameters(model), parameters(newest)
+            found = parameters(model)
+            committed = parameters(newest)
             for name in plan[0]:
                 expected = mixing * state["model"][name] + (1 - mixing) * committed[name]
                 torch.testing.assert_close(found[name], expected)
@@ -316,7 +319,8 @@ def broken(state: dict[str, Any], **changes: Any) -> dict[str, Any]:
 
 
 def test_what_is_no_state_of_this_run_is_refused_and_changes_nothing() -> None:
-    box, model = gm.MemoryMailbox(), net(0)
+    box = gm.MemoryMailbox()
+    model = net(0)
     with gm.Session(model, algorithm=SLOW, mailbox=box, learner_id="a", **QUICK) as session:
         train(session, model, sgd(model), range(3))
         state = session.state_dict()
@@ -388,7 +392,8 @@ def test_two_nodes_stop_and_come_back_and_agree() -> None:
 
     for turn in range(3):
         together(lambda turn=turn: run("a", turn), lambda turn=turn: run("bb", turn))
-    one, other = net(3), net(4)
+    one = net(3)
+    other = net(4)
     assert gm.align(one, mailbox=box) == gm.align(other, mailbox=box) >= 4
     assert equal(one, other)
     assert all(p.isfinite().all() for p in one.parameters())

@@ -21,7 +21,8 @@ def test_a_waiting_step_ends_when_another_thread_closes(monkeypatch):
 
     monkeypatch.setattr("gradientmail.timing.waits.leave", lambda *_: 0.01)
     monkeypatch.setattr("gradientmail.session.host.LEAVE_SECONDS", 0.1)
-    model, algorithm = {"w": np.zeros(3, np.float32)}, gm.DiLoCo(1, overlap_steps=0)
+    model = {"w": np.zeros(3, np.float32)}
+    algorithm = gm.DiLoCo(1, overlap_steps=0)
     session = gm.Session(model, NeverCommits(), algorithm=algorithm, poll_interval=0.01)
     watcher = threading.Thread(target=session.close)
     with pytest.raises(gm.SessionClosed, match="this session is closed"):

@@ -40,7 +40,8 @@ def close_unless_allocating(session):
 def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
     algorithm = gm.DiLoCo(1, 1, overlap_steps=overlap_steps, flush_on_close=True)
     for line in range(10, 10_000, stride):
-        model, box = {"w": np.zeros(2, np.float32)}, gm.MemoryMailbox()
+        model = {"w": np.zeros(2, np.float32)}
+        box = gm.MemoryMailbox()
         with (
             gm.Session(model, box, algorithm=algorithm, poll_interval=0.002) as session,
             Handles(line, partial(close_unless_allocating, session)) as signal,
@@ -59,7 +60,8 @@ def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
 
 @pytest.mark.parametrize("line", [*range(1, 6), 20, *range(58, 400, 57)])
 def test_closing_inside_close(line):
-    model, heard = {"w": np.zeros(2, np.float32)}, []
+    model = {"w": np.zeros(2, np.float32)}
+    heard = []
     options = {"algorithm": gm.DiLoCo(1, 1, outer_lr=1), "callbacks": [heard.append]}
     session = gm.Session(model, gm.MemoryMailbox(), poll_interval=0.002, **options)
     model["w"] += 1
@@ -99,7 +101,8 @@ def test_a_state_is_true_or_refused(saves_first):
         close_unless_allocating(session)
 
     for line in range(1, 10_000, 5):
-        states, (_, session) = [], after_three_steps(gm.MemoryMailbox())
+        states = []
+        (_, session) = after_three_steps(gm.MemoryMailbox())
         with session, Handles(line, handle) as signal, suppress(gm.SessionClosed):
             states.append(session.state_dict())
         for state in states:

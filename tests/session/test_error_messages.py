@@ -33,7 +33,8 @@ def test_a_missing_extra_can_be_pickled():
 
 
 def test_align_and_export_name_damaged_newest_records(tmp_path, caplog, capsys):
-    model, run = {"w": np.zeros(2, np.float32)}, tmp_path / "run"
+    model = {"w": np.zeros(2, np.float32)}
+    run = tmp_path / "run"
     algorithm = gm.DiLoCo(1, 1, overlap_steps=0, keep_every=0)
     with gm.Session(model, run, algorithm=algorithm, poll_interval=0.01) as session:
         for _ in range(10):

@@ -25,7 +25,8 @@ def test_the_loop_sleeps_until_the_step_has_copied(steps):
     bench.steps(2 + steps)
     bench.sent()
     bench.arrive(0, 1.0, {"me": (2, 8)})
-    queued, handoff = [], bench.handoff
+    queued = []
+    handoff = bench.handoff
     handoff.wake = lambda: queued.append((len(handoff.events), len(handoff.outbox)))
     bench.steps(1)
     assert queued[0] == (1, 1 if steps else 0)
@@ -35,7 +36,9 @@ def test_the_loop_sleeps_until_the_step_has_copied(steps):
 @pytest.mark.parametrize(("copies", "waited"), [(0, 0), (0.03, 0.03), (60, 0.1)])
 def test_heavy_work_waits_for_the_step_but_not_for_long(monkeypatch, kind, copies, waited):
     with session_of() as session, monkeypatch.context() as patch:
-        thread, handoff, clock = session._member.thread, session._member.handoff, threading.local()
+        thread = session._member.thread
+        handoff = session._member.handoff
+        clock = threading.local()
         thread.call(session._member.node.fetcher._snapshot_buffers.prepare())
 
         def now():
@@ -52,7 +55,9 @@ def test_heavy_work_waits_for_the_step_but_not_for_long(monkeypatch, kind, copie
 
 
 def test_the_next_buffer_is_warm_before_the_delta_is_computed(monkeypatch):
-    found, computed, make_delta = [], threading.Event(), publishing.make_delta
+    found = []
+    computed = threading.Event()
+    make_delta = publishing.make_delta
 
     def noting(*args, **options):
         found.append(list(session._member.handoff.snapshot_buffers))

@@ -211,7 +211,9 @@ def test_who_cannot_join_ends_no_session_with_its_id(
     changes: dict[str, Any], refused: type[Exception]
 ) -> None:
     """Neither by a beat, which would end one in another process, nor in this one."""
-    box, model, heard = MemoryMailbox(), net(), list[Call]()
+    box = MemoryMailbox()
+    model = net()
+    heard = list[Call]()
 
     class Listening(WrappedMailbox):
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
@@ -225,7 +227,8 @@ def test_who_cannot_join_ends_no_session_with_its_id(
             last = layout.round_key(live._member.learner._last_published)
             until(lambda: asyncio.run(box.get(last)))  # and no later commit can replace it
             key = json.loads(asyncio.run(box.get(last)) or b"")["theta"]["key"]
-            changes, mailbox = {"model": model}, Spoiled(mailbox, key, "cut")
+            changes = {"model": model}
+            mailbox = Spoiled(mailbox, key, "cut")
         with pytest.raises(refused):
             session(mailbox, **{"model": model, **changes})
         assert heard
@@ -292,7 +295,8 @@ def test_what_creators_left_that_died_goes_when_the_run_is_created() -> None:
 
 
 def test_align_on_an_empty_mailbox_leaves_the_model() -> None:
-    model, box = net(), MemoryMailbox()
+    model = net()
+    box = MemoryMailbox()
     before = parameters(model)
     assert gm.align(model, mailbox=box) == -1
     assert all(torch.equal(before[n], p) for n, p in parameters(model).items())
@@ -300,7 +304,9 @@ def test_align_on_an_empty_mailbox_leaves_the_model() -> None:
 
 
 def test_align_on_a_fresh_run_gives_its_initial_parameters() -> None:
-    box, first, other = MemoryMailbox(), net(1), net(2)
+    box = MemoryMailbox()
+    first = net(1)
+    other = net(2)
     with session(box, first, lease_every=60.0, lease_timeout=120.0):  # no beat comes meanwhile
         before = asyncio.run(box.list(""))
         assert gm.align(other, mailbox=box) == -1
@@ -387,11 +393,13 @@ def test_a_corrupt_beginning_is_named_too(how: str) -> None:
 @pytest.mark.parametrize("lost", [[0], [1], [2], [3], [6], [0, 1, 2], [2, 6], list(range(7))])
 def test_old_records_that_are_gone_are_passed_over(lost: list[int]) -> None:
     """Wherever the search for the newest one looks, or does not."""
-    box, expected = finished(9), net()
+    box = finished(9)
+    expected = net()
     newest = gm.align(expected, mailbox=box)
     assert newest >= 9
     asyncio.run(box.delete([layout.round_key(number) for number in lost]))
-    found, model = net(1), net(1)
+    found = net(1)
+    model = net(1)
     assert gm.align(found, mailbox=box) == newest
     assert equal(found, expected)
     with session(box, model) as one:
@@ -459,7 +467,8 @@ def test_a_session_that_cannot_join_leaves_the_model_alone() -> None:
                 raise OSError("the disk is gone")
             return await act()
 
-    box, before = finished(3), net(1)
+    box = finished(3)
+    before = net(1)
     for at in range(1, 100):
         model = net(1)
         try:
@@ -474,7 +483,8 @@ def test_a_session_that_cannot_join_leaves_the_model_alone() -> None:
 
 def test_a_corrupt_record_stops_no_node_and_is_told() -> None:
     """Training goes on; that no round can be committed is an error event which names the object."""
-    box, heard = finished(4), Events()
+    box = finished(4)
+    heard = Events()
     last = max(key for key in asyncio.run(box.list("rounds/")))
     asyncio.run(box.delete([last]))
     asyncio.run(box.put_if_absent(last, b"{}"))
@@ -515,7 +525,8 @@ def test_a_wrong_address_is_suspected_until_the_store_has_answered() -> None:
             self.calls += 1
             raise gm.MailboxUnavailable("listing in bucket 'b' at https://mistyped: no such host")
 
-    box, heard = Nowhere(MemoryMailbox()), Events()
+    box = Nowhere(MemoryMailbox())
+    heard = Events()
 
     def interrupt(event: gm.events.Event) -> None:
         heard(event)
@@ -567,7 +578,8 @@ def test_a_store_that_has_answered_is_away() -> None:
 
 
 def test_the_same_id_twice_in_one_process() -> None:
-    box, model = MemoryMailbox(), net()
+    box = MemoryMailbox()
+    model = net()
     first = session(box, model)
     # It renews nothing meanwhile: for a moment there would be two beats of one learner.
     with session(box, net(1), lease_every=60.0, lease_timeout=120.0):

@@ -91,7 +91,9 @@ def keys(box: gm.MemoryMailbox, prefix: str = "") -> list[str]:
 
 
 def test_a_clean_exit_waits_for_its_rounds_and_holds_the_newest_commit() -> None:
-    box, model, seen = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    seen = Events()
     with no_threads_left():
         with gm.Session(
             model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
@@ -116,7 +118,8 @@ class Failing(WrappedMailbox):
 
     def __init__(self, inner: gm.Mailbox, how: str) -> None:
         super().__init__(inner)
-        self.how, self.left = how, 0
+        self.how = how
+        self.left = 0
 
     async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
         if call.operation != "get" or not call.key.startswith("blobs/rounds/") or not self.left:
@@ -142,8 +145,12 @@ ERRORS = {
 def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
     how: str, times: int
 ) -> None:
-    box, ours, model = gm.MemoryMailbox(), net(), net()
-    store, heard, seen = Failing(box, how), Events(), Events()
+    box = gm.MemoryMailbox()
+    ours = net()
+    model = net()
+    store = Failing(box, how)
+    heard = Events()
+    seen = Events()
     with gm.Session(
         ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[heard], **QUICK
     ) as session:
@@ -191,7 +198,9 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     monkeypatch.setattr(gradientmail.session.host, "BLOCKED_SECONDS", 90.0)
     monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
     monkeypatch.setattr(waits, "leave", lambda *_: SOON)
-    box, model, seen = Hanging(gm.MemoryMailbox(), "awaits"), net(), Events()
+    box = Hanging(gm.MemoryMailbox(), "awaits")
+    model = net()
+    seen = Events()
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
     ) as session:
@@ -225,7 +234,10 @@ def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
                 await asyncio.sleep(3 * SOON)
             return await act()
 
-    box, ours, model, seen = gm.MemoryMailbox(), net(), net(), Events()
+    box = gm.MemoryMailbox()
+    ours = net()
+    model = net()
+    seen = Events()
     with gm.Session(ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", **QUICK) as session:
         seldom = QUICK | {"poll_interval": 0.5}  # so that it takes no round over
         other = gm.Session(
@@ -247,7 +259,8 @@ class Once:
     """A function that is interrupted by Ctrl-C the first time that it is called."""
 
     def __init__(self, inner: Callable[..., Any]) -> None:
-        self.inner, self.left = inner, 1
+        self.inner = inner
+        self.left = 1
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self.left:
@@ -269,7 +282,11 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
             bad = damaged and blob is not None and blob.kind == "round" and blob.index % 2 == 0
             return bytes(100) if bad and call.operation == "get" else await act()
 
-    box, ours, model, heard, seen = gm.MemoryMailbox(), net(), net(), Events(), Events()
+    box = gm.MemoryMailbox()
+    ours = net()
+    model = net()
+    heard = Events()
+    seen = Events()
     with gm.Session(
         ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[heard], **QUICK
     ) as session:
@@ -279,7 +296,8 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
             model, algorithm=ALGORITHM, mailbox=Damaged(box), callbacks=[seen], **seldom
         )
         learner = other._member.learner
-        numbers, settle = list[int](), learner.settle
+        numbers = list[int]()
+        settle = learner.settle
 
         def settling() -> None:
             numbers.extend(version.number for version in other._member.handoff.anchors)
@@ -304,7 +322,8 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
 
 
 def test_closing_twice_is_no_error_and_going_on_afterwards_is_one() -> None:
-    model, seen = net(), Events()
+    model = net()
+    seen = Events()
     session = gm.Session(
         model, algorithm=ALGORITHM, mailbox=gm.MemoryMailbox(), callbacks=[seen], **QUICK
     )
@@ -324,7 +343,9 @@ def test_closing_twice_is_no_error_and_going_on_afterwards_is_one() -> None:
 def test_an_exception_goes_on_unchanged_and_nothing_is_published(
     kind: type[BaseException],
 ) -> None:
-    box, model, seen = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    seen = Events()
     error = kind("stop")
     with no_threads_left():
         with (  # noqa: PT012 - the body of the session is what raises
@@ -359,7 +380,9 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
     """Whoever waited for the store, or as long as a clean exit may, would wait for ever here."""
     monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
     monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", 1000.0)
-    box, model, seen = Hanging(gm.MemoryMailbox(), how), net(), Events()
+    box = Hanging(gm.MemoryMailbox(), how)
+    model = net()
+    seen = Events()
     with (  # noqa: PT012
         pytest.raises(Boom),
         gm.Session(model, algorithm=ALGORITHM, mailbox=box, callbacks=[seen], **QUICK) as session,
@@ -379,7 +402,8 @@ def test_ctrl_c(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """In the body, and in ``close`` while it waits for a round that does not commit."""
     monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
-    model, seen = net(), Events()
+    model = net()
+    seen = Events()
     settings: dict[str, Any] = {**QUICK, "lease_timeout": 500.0}
     with no_threads_left(), pytest.raises(KeyboardInterrupt):  # noqa: PT012
         with gm.Session(
@@ -418,7 +442,9 @@ def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPat
         "gradientmail.clock.MonotonicClock.now",
         lambda _: next(ticks) if is_main_thread() else time.monotonic(),
     )
-    box, model, seen = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    seen = Events()
     algorithm = gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, quorum_size=2)
     idle = gm.Session(net(1), algorithm=algorithm, mailbox=box, learner_id="idle", **QUICK)
     with gm.Session(
@@ -429,7 +455,8 @@ def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPat
         for step in range(3):
             train_step(model, optimizer, step)
             session.step(samples=6)
-    (gave_up,), (waits,) = seen.of(events.GaveUp), seen.of(events.ClosingWaits)
+    (gave_up,) = seen.of(events.GaveUp)
+    (waits,) = seen.of(events.ClosingWaits)
     assert gave_up.rounds == waits.rounds == (0,)
     assert gave_up.waited_seconds == pytest.approx(waits.at_most_seconds)
     assert seen.of(events.Closed)[0].clean
@@ -439,7 +466,9 @@ def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPat
 
 
 def test_flush_on_close_publishes_final_rounds() -> None:
-    box, model, seen = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    seen = Events()
     algorithm = gm.DiLoCo(sync_every=100, fragments=2, in_flight=1, flush_on_close=True)
     with gm.Session(
         model, algorithm=algorithm, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
@@ -462,7 +491,9 @@ def test_flush_on_close_publishes_final_rounds() -> None:
 
 def test_final_rounds_of_two_learners_close_together() -> None:
     """Both flush at once: their final snapshots meet, or follow one another; both agree."""
-    box, models, seen = gm.MemoryMailbox(), [net(0), net(1)], [Events(), Events()]
+    box = gm.MemoryMailbox()
+    models = [net(0), net(1)]
+    seen = [Events(), Events()]
     algorithm = gm.DiLoCo(sync_every=50, fragments=2, in_flight=2, flush_on_close=True)
     ready = threading.Barrier(2, timeout=90)
 
@@ -495,7 +526,8 @@ def test_final_rounds_of_two_learners_close_together() -> None:
 
 
 def test_without_flush_local_steps_are_dropped() -> None:
-    box, model = gm.MemoryMailbox(), net()
+    box = gm.MemoryMailbox()
+    model = net()
     initial = parameters(model)
     algorithm = gm.DiLoCo(sync_every=100, fragments=2)
     with gm.Session(model, algorithm=algorithm, mailbox=box, **QUICK) as session:
@@ -526,7 +558,8 @@ def test_training_that_is_in_no_round_is_told(
 
     Steps, and the fragments of two that have none of them in a round.
     """
-    box, heard = gm.MemoryMailbox(), Events()
+    box = gm.MemoryMailbox()
+    heard = Events()
     algorithm = gm.DiLoCo(sync_every=100, fragments=2, flush_on_close=flush, sync_warmup=0)
     if rounds:  # of an earlier session
         model = net()
@@ -548,7 +581,8 @@ def test_training_that_is_in_no_round_is_told(
 
 
 def test_what_an_earlier_session_has_shared_is_not_called_lost() -> None:
-    box, model = gm.MemoryMailbox(), net()
+    box = gm.MemoryMailbox()
+    model = net()
     with gm.Session(model, algorithm=ALGORITHM, mailbox=box, **QUICK) as session:
         train_until(session, model, 3)
         state = session.state_dict()
@@ -559,7 +593,9 @@ def test_what_an_earlier_session_has_shared_is_not_called_lost() -> None:
 
 
 def test_a_model_that_was_never_finite_has_shared_nothing() -> None:
-    box, model, heard = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    heard = Events()
     other = gm.Session(net(), algorithm=ALGORITHM, mailbox=box, learner_id="well", **QUICK)
     sick = gm.Session(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="sick", callbacks=[heard], **QUICK
@@ -690,7 +726,8 @@ def test_an_interpreter_that_exits_right_after_joining_tells_of_no_failure(tmp_p
 
 def test_works_inside_a_running_event_loop() -> None:
     async def main() -> bool:
-        model, box = net(), gm.MemoryMailbox()
+        model = net()
+        box = gm.MemoryMailbox()
         with gm.Session(model, algorithm=ALGORITHM, mailbox=box, **QUICK) as session:
             train_until(session, model, 3)
         other = net(1)
@@ -736,7 +773,8 @@ def test_events_are_logged_by_default(caplog: pytest.LogCaptureFixture) -> None:
 def test_no_thread_is_left_when_the_block_has_ended(*, fails: bool) -> None:
     """Not for a moment: who looks at once finds none."""
     for name in ("a", "b", "c"):
-        model, mailbox = net(), gm.MemoryMailbox()
+        model = net()
+        mailbox = gm.MemoryMailbox()
         with (
             pytest.raises(RuntimeError) if fails else contextlib.nullcontext(),
             gm.Session(
@@ -824,7 +862,9 @@ def test_an_exit_just_after_a_snapshot_still_drops_the_other_fragments_steps(cap
 
 
 def test_a_generator_that_is_collected_on_the_background_thread_ends_its_session() -> None:
-    box, held, before = gm.MemoryMailbox(), [], set(threading.enumerate())
+    box = gm.MemoryMailbox()
+    held = []
+    before = set(threading.enumerate())
 
     def release(event):
         if isinstance(event, events.SnapshotPublished):
@@ -845,7 +885,8 @@ def test_a_generator_that_is_collected_on_the_background_thread_ends_its_session
 
 def paused_for(rounds, steps):
     """A session that makes ``steps`` steps, and closes after others have made ``rounds`` rounds."""
-    box, heard = gm.MemoryMailbox(), Events()
+    box = gm.MemoryMailbox()
+    heard = Events()
     algorithm = gm.DiLoCo(8, fragments=2, flush_on_close=True, sync_warmup=0)
     with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as pausing:
         for _ in range(steps):
@@ -868,7 +909,8 @@ def test_the_flush_after_a_pause_covers_every_fragment() -> None:
 
 def closed_in_flight(**options):
     """Close after 60 steps, during which no round could be committed."""
-    model, heard = {name: np.zeros(2, np.float32) for name in "ab"}, Events()
+    model = {name: np.zeros(2, np.float32) for name in "ab"}
+    heard = Events()
 
     class Held(WrappedMailbox):
         async def around(self, call, act):
@@ -931,7 +973,9 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
                 await asyncio.sleep(0.005)
             return await act()
 
-    released, heard, model = threading.Event(), Events(), {"w": np.zeros(2, np.float32)}
+    released = threading.Event()
+    heard = Events()
+    model = {"w": np.zeros(2, np.float32)}
     options = {"algorithm": gm.DiLoCo(8, 1), "carry": 0, "callbacks": [heard], **QUICK}
     with gm.Session(model, Held(gm.MemoryMailbox()), **options) as session:
         for _ in range(8 + meanwhile + 1):

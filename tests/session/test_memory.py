@@ -105,7 +105,8 @@ class Round:
 
     async def stored(self, learner: str, value: float) -> Payload:
         """A delta of equal values, in the store."""
-        layout_of, buffer = self.fragment.delta, self.fragment.delta.blank(HOST.take)
+        layout_of = self.fragment.delta
+        buffer = self.fragment.delta.blank(HOST.take)
         arrays = arrays_over(BACKEND, buffer, layout_of)
         values = {"w": np.full(SHAPE, value, np.float32)}
         dtype = self.run.algorithm.delta_dtype
@@ -260,7 +261,8 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
     monkeypatch.setattr("gradientmail.syncer.scratch.budget.HELD_BYTES", 0)
 
     async def peak(contributions: int) -> int:
-        pool, values = BufferPool(), [2.0 + number % 3 for number in range(contributions)]
+        pool = BufferPool()
+        values = [2.0 + number % 3 for number in range(contributions)]
         how = {"memory": pool.take, "clock": MonotonicClock(), "offload": inline}
         files = Scratch(MappedFiles(tmp_path), **how, announce=pytest.fail)
         one = Round(delta_dtype, merge=merge, mailbox=Lending(pool), take=pool.take, overflow=files)

@@ -46,7 +46,9 @@ def train(joined: gm.Session, model: torch.nn.Module, rounds: int = 2) -> None:
 
 
 def test_a_new_session_on_the_model_closes_the_old_one() -> None:
-    box, model, heard = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    heard = Events()
     with no_threads_left():
         first = session(box, model, learner_id="a", callbacks=[heard])
         train(first, model)
@@ -63,7 +65,9 @@ def test_a_step_that_copies_while_another_thread_takes_the_model_over_ends_as_ev
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """What it still needs is not let go under its hands."""
-    box, model, later = gm.MemoryMailbox(), net(), list[gm.Session]()
+    box = gm.MemoryMailbox()
+    model = net()
+    later = list[gm.Session]()
     first = session(box, model, learner_id="a")
     capture = first._member.parameters.capture
 
@@ -86,7 +90,8 @@ def test_a_step_that_copies_while_another_thread_takes_the_model_over_ends_as_ev
 
 
 def test_a_step_that_waits_in_another_thread_ends() -> None:
-    box, model = gm.MemoryMailbox(), net()
+    box = gm.MemoryMailbox()
+    model = net()
     algorithm = gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, overlap_steps=0, quorum_size=2)
     other = session(box, net(1), algorithm=algorithm, learner_id="never-steps")
     first = session(box, model, algorithm=algorithm, learner_id="a")
@@ -123,8 +128,10 @@ class Counting(WrappedMailbox):
 
 def test_another_model_under_the_same_id_replaces_the_old_session_at_once() -> None:
     """Not only at its next beat, and then it asks the store for nothing more."""
-    inner, heard = gm.MemoryMailbox(), Events()
-    box, model = Counting(inner), net()
+    inner = gm.MemoryMailbox()
+    heard = Events()
+    box = Counting(inner)
+    model = net()
     slow: dict[str, Any] = {"lease_every": 600.0, "lease_timeout": 1200.0, "learner_id": "a"}
     first = session(box, model, callbacks=[heard], **slow)
     elsewhere = session(gm.MemoryMailbox(), net(2), **slow)
@@ -149,7 +156,8 @@ def test_another_model_under_the_same_id_replaces_the_old_session_at_once() -> N
 
 
 def test_a_session_that_could_not_join_is_forgotten() -> None:
-    box, model = gm.MemoryMailbox(), net()
+    box = gm.MemoryMailbox()
+    model = net()
     session(box, net()).close()
     with pytest.raises(gm.RunConfigMismatch):
         session(box, model, algorithm=gm.DiLoCo(8, 2))
@@ -158,7 +166,8 @@ def test_a_session_that_could_not_join_is_forgotten() -> None:
 
 def test_a_model_in_a_session_is_not_aligned_by_hand() -> None:
     """The learner would take it for its own progress, and publish it once more."""
-    box, model = gm.MemoryMailbox(), net()
+    box = gm.MemoryMailbox()
+    model = net()
     with session(box, model):
         with pytest.raises(RuntimeError, match="copy"):
             gm.align(model, mailbox=box)
@@ -215,11 +224,13 @@ def test_ctrl_c_at_every_line_of_step_leaves_a_session_that_trains_on(
     overlap_steps: int | None, sized
 ) -> None:
     """Nothing published is lost, and nothing is waited for that never comes."""
-    model, heard = net(), Events()
+    model = net()
+    heard = Events()
     algorithm = gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, overlap_steps=overlap_steps)
     box = gm.MemoryMailbox()
     joined = session(box, model, algorithm=algorithm, callbacks=[heard], poll_interval=0.005)
-    at, ends = 1, time.monotonic() + 90
+    at = 1
+    ends = time.monotonic() + 90
     misses = 0
     while misses < 20 and time.monotonic() < ends:
         try:
@@ -231,7 +242,8 @@ def test_ctrl_c_at_every_line_of_step_leaves_a_session_that_trains_on(
         else:
             misses += 1  # this step was shorter: nothing was due, perhaps
         if misses in (0, 10):
-            seen, until = joined.rounds_seen, time.monotonic() + 60
+            seen = joined.rounds_seen
+            until = time.monotonic() + 60
             while joined.rounds_seen < seen + 1:
                 assert time.monotonic() < until, f"stands still after an interrupt at line {at}"
                 joined.step(samples=1)
@@ -265,7 +277,8 @@ def test_cells_inside_a_running_loop_across_awaits() -> None:
     """Each cell is a task of the notebook's loop; the session lives between them."""
 
     async def notebook() -> int:
-        model, box = net(), gm.MemoryMailbox()
+        model = net()
+        box = gm.MemoryMailbox()
         joined = session(box, model)
         for _ in range(3):
             await asyncio.sleep(0)

@@ -36,7 +36,8 @@ def test_a_refused_option_leaves_no_folder(option, tmp_path):
 @pytest.mark.parametrize("now", [0, 0.0, 1000])
 def test_a_users_test_may_pin_the_time(monkeypatch, now):
     monkeypatch.setattr("time.time", lambda: now)
-    model, algorithm = {"w": np.zeros(2, "f")}, gm.DiLoCo(2, 1, overlap_steps=0)
+    model = {"w": np.zeros(2, "f")}
+    algorithm = gm.DiLoCo(2, 1, overlap_steps=0)
     with gm.Session(model, gm.MemoryMailbox(), algorithm=algorithm, **QUICK) as session:
         for _ in range(10):
             model["w"] += 1
@@ -46,7 +47,8 @@ def test_a_users_test_may_pin_the_time(monkeypatch, now):
 
 @pytest.mark.parametrize("names", ["a", "ab"])
 def test_the_documented_defaults_join_a_default_run_of_few_tensors(names):
-    model, box = {name: np.ones(2, "f") for name in names}, gm.MemoryMailbox()
+    model = {name: np.ones(2, "f") for name in names}
+    box = gm.MemoryMailbox()
     gm.Session(model, box).close()
     with gm.Session(model, box, algorithm=gm.DiLoCo(100, 8, sync_warmup=10)) as session:
         assert session.algorithm.fragments == len(names)

@@ -98,7 +98,8 @@ def test_a_snapshot_that_is_posted_twice_is_not_made_of_ruins(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C right after it was posted, and then its delta fails halfway."""
-    post, interrupted = Handoff.post, list[int]()
+    post = Handoff.post
+    interrupted = list[int]()
 
     def posting(handoff: Handoff, outgoing: Outgoing) -> None:
         post(handoff, outgoing)
@@ -110,7 +111,8 @@ def test_a_snapshot_that_is_posted_twice_is_not_made_of_ruins(
     failing = failing_once(NumpyBackend.subtract_squares, turn)
     monkeypatch.setattr(NumpyBackend, "subtract_squares", failing)
     monkeypatch.setattr(Handoff, "post", posting)
-    algorithm, heard = replace(ALGORITHM, flush_on_close=True), list[events.Event]()
+    algorithm = replace(ALGORITHM, flush_on_close=True)
+    heard = list[events.Event]()
     _, values, failed = train(algorithm=algorithm, steps=7, heard=heard)
     # Ctrl-C ended the waiting: a step after the snapshot goes when its commit comes.
     replaced = sum(event.steps_replaced for event in heard if isinstance(event, events.Aligned))

@@ -27,7 +27,9 @@ def poison(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
 @pytest.mark.parametrize("kind", ["sgd", "adam"])
 def test_a_nan_that_spreads_harms_nobody_else_and_the_run_goes_on(kind: str) -> None:
     """With a round that waits for both. Adam's state stays sick until it is reset, as is told."""
-    box, models, seen = gm.MemoryMailbox(), [net(0), net(1)], [Events(), Events()]
+    box = gm.MemoryMailbox()
+    models = [net(0), net(1)]
+    seen = [Events(), Events()]
     sick_after: list[int] = []
     joined = threading.Barrier(2, timeout=90)
 
@@ -47,7 +49,9 @@ def test_a_nan_that_spreads_harms_nobody_else_and_the_run_goes_on(kind: str) -> 
                     return torch.optim.Adam(model.parameters(), lr=0.01)
                 return torch.optim.SGD(model.parameters(), lr=0.01)
 
-            optimizer, step, told = fresh(), 0, 0
+            optimizer = fresh()
+            step = 0
+            told = 0
             joined.wait()
             while session.rounds_seen < 14:
                 if learner == 0 and session.rounds_seen >= 3 and not told:
@@ -60,7 +64,8 @@ def test_a_nan_that_spreads_harms_nobody_else_and_the_run_goes_on(kind: str) -> 
                 session.step(samples=6)
                 reports = len(seen[learner].of(events.ParametersNotFinite))
                 if reports > told:  # what the event advises
-                    told, optimizer = reports, fresh()
+                    told = reports
+                    optimizer = fresh()
                 step += 1
                 time.sleep(0.004)
 

@@ -70,13 +70,15 @@ def run_with_sessions(
     carry: float = 0.5,
 ) -> None:
     """Train in sessions, and ``check(learner, step, parameters)`` after every step of them."""
-    box, ready = gm.MemoryMailbox(), [False] * LEARNERS
+    box = gm.MemoryMailbox()
+    ready = [False] * LEARNERS
     # In step, as the papers' learners are: who lags behind would publish early, when others have.
     lockstep = threading.Barrier(LEARNERS, timeout=90)
     models = [Blocks(0) for _ in range(LEARNERS)]  # not in the threads, which share a generator
 
     def life(learner: int) -> None:
-        model, optimizer = models[learner], optimizer_of(models[learner])
+        model = models[learner]
+        optimizer = optimizer_of(models[learner])
         with gm.Session(
             model,
             algorithm=algorithm,

@@ -32,8 +32,10 @@ class Refusing(gm.MemoryMailbox):
 
     def __init__(self, operation: str, error: BaseException) -> None:
         super().__init__()
-        self.operation, self.error = operation, error
-        self.calls, self.refusing = 0, False
+        self.operation = operation
+        self.error = error
+        self.calls = 0
+        self.refusing = False
 
     def _count(self, operation: str, key: str) -> None:
         if self.refusing and operation == self.operation and key.startswith("blobs/"):
@@ -63,7 +65,8 @@ def no_collector() -> Iterator[None]:
 
 def lent_after(sessions: list[gm.Session], models: list[list[np.ndarray]], rounds: int) -> int:
     """Train all until they saw so many rounds more; bytes that the pool has lent then, at least."""
-    goal, least = sessions[0].rounds_seen + rounds, 2**62
+    goal = sessions[0].rounds_seen + rounds
+    least = 2**62
     while sessions[0].rounds_seen < goal:
         for session, model in zip(sessions, models, strict=True):
             for array in model:
@@ -78,7 +81,8 @@ def lent_after(sessions: list[gm.Session], models: list[list[np.ndarray]], round
 @pytest.mark.parametrize("refusal", REFUSALS)
 @pytest.mark.one_case
 def test_refused_calls_hold_no_memory(operation: str, refusal: str) -> None:
-    box, heard = Refusing(operation, REFUSALS[refusal]), list[events.Event]()
+    box = Refusing(operation, REFUSALS[refusal])
+    heard = list[events.Event]()
     models = [[np.zeros(300_000, np.float32) for _ in range(2)] for _ in range(2)]
     sessions = [
         gm.Session(

@@ -24,7 +24,8 @@ def options(total=None, every=4):
 
 
 def node(algorithm=None, *, name="a", value=0.0, run="run"):
-    w, events = np.full(8, value, np.float32), Events()
+    w = np.full(8, value, np.float32)
+    events = Events()
     own = QUICK | {"learner_id": name, "callbacks": [events]}
     return gm.Session({"w": w}, run, algorithm=algorithm, **own), w, events
 
@@ -112,7 +113,8 @@ def test_a_replacement_goes_on_to_the_end_and_a_later_node_changes_nothing():
 
 
 def ranks_train():
-    seen, own = [], QUICK | {"group": dist.group.WORLD, "algorithm": options(300, 50)}
+    seen = []
+    own = QUICK | {"group": dist.group.WORLD, "algorithm": options(300, 50)}
     with gm.Session(net(), store := gm.MemoryMailbox(), **own) as first:
         state = first.state_dict()
         while not first.stopping:

@@ -93,7 +93,8 @@ def test_a_slow_first_upload_and_a_slow_close_show_how_far_they_are(monkeypatch)
         return [one.rounds_left for one in seen.of(events.Closing)]
 
     monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 0.02)
-    algorithm, seen = gm.DiLoCo(100, 2, flush_on_close=True), Events()
+    algorithm = gm.DiLoCo(100, 2, flush_on_close=True)
+    seen = Events()
     with gm.Session(net(), Slow(), algorithm=algorithm, callbacks=[seen], **QUICK) as session:
         session.step(samples=1)
     done, total = min(sent())

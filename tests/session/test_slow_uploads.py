@@ -28,7 +28,8 @@ class SlowUplink(WrappedMailbox):
 
 def test_the_next_rounds_buffer_is_warm_before_the_upload_ends() -> None:
     """Else ``step`` would touch its pages: ten times what the copy alone takes."""
-    box, model = SlowUplink(gm.MemoryMailbox()), net()
+    box = SlowUplink(gm.MemoryMailbox())
+    model = net()
     session = gm.Session(model, algorithm=ALGORITHM, mailbox=box, callbacks=(), **QUICK)
     try:
         session.step(samples=1)
@@ -54,10 +55,8 @@ def test_no_buffer_is_made_for_the_snapshot_that_is_being_copied(
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=gm.MemoryMailbox(), callbacks=(), **QUICK
     ) as session:
-        parameters, snapshot_buffers = (
-            session._member.parameters,
-            session._member.node.fetcher._snapshot_buffers,
-        )
+        parameters = session._member.parameters
+        snapshot_buffers = session._member.node.fetcher._snapshot_buffers
         found: list[list[int]] = []
         capture = parameters.capture
 

@@ -49,7 +49,8 @@ def calls_of(step: Callable[[], object], times: int) -> dict[str, int]:
 
 def just_counts(bench: Bench, steps: int) -> bool:
     """Whether so many steps call nothing, and count."""
-    expected, woken = bench.learner.counts.step + steps, bench.woken
+    expected = bench.learner.counts.step + steps
+    woken = bench.woken
     calls = calls_of(lambda: bench.learner.step(4), steps)
     assert bench.learner.counts.step == expected
     assert bench.woken == woken
@@ -110,7 +111,8 @@ class Threads:
         self.staged: list[int] = []
         self.brought: list[Mapping[str, Any]] = []
         self.applied: list[Mapping[str, Any]] = []
-        self._capture, self._stage = parameters.capture, parameters.stage
+        self._capture = parameters.capture
+        self._stage = parameters.stage
         self._apply = parameters.apply
         self._carry_over = parameters.carry_over
         for name in ("capture", "stage", "apply", "carry_over"):

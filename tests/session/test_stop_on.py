@@ -60,7 +60,8 @@ def merged(box, name):
 
 
 def test_a_signal_flushes_even_a_run_that_does_not(earlier):
-    box, model = gm.MemoryMailbox(), arrays()
+    box = gm.MemoryMailbox()
+    model = arrays()
     with joined(box, model=model, algorithm=gm.DiLoCo(400, FRAGMENTS), stop_on=[TERM]) as session:
         train(session, model, 7)
         assert (session.stopping, session.stop_signal) == (False, None)
@@ -74,7 +75,10 @@ def test_a_signal_flushes_even_a_run_that_does_not(earlier):
 
 def test_others_merge_the_last_steps_of_a_node_that_could_not_wait(monkeypatch):
     monkeypatch.setattr(lifecycle, "HURRIED_SECONDS", 1e9)
-    box, model, other, heard = gm.MemoryMailbox(), arrays(), arrays(), Events()
+    box = gm.MemoryMailbox()
+    model = arrays()
+    other = arrays()
+    heard = Events()
 
     def end_the_wait(event):
         heard(event)
@@ -95,7 +99,8 @@ def test_others_merge_the_last_steps_of_a_node_that_could_not_wait(monkeypatch):
 
 def test_a_signal_ends_a_step_that_waits(monkeypatch):
     monkeypatch.setattr(lifecycle, "HURRIED_SECONDS", 0.0)
-    box, model = gm.MemoryMailbox(), arrays()
+    box = gm.MemoryMailbox()
+    model = arrays()
     algorithm = gm.DiLoCo(1, 1, overlap_steps=0, quorum_size=2)
     with joined(box, "b", algorithm=algorithm), joined(box, "a", model, stop_on=[TERM]) as session:
         threading.Timer(0.1, os.kill, (os.getpid(), TERM)).start()
@@ -105,7 +110,10 @@ def test_a_signal_ends_a_step_that_waits(monkeypatch):
 
 @pytest.mark.parametrize(("timeout", "waited"), [(15, 12), (120, 115)])
 def test_stop_timeout_counts_from_the_signal(timeout, waited, monkeypatch):
-    box, model, heard, now = gm.MemoryMailbox(), arrays(), Events(), MonotonicClock.now
+    box = gm.MemoryMailbox()
+    model = arrays()
+    heard = Events()
+    now = MonotonicClock.now
     options = {"stop_on": [TERM], "stop_timeout": timeout, "callbacks": [heard]}
     with joined(box, model=model, algorithm=gm.DiLoCo(400, FRAGMENTS), **options) as session:
         train(session, model)
@@ -166,7 +174,9 @@ UNITS = {f"u{number}": number for number in range(24)}
 
 def worker(folder, name):
     """Prints each finished unit. Until the file ``go`` exists, its second one never ends."""
-    model, steps, algorithm = arrays(), 0, gm.DiLoCo(40, FRAGMENTS)
+    model = arrays()
+    steps = 0
+    algorithm = gm.DiLoCo(40, FRAGMENTS)
     options = {"lease_timeout": 1.0, "lease_every": 0.2, "carry": 1.0, "stop_on": [TERM]}
     node = {"mailbox": folder / "run", "learner_id": name}
     with (
@@ -175,7 +185,8 @@ def worker(folder, name):
         shared_queue(UNITS, load=int, prefetch=2, **node) as units,
     ):
         for count, unit in enumerate(units):
-            ends, go = steps + 5, folder / "go"
+            ends = steps + 5
+            go = folder / "go"
             while not session.stopping and (steps < ends or (count and not go.exists())):
                 train(session, model)
                 steps += 1

@@ -74,7 +74,8 @@ def test_a_fork_waits_for_whoever_is_in_the_mailbox() -> None:
 
 def test_a_fork_waits_for_a_piece_of_the_merge(monkeypatch: pytest.MonkeyPatch) -> None:
     """OpenBLAS takes a lock in each product, which a child would find held forever."""
-    inside, of_blas = threading.Event(), threading.Lock()
+    inside = threading.Event()
+    of_blas = threading.Lock()
 
     def multiply(*_: object) -> None:
         with of_blas:
@@ -90,7 +91,8 @@ def test_a_fork_waits_for_a_piece_of_the_merge(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_child_cannot_train_in_its_parents_session_but_in_its_own() -> None:
-    box, model = gm.MemoryMailbox(), net()
+    box = gm.MemoryMailbox()
+    model = net()
     parent = gm.Session(
         model, algorithm=gm.DiLoCo(4, 2), mailbox=box, learner_id="a", callbacks=[], **QUICK
     )
@@ -126,7 +128,8 @@ class Shards(Dataset[torch.Tensor]):
 
 
 def test_workers_by_fork_beside_a_session_that_exchanges_at_every_step(tmp_path: Any) -> None:
-    box, model = gm.FilesystemMailbox(tmp_path), net()
+    box = gm.FilesystemMailbox(tmp_path)
+    model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     algorithm = gm.DiLoCo(sync_every=2, fragments=2)
     with gm.Session(model, algorithm=algorithm, mailbox=box, callbacks=[], **QUICK) as session:
@@ -141,7 +144,8 @@ def test_workers_by_fork_beside_a_session_that_exchanges_at_every_step(tmp_path:
 
 
 def test_workers_by_spawn_beside_a_session() -> None:
-    model, box = net(), gm.MemoryMailbox()
+    model = net()
+    box = gm.MemoryMailbox()
     data = TensorDataset(torch.arange(8.0))
     with gm.Session(
         model, algorithm=gm.DiLoCo(2, 2), mailbox=box, callbacks=[], **QUICK

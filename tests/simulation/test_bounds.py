@@ -18,7 +18,8 @@ def test_objects_are_bounded_however_often_closers_die(crashes: int) -> None:
     plan = Plan(ALGORITHMS[0], nodes, faults, seconds=100.0)
     outcome = simulate(replace(plan, seed=crashes))
     assert outcome.violations == ()
-    fragments, learners = 2, len(nodes) + 1
+    fragments = 2
+    learners = len(nodes) + 1
     # Payloads of 2·P rounds and of the one that commits; three open rounds and the last one's
     # snapshots; claims; two beats a learner; manifest, its claims and first parameters.
     bound = 2 * (2 * fragments + 2) + 2 * learners * 4 + 12 + 2 * learners + 2 + fragments
@@ -28,7 +29,8 @@ def test_objects_are_bounded_however_often_closers_die(crashes: int) -> None:
 @pytest.mark.full_size
 def test_leases_are_bounded_however_many_learners_die() -> None:
     """Every four minutes one with an id of its own comes, and is killed soon after."""
-    died, kept = 36, kept_seconds(120.0)
+    died = 36
+    kept = kept_seconds(120.0)
     settled = (NodePlan("n0", step_seconds=60.0), NodePlan("n1", step_seconds=60.0))
     passing = tuple(NodePlan(f"p{n}", 240.0 * n, step_seconds=60.0) for n in range(died))
     faults = tuple(Fault(240.0 * n + 80.0, "crash", n + 2, again=False) for n in range(died))

@@ -259,7 +259,8 @@ def test_the_same_seed_gives_the_same_history() -> None:
     )
     command = [sys.executable, "-c", code]
     other = subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-    first, second = simulate(random_plan(seed)), simulate(random_plan(seed))
+    first = simulate(random_plan(seed))
+    second = simulate(random_plan(seed))
     assert first == second
     assert first.history == other
     assert simulate(random_plan(seed + 1)).history != first.history

@@ -110,7 +110,8 @@ class Garbage:
         ahead = committed(self.archive) + self.random.randrange(-4, 3)
         number = f"{max(ahead, 0):010d}"
         far = f"{committed(self.archive) + self.random.randrange(1000, 10**6):010d}"
-        ghost, name = self.random.choice(self.ghosts), self.random.choice(NAMES)
+        ghost = self.random.choice(self.ghosts)
+        name = self.random.choice(NAMES)
         learner = self.random.choice((*self.learners, ghost))
         sha = f"{self.random.getrandbits(256):064x}"
         beat = f"{self.random.choice((0, 7, 10**10 - 1, self.random.randrange(100))):010d}"
@@ -173,7 +174,8 @@ class Garbage:
 
     async def _well_formed(self) -> None:
         """A ghost's snapshot that is right but for what it refers to, or how it was made."""
-        number, ghost = committed(self.archive), self.random.choice(self.ghosts)
+        number = committed(self.archive)
+        ghost = self.random.choice(self.ghosts)
         record, payload = self._snapshot(number, ghost)
         other = f"blobs/snapshots/{number + 2:010d}/{ghost}/"
         sha = record["payload"]["sha256"]

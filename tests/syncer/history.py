@@ -94,7 +94,8 @@ def check_history(archive: Archive) -> list[dict[str, Any]]:
     Returns the records.
     """
     run = manifest(archive)
-    options, fragments = run["algorithm"], len(run["plan"])
+    options = run["algorithm"]
+    fragments = len(run["plan"])
     theta = [payload(archive, ref) for ref in run["init"]]
     momentum: list[Arrays] = [{n: np.zeros(1) for n in part} for part in theta]
     found = records(archive)
@@ -108,13 +109,15 @@ def check_history(archive: Archive) -> list[dict[str, Any]]:
             assert row["weight"] == row["tokens"] ** 2 / row["steps"]
             assert snapshot["base_version"] == record["version"] - 1
         deltas = [payload(archive, snapshot["payload"]) for snapshot in snapshots]
-        rows, lengths = record["participants"], list(map(length_of, deltas))
+        rows = record["participants"]
+        lengths = list(map(length_of, deltas))
         scales = [row.get("scale", 1.0) for row in rows]
         weights = [row["weight"] * (scale > 0) for row, scale in zip(rows, scales, strict=True)]
         weights = weights if any(weights) else [1.0] * len(rows)
         scaled = [{n: s * x for n, x in d.items()} for d, s in zip(deltas, scales, strict=True)]
         delta = merged(scaled, weights, options)
-        beta, lr = momentum_of(options, record["version"] - 1), options["outer_lr"]
+        beta = momentum_of(options, record["version"] - 1)
+        lr = options["outer_lr"]
         if "rules" in options:
             assert [row["length"] for row in rows] == pytest.approx(lengths, rel=1e-5)
             longest = (
@@ -123,10 +126,12 @@ def check_history(archive: Archive) -> list[dict[str, Any]]:
             beta *= min(1, longest / (length_of(momentum[p]) or 1e-300))
             early = max(1 - 3 * (record["version"] - 1) / options["outer_momentum"]["warmup"], 0)
             lr += 0.3 * early * (lr == 0.7)
-        new_theta, outer = payload(archive, record["theta"]), payload(archive, record["outer"])
+        new_theta = payload(archive, record["theta"])
+        outer = payload(archive, record["outer"])
         final = all(snapshot["final"] for snapshot in snapshots)
         for name, old in theta[p].items():
-            m, expected = momentum[p][name], old - delta[name]
+            m = momentum[p][name]
+            expected = old - delta[name]
             if not final:
                 m = beta * m + delta[name]
                 expected = old - lr * (delta[name] + beta * m)
@@ -169,7 +174,8 @@ def leftovers(archive: Archive) -> list[str]:
     """
     fragments = len(manifest(archive)["plan"])
     last = archive.rounds() - 1
-    kept, run = [], read_run(Manifest.from_bytes(archive.ever["manifest.json"][0]))
+    kept = []
+    run = read_run(Manifest.from_bytes(archive.ever["manifest.json"][0]))
     older = {
         records(archive)[p + (version - 1) * fragments]["theta"]["key"]
         for p in range(fragments)

@@ -33,7 +33,8 @@ def test_a_learner_replaces_a_snapshot_of_its_former_life_that_cannot_be_merged(
         await first.join()
         await first.train(9)
         await first.close()
-        number, archive = world.archive.rounds(), world.archive
+        number = world.archive.rounds()
+        archive = world.archive
         payload = delta_payload(archive, number % 2)
         changes: dict[str, Any] = {}
         match damage:
@@ -74,7 +75,8 @@ def test_a_snapshot_that_cannot_be_replaced_is_given_up() -> None:
     """A store may keep what it is told to delete: the learner goes on with the next round."""
 
     async def main() -> None:
-        world, boxes = World(ALGORITHM), list[Retaining]()
+        world = World(ALGORITHM)
+        boxes = list[Retaining]()
 
         def retaining(inner: Mailbox) -> Mailbox:
             boxes.append(Retaining(inner))
@@ -84,7 +86,8 @@ def test_a_snapshot_that_cannot_be_replaced_is_given_up() -> None:
         await first.join()
         await first.train(9)
         await first.close()
-        number, archive = world.archive.rounds(), world.archive
+        number = world.archive.rounds()
+        archive = world.archive
         plant_snapshot(archive, number, "a", delta_payload(archive, number % 2), base_version=0)
         nodes = [world.node("b", wrap=retaining), world.node("a", wrap=retaining)]
         for node in nodes:
@@ -189,7 +192,8 @@ def test_a_renewal_that_fails_once_is_repeated_in_time() -> None:
     async def main() -> None:
         world = World(ALGORITHM)
         times = {"lease_every": 5.0, "lease_timeout": 8.0}
-        first, second = world.node("a", wrap=FailingOnce, **times), world.node("b", **times)
+        first = world.node("a", wrap=FailingOnce, **times)
+        second = world.node("b", **times)
         for node in (first, second):
             await node.join()
         await asyncio.gather(first.train(30), second.train(30))

@@ -198,7 +198,8 @@ def test_a_crashed_learner_is_waited_for_until_its_lease_is_stale() -> None:
     async def main() -> None:
         algorithm = DiLoCo(sync_every=8, fragments=2, quorum_size=2)
         world = World(algorithm)
-        a, b = world.node("a"), world.node("b")
+        a = world.node("a")
+        b = world.node("b")
         await a.join()
         await b.join()
         await asyncio.gather(a.train(9), b.train(9))

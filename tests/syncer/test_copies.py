@@ -83,7 +83,8 @@ def train(world: World, see: Callable[[SimulatedNode], object] = id) -> tuple[Pl
         await closer.kill()
         await other.kill()
 
-    closer, other = world.node("closer", wrap=Places), world.node("other", wrap=Places)
+    closer = world.node("closer", wrap=Places)
+    other = world.node("other", wrap=Places)
     run_virtual(main)
     assert isinstance(closer.mailbox, Places)
     assert isinstance(other.mailbox, Places)
@@ -99,9 +100,11 @@ def test_what_is_stored_lies_where_it_was_made(
 
     With ``mixing`` steps are not carried over, and a delta lies where the snapshot was taken.
     """
-    deltas, written = list[DeltaPayload](), list[Mapping[str, torch.Tensor]]()
+    deltas = list[DeltaPayload]()
+    written = list[Mapping[str, torch.Tensor]]()
     over = list[bool]()
-    make, move = publishing.make_delta, OuterStep.__call__
+    make = publishing.make_delta
+    move = OuterStep.__call__
 
     def make_delta(node, outgoing: Outgoing, **how: Any) -> DeltaPayload:
         deltas.append(make(node, outgoing, **how))

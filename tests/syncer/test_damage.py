@@ -83,7 +83,8 @@ def test_what_was_swept_because_the_run_went_on_is_not_taken_for_damage() -> Non
 
     async def main() -> None:
         world = World(ALGORITHM)
-        ahead, behind = world.node("ahead"), world.node("behind", wrap=Behind)
+        ahead = world.node("ahead")
+        behind = world.node("behind", wrap=Behind)
         await asyncio.gather(ahead.join(), behind.join())
         await asyncio.gather(ahead.train(8), behind.train(8))
         assert isinstance(behind.mailbox, Behind)
@@ -150,14 +151,16 @@ def test_going_back_as_the_page_says(what: str, back: int) -> None:
 class DamagedOnce(WrappedMailbox):
     """A connection that turns over one bit of the first commit's parameters read when armed."""
 
-    armed, key = False, ""
+    armed = False
+    key = ""
 
     @override
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         found = await act()
         wanted = call.operation == "get" and call.key.startswith("blobs/rounds/")
         if wanted and self.armed and isinstance(found, bytes):
-            self.armed, self.key = False, call.key
+            self.armed = False
+            self.key = call.key
             return cast("T", found[:-1] + bytes([found[-1] ^ 1]))
         return found
 
@@ -172,7 +175,8 @@ def test_one_damaged_read_lets_no_later_commit_pass_the_one_before_it(
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2, in_flight=2))
         options: dict[str, Any] = {"step_seconds": 0.2, "poll": 1.0, "connection": Connection(0.01)}
-        ahead, behind = world.node("a", **options), world.node("b", wrap=DamagedOnce, **options)
+        ahead = world.node("a", **options)
+        behind = world.node("b", wrap=DamagedOnce, **options)
         await asyncio.gather(ahead.join(), behind.join())
         box = behind.mailbox
         assert isinstance(box, DamagedOnce)

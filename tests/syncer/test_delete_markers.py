@@ -17,7 +17,8 @@ ALGORITHM = DiLoCo(sync_every=2, fragments=2)
 class Versioned(Archive):
     def __init__(self, seconds_per_marker):
         super().__init__()
-        self.walked, self._seconds = 0, seconds_per_marker
+        self.walked = 0
+        self._seconds = seconds_per_marker
 
     @override
     async def list(self, prefix, /, *, after=""):

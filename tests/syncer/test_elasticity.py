@@ -46,7 +46,8 @@ async def whole_life(node: SimulatedNode, steps: int) -> None:
 def test_one_that_comes_late_is_in_the_rounds_that_follow(quorum_size: int) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=8, fragments=2, quorum_size=quorum_size))
-        early, late = world.node("early", connection=LINK), world.node("late", connection=LINK)
+        early = world.node("early", connection=LINK)
+        late = world.node("late", connection=LINK)
         await early.join()
         await early.train(60)
         joined_at = world.archive.rounds()
@@ -75,7 +76,8 @@ def test_after_one_has_gone_the_other_goes_on_alone(how: str, quorum_size: int) 
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=8, fragments=2, quorum_size=quorum_size))
-        stays, goes = world.node("stays", connection=LINK), world.node("goes", connection=LINK)
+        stays = world.node("stays", connection=LINK)
+        goes = world.node("goes", connection=LINK)
         await asyncio.gather(stays.join(), goes.join())
         await asyncio.gather(stays.train(40), goes.train(40))
         before = world.archive.rounds()

@@ -65,7 +65,8 @@ def test_one_node_closes_and_keeps_the_role(seed: int) -> None:
 
 async def two_nodes(world: World, poll: float = 0.25) -> list[SimulatedNode]:
     """The first closes rounds; the other follows."""
-    closer, other = world.node("a", poll=poll), world.node("b", poll=poll)
+    closer = world.node("a", poll=poll)
+    other = world.node("b", poll=poll)
     await closer.join()
     await asyncio.sleep(1)
     await other.join()
@@ -82,7 +83,8 @@ def test_a_killed_closer_is_replaced_when_its_lease_is_stale() -> None:
         # With this poll interval the takeover timeout (30 s) is longer than the lease's (15 s).
         closer, other = await two_nodes(world, poll=1.0)
         await closer.kill()
-        died, before = now(), world.archive.rounds()
+        died = now()
+        before = world.archive.rounds()
         await train_until(other, lambda: world.archive.rounds() > before)
         assert now() - died <= 15 + 2.5 + 3
         (event,) = happened(other, TookOver)
@@ -102,7 +104,8 @@ def test_a_closer_that_leaves_is_replaced_at_once() -> None:
         world = World(ALGORITHM)
         closer, other = await two_nodes(world)
         leaving = asyncio.ensure_future(closer.close())
-        left, before = now(), world.archive.rounds()
+        left = now()
+        before = world.archive.rounds()
         await train_until(other, lambda: world.archive.rounds() > before + 1)
         await leaving
         # Two rounds are due within six steps; the role costs a few polls and a lease listing.
@@ -133,7 +136,8 @@ def test_a_closer_that_lives_but_is_silent_is_replaced_after_the_takeover_timeou
         def wrap(inner: Mailbox) -> Mailbox:
             return Stuck(inner, lambda *_: None)
 
-        closer, other = world.node("a", wrap=wrap), world.node("b")
+        closer = world.node("a", wrap=wrap)
+        other = world.node("b")
         await closer.join()
         await asyncio.sleep(1)
         await other.join()
@@ -141,7 +145,8 @@ def test_a_closer_that_lives_but_is_silent_is_replaced_after_the_takeover_timeou
         box = closer.mailbox
         assert isinstance(box, Stuck)
         box.stuck = True
-        since, before = now(), world.archive.rounds()
+        since = now()
+        before = world.archive.rounds()
         await train_until(other, lambda: bool(happened(other, TookOver)))
         # 30 polls, or thrice the estimates (1 + about 3 + 0); from the begin of the round.
         timeout = max(30 * 0.25, 3 * 4.0)
@@ -263,7 +268,8 @@ def test_a_restarted_closer_finds_its_own_claim_and_goes_on_at_once() -> None:
         world = World(ALGORITHM)
         closer, other = await two_nodes(world)
         await closer.kill()
-        died, before = now(), world.archive.rounds()
+        died = now()
+        before = world.archive.rounds()
         again = world.node("a")
         await again.join()
         assert now() - died < 1

@@ -91,7 +91,8 @@ def test_a_full_disk_fills_no_log_and_the_run_goes_on_when_there_is_space() -> N
         training = asyncio.ensure_future(node.train(1000))
         await asyncio.sleep(600)
         told = happened(node, TaskFailed)
-        node.mailbox.full, before = False, world.archive.rounds()
+        node.mailbox.full = False
+        before = world.archive.rounds()
         assert {event.task for event in told} >= {"publish", "lease"}
         assert len(told) <= 40 < node.mailbox.refused  # of some thousand failures, once
         await asyncio.sleep(10)
@@ -125,7 +126,8 @@ class Once(WrappedMailbox):
 
     def __init__(self, inner: Mailbox, key: str, *, lands: bool) -> None:
         super().__init__(inner)
-        self.key, self.lands = key, lands
+        self.key = key
+        self.lands = lands
         self.failed_at: float | None = None
 
     @override

@@ -12,12 +12,14 @@ from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.verification import verify
 
-SIZE, SECONDS = 2**18, 10
+SIZE = 2**18
+SECONDS = 10
 
 
 def join(*, differing=0, speed=1.0, dies_at=None, compressed=False):
     """When two nodes have joined, in uploads of one fragment of the eight."""
-    world, values = World(DiLoCo(8, 8)), np.random.default_rng(0).random((8, SIZE), np.float32)
+    world = World(DiLoCo(8, 8))
+    values = np.random.default_rng(0).random((8, SIZE), np.float32)
 
     def node(name, speed, differing):
         model = {f"w{i}": one + (i < differing) for i, one in enumerate(values)}
@@ -25,7 +27,8 @@ def join(*, differing=0, speed=1.0, dies_at=None, compressed=False):
         return world.node(name, model=model, connection=link, poll=1.0, compressed=compressed)
 
     async def main():
-        a, b = node("a", 1, 0), node("b", speed, differing)
+        a = node("a", 1, 0)
+        b = node("b", speed, differing)
         creating = asyncio.ensure_future(a.join())
         await asyncio.sleep(0.5)
         try:

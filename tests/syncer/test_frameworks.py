@@ -138,7 +138,9 @@ def test_both_take_part_both_close_rounds_and_all_end_equal(
         model = MODELS[framework](seed, dtype)
         return world.node(name, change=drift(seed), model=model, compressed=compressed)
 
-    first, second, again = node("first", one, 1), node("second", other, 2), node("again", one, 3)
+    first = node("first", one, 1)
+    second = node("second", other, 2)
+    again = node("again", one, 3)
 
     async def main() -> None:
         await first.join()

@@ -109,7 +109,8 @@ def test_garbage_under_a_lease_replaces_nobody(number: int, body: bytes) -> None
 
     async def main() -> None:
         world = World(ALGORITHM)
-        node, other = world.node("a", lease_every=3.0), world.node("b", lease_every=3.0)
+        node = world.node("a", lease_every=3.0)
+        other = world.node("b", lease_every=3.0)
         await node.join()
         await other.join()
         world.archive.plant(f"leases/a/{number:010d}.json", body)
@@ -166,7 +167,8 @@ def test_an_object_in_the_place_of_the_next_record_is_told_and_the_training_goes
 
     async def main() -> None:
         world = World(ALGORITHM)
-        node, other = await started(world), world.node("b")
+        node = await started(world)
+        other = world.node("b")
         await other.join()
         count = world.archive.rounds()
         key = f"rounds/{count:010d}.json"
@@ -195,7 +197,8 @@ def test_a_node_that_was_behind_a_record_since_damaged_catches_up_by_the_later_o
 
     async def main() -> None:
         world = World(ALGORITHM)
-        node, other = await started(world), world.node("b")
+        node = await started(world)
+        other = world.node("b")
         await other.join()
         cut_off = world.store.views[1]
         await asyncio.gather(node.train(4), other.train(4))
@@ -247,7 +250,8 @@ def test_an_absurd_time_in_one_record_does_not_make_later_rounds_wait(seconds: f
 
     async def main() -> None:
         world = World(ALGORITHM)
-        node, idle = await started(world), world.node("b")
+        node = await started(world)
+        idle = world.node("b")
         await idle.join()
         count = world.archive.rounds()
         for number in range(count, count + 3):

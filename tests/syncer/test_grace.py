@@ -166,7 +166,8 @@ def test_an_outage_during_a_commit_does_not_become_the_grace_of_later_rounds() -
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
-        busy, idle = world.node("busy", wrap=Hangs), world.node("idle", wrap=Hangs)
+        busy = world.node("busy", wrap=Hangs)
+        idle = world.node("idle", wrap=Hangs)
         await busy.join()
         await idle.join()
         await busy.train(250)
@@ -209,7 +210,8 @@ def beside_an_idle_one(algorithm, step_seconds, steps, idle_after):
         a, b, c = (world.node(name, step_seconds=step_seconds, poll=1.0) for name in "abc")
         await asyncio.gather(a.join(), b.join(), c.join())
         await asyncio.gather(a.train(steps), b.train(steps), c.train(idle_after))
-        patience, began = a.handoff.patience, a.clock.now()
+        patience = a.handoff.patience
+        began = a.clock.now()
         await asyncio.gather(a.close(), b.close())
         took = a.clock.now() - began
         await c.close()
@@ -248,7 +250,8 @@ def test_a_flush_does_not_wait_in_each_round_for_a_learner_that_is_absent():
 
 @pytest.mark.full_size
 def test_a_follower_does_not_ask_for_the_snapshot_of_every_dead_lease(monkeypatch):
-    asked, snapshot = Counter(), Exchange.snapshot
+    asked = Counter()
+    snapshot = Exchange.snapshot
 
     async def counted(exchange, number, learner):
         asked[number] += learner.startswith("dead")

@@ -104,7 +104,8 @@ def test_an_old_learner_is_judged_by_its_past_beside_peers_that_warm_up(factor, 
 
 
 def test_a_few_fragments_that_persist_do_not_clear_a_learner():
-    world, draw = World(replace(OPTIONS, sync_every=24, fragments=6)), np.random.default_rng(0)
+    world = World(replace(OPTIONS, sync_every=24, fragments=6))
+    draw = np.random.default_rng(0)
     for name, factor in {"well": 1, "sick": 30}.items():
 
         def change(model, _, factor=factor):
@@ -128,7 +129,8 @@ def test_a_learner_counts_again_as_soon_as_it_is_well():
 def regression(rates, **options):
     """The loss of a linear model, of which 0.09 is the data's noise."""
     world = World(DiLoCo(20, 2, quorum_size=4, overlap_steps=0, outer_momentum=0.5, **options))
-    truth, draw = np.linspace(-1, 1, 32), np.random.default_rng(0)
+    truth = np.linspace(-1, 1, 32)
+    draw = np.random.default_rng(0)
     for number, rate in enumerate(rates):
 
         def change(model, _, rate=rate):

@@ -20,7 +20,8 @@ def overdue_after_a_hang(prefix, seconds, monkeypatch):
         node = world.node("a", step_seconds=1.0, poll=1.0)
         await node.join()
         await node.train(10)
-        put, ends = MemoryMailbox.put_if_absent, asyncio.get_running_loop().time() + seconds
+        put = MemoryMailbox.put_if_absent
+        ends = asyncio.get_running_loop().time() + seconds
 
         async def hanging(self, key, data):
             if key.startswith(prefix):
@@ -62,7 +63,8 @@ def test_align_reports_a_hanging_call_too(monkeypatch, caplog):
 
 @pytest.mark.parametrize("use", [lambda *both: gm.Session(*both).close(), gm.align])
 def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeypatch, caplog):
-    said, stat = "the mailbox has not answered the call that opens it", os.stat
+    said = "the mailbox has not answered the call that opens it"
+    stat = os.stat
     waits = iter(range(500))
 
     def hanging(path, **options):
@@ -97,7 +99,8 @@ def resumption_after(outage, monkeypatch):
     resumed = []
 
     def failing(name, ends):
-        operation, failed = getattr(MemoryMailbox, name), set()
+        operation = getattr(MemoryMailbox, name)
+        failed = set()
 
         async def call(self, key, *arguments, **options):
             now = asyncio.get_running_loop().time()

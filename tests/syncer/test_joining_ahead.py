@@ -23,7 +23,8 @@ class SlowCommit(WrappedMailbox):
 
 def test_the_wait_for_the_next_round_begins_again(monkeypatch):
     world = World(DiLoCo(8, 4, in_flight=2, sync_warmup=0))
-    closer, newcomer = world.node("closer", wrap=SlowCommit), world.node("newcomer")
+    closer = world.node("closer", wrap=SlowCommit)
+    newcomer = world.node("newcomer")
     look_around = SnapshotWaiter._look_around
 
     async def find_the_newcomer(self, collector):

@@ -77,9 +77,11 @@ def test_rounds_during_the_first_download_are_neither_missed_nor_timed(trains, m
         await asyncio.sleep(60)
         b = world.node("b", step_seconds=0.5, wrap=SlowDownload, **USUAL)
         await b.join()
-        delay[0], opened = 0, world.archive.rounds()
+        delay[0] = 0
+        opened = world.archive.rounds()
         await (b.train(50) if trains else asyncio.sleep(35))
-        warnings, seconds = happened(b, LearnerMissing), b.node.watch._commit_times.length
+        warnings = happened(b, LearnerMissing)
+        seconds = b.node.watch._commit_times.length
         await b.kill()
         await training
         await a.kill()

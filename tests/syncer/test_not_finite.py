@@ -387,7 +387,8 @@ def test_updates_too_small_for_bf16_add_up_in_the_master() -> None:
         await node.train(100)
         found = records(world.archive)
         assert len(found) >= 30
-        master, kept = 1.5, 0
+        master = 1.5
+        kept = 0
         for number, record in enumerate(found):
             snapshot = contribution(world.archive, number, record["participants"][0])
             delta = load_torch(world.archive.ever[snapshot["payload"]["key"]][0])

@@ -96,7 +96,8 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
         commit_dtype=commit_dtype,
         merge=merge,
     )
-    world, away = World(algorithm), Away()
+    world = World(algorithm)
+    away = Away()
 
     async def main() -> dict[str, Counter[bool]]:
         team = [world.node(name, compressed=compressed) for name in "abc"]

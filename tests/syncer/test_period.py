@@ -40,7 +40,8 @@ def link(up=1e-3, down=1e-3, latency=0.01):
 
 class Fleet:
     def __init__(self, *connections, poll=0.25, steps=(), options=THIN):
-        self.store, self.nodes = SimulatedStore(seed=0), []
+        self.store = SimulatedStore(seed=0)
+        self.nodes = []
         for number, connection in enumerate(connections):
             draw = np.random.default_rng(number)
 
@@ -50,7 +51,8 @@ class Fleet:
 
             model = {name: np.zeros(SIZE, np.float32) for name in "abcd"}
             training = Training(model, change, steps[number] if steps else 1.0)
-            view, settings = self.store.view(connection), Settings(f"n{number}", poll)
+            view = self.store.view(connection)
+            settings = Settings(f"n{number}", poll)
             self.nodes.append(SimulatedNode(view, settings, options, training, number))
 
     def run(self, seconds, *beside, train=lambda node: node.train(10**9)):
@@ -167,7 +169,8 @@ def test_a_short_run_does_not_leave_a_slower_node_out_for_a_shorter_period():
 
 @pytest.mark.parametrize(("steps", "expected"), [(0, 2), (250, 3), (1500, 8), (10**6, 16)])
 def test_the_shortest_period_grows_with_the_run(steps, expected):
-    traffic, nodes = Traffic(1, 1, 1, 4, 0.25, in_flight=4), {"a": Capacity(step=1.0)}
+    traffic = Traffic(1, 1, 1, 4, 0.25, in_flight=4)
+    nodes = {"a": Capacity(step=1.0)}
     assert choose(traffic, nodes, (), shortest=None, steps=steps).limit.seconds == expected
 
 
@@ -262,7 +265,8 @@ def test_the_period_weighs_copies_against_the_gain_of_more_periods():
     [(2000, True, 16), (40_000, True, 100), (10**6, True, 200), (10**6, False, 16)],
 )
 def test_a_long_run_in_a_bucket_saves_egress(steps, is_billed, expected):
-    traffic, nodes = Traffic(1, 1, 1, 4, 0.25), {"a": Capacity(step=2.0)}
+    traffic = Traffic(1, 1, 1, 4, 0.25)
+    nodes = {"a": Capacity(step=2.0)}
     choice = choose(traffic, nodes, (), shortest=16, steps=steps, is_billed=is_billed)
     assert choice.limit.seconds == pytest.approx(2.0 * expected)
 
@@ -270,7 +274,8 @@ def test_a_long_run_in_a_bucket_saves_egress(steps, is_billed, expected):
 @pytest.mark.parametrize("odd", [1, 3, 6, 9])
 @pytest.mark.parametrize("what", ["upload", "work"])
 def test_one_odd_timing_at_the_start_sets_no_period(what, odd):
-    fleet, calls = Fleet(link(), poll=1.0), count(1)
+    fleet = Fleet(link(), poll=1.0)
+    calls = count(1)
     (node,) = fleet.nodes
 
     def once_slow(call):
@@ -285,7 +290,8 @@ def test_one_odd_timing_at_the_start_sets_no_period(what, odd):
             node.node.exchange.store = once_slow(node.node.exchange.store)
         await node.train(10**9)
 
-    node.offload, node.hashing = once_slow(inline) if what == "work" else inline, inline
+    node.offload = once_slow(inline) if what == "work" else inline
+    node.hashing = inline
     assert max(one.period.sized for one in fleet.run(80, train=train)) < 16
 
 
@@ -301,7 +307,8 @@ def test_the_next_round_is_merged_while_a_commit_goes_up():
 
 def test_the_closer_uploads_only_commits_and_downloads_only_deltas():
     fleet = Fleet(*[link()] * 4, poll=1.0, options=replace(THIN, full_every=4))
-    rounds, closer = len(fleet.run(200)), fleet.nodes[0].mailbox
+    rounds = len(fleet.run(200))
+    closer = fleet.nodes[0].mailbox
     wholes = (4 + rounds / 4) * 4 * SIZE
     assert closer.up.carried == pytest.approx(rounds * DELTA + wholes, rel=0.1)
     assert closer.down.carried == pytest.approx(3 * rounds * DELTA, rel=0.1)

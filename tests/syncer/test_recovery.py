@@ -239,8 +239,10 @@ def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up(name) -
 
     async def main() -> None:
         world = World(ALGORITHM)
-        held, reached = asyncio.Event(), asyncio.Event()
-        slow, quick = world.node(name), world.node("quick")
+        held = asyncio.Event()
+        reached = asyncio.Event()
+        slow = world.node(name)
+        quick = world.node("quick")
         put = slow.mailbox.put_if_absent
 
         async def late(key: str, data: bytes) -> bool:
@@ -276,9 +278,12 @@ def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up(name) -
 def test_a_creator_that_has_lost_the_race_stops_uploading_a_large_model() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=4))
-        held, reached, uploads = asyncio.Event(), asyncio.Event(), []
+        held = asyncio.Event()
+        reached = asyncio.Event()
+        uploads = []
         models = [{name: np.full(2**18, seed, "float32") for name in "abcd"} for seed in (1, 2)]
-        slow, quick = world.node("slow", model=models[0]), world.node("quick", model=models[1])
+        slow = world.node("slow", model=models[0])
+        quick = world.node("quick", model=models[1])
         put = slow.mailbox.put_if_absent
 
         async def late(key: str, data: bytes) -> bool:

@@ -24,7 +24,8 @@ def refusing(prefix, refused, is_full=(True,)):
 
 @pytest.mark.parametrize("prefix", ["blobs/snapshots/", "blobs/rounds/"])
 def test_the_pauses_grow_to_half_a_minute_and_the_run_goes_on_afterwards(prefix):
-    refused, is_full = [], [True]
+    refused = []
+    is_full = [True]
 
     async def main():
         full = refusing(prefix, refused, is_full)

@@ -34,7 +34,8 @@ AS_USUAL = {"poll": POLL, "lease_every": 60.0, "lease_timeout": 120.0, "connecti
 def counted(node: SimulatedNode) -> Counter[Operation]:
     """What the node has asked since the last time, which starts the next count."""
     assert isinstance(node.mailbox, CountingMailbox)
-    calls, node.mailbox.calls = node.mailbox.calls, Counter()
+    calls = node.mailbox.calls
+    node.mailbox.calls = Counter()
     return calls
 
 
@@ -62,7 +63,8 @@ def test_requests_of_a_round(nodes: int, round_seconds: float, steps: int) -> No
         for node in team:
             await node.join()
         await all_at_once(team, 50)
-        before, total = world.archive.rounds(), Counter[Operation]()
+        before = world.archive.rounds()
+        total = Counter[Operation]()
         for node in team:
             counted(node)
         await all_at_once(team, steps)
@@ -234,7 +236,8 @@ def test_a_commit_is_seen_half_a_poll_later_on_average(spread: float) -> None:
     world = World(DiLoCo(sync_every=20, fragments=4), seed=7)
     world.archive = archive = TimedArchive()
     world.store.mailbox = archive
-    random, events = Random(7), TimedEvents()
+    random = Random(7)
+    events = TimedEvents()
 
     async def main() -> None:
         alone = world.node("alone", step_seconds=0.0, **AS_USUAL)

@@ -45,7 +45,8 @@ def times(factor, seed, since=0):
 
 
 def moved(world):
-    first, last = committed_at(world.archive, -1), newest(world.archive)
+    first = committed_at(world.archive, -1)
+    last = newest(world.archive)
     return float(np.mean([(last[name] - first[name]).mean() for name in last]))
 
 
@@ -242,7 +243,9 @@ def test_with_overlap_steps_nobody_waits_for_a_slow_link():
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_one_warning_says_that_the_run_goes_on_without_a_learner(is_replaced):
     world = World(FLUSHING)
-    stays, leaves, comes = world.node("a"), world.node("b"), world.node("c")
+    stays = world.node("a")
+    leaves = world.node("b")
+    comes = world.node("c")
 
     async def leave():
         await train_together([leaves], 100)

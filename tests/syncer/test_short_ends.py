@@ -15,7 +15,8 @@ from gradientmail.testing.virtual_time import run_virtual
 
 WHOLE = DiLoCo(sync_every=400, fragments=8, flush_on_close=True, sync_warmup=0)
 THIN = replace(WHOLE, delta_dtype="F4", commit_dtype="F4", full_every=16)
-BYTES, F4_BYTES = 4096, 544
+BYTES = 4096
+F4_BYTES = 544
 """Of a fragment."""
 
 
@@ -58,7 +59,8 @@ def test_a_node_downloads_only_the_fragments_that_differ(delay, compressed):
 )
 def test_a_late_node_goes_on_from_the_version_that_it_has(options, has_newest, nbytes):
     world = World(options)
-    a, b = add(world, "a"), add(world, "b")
+    a = add(world, "a")
+    b = add(world, "b")
 
     async def main():
         await a.join()
@@ -74,7 +76,8 @@ def test_a_late_node_goes_on_from_the_version_that_it_has(options, has_newest, n
 
 def test_a_node_fetches_while_the_creator_uploads():
     world = World(WHOLE)
-    a, b = add(world, "a"), add(world, "b", 1.0)
+    a = add(world, "a")
+    b = add(world, "b", 1.0)
     assert join_after(0.01, a, b) == pytest.approx(8 * 2 + 2, abs=0.5)
     assert b.mailbox.down.carried == pytest.approx(8 * BYTES)
     assert not any(values.any() for values in b.training.model.values())

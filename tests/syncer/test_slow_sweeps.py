@@ -11,7 +11,9 @@ from gradientmail.testing.virtual_time import run_virtual
 
 
 def test_a_new_closer_commits_while_it_lists_old_rounds(monkeypatch):
-    keys, listings, answered = Exchange.keys, [], asyncio.Event()
+    keys = Exchange.keys
+    listings = []
+    answered = asyncio.Event()
 
     async def slow(self, prefix, since=0):
         if prefix == layout.BLOBS and since <= 0:
@@ -21,7 +23,8 @@ def test_a_new_closer_commits_while_it_lists_old_rounds(monkeypatch):
 
     async def main():
         world = World(DiLoCo(sync_every=4, fragments=2))
-        old, new = world.node("a"), world.node("b")
+        old = world.node("a")
+        new = world.node("b")
         await old.join()
         await old.train(20)
         await old.close()

@@ -72,7 +72,8 @@ def test_a_pause_does_not_delay_a_takeover(before, after):
 def test_an_evaluation_does_not_hide_that_a_node_has_left(pause, before, leaver, options):
     async def main():
         world, *nodes = await pair(DiLoCo(12, 2, quorum_size=2, **options))
-        leaves, stays = nodes[leaver], nodes[1 - leaver]
+        leaves = nodes[leaver]
+        stays = nodes[1 - leaver]
         training = asyncio.ensure_future(train(stays, before, pause, 300))
         await train(leaves, before, pause, 4)
         await leaves.close()
@@ -104,7 +105,8 @@ def test_the_patience_of_close_covers_a_first_round_on_a_slow_link() -> None:
             assert asyncio.get_running_loop().time() - began < node.handoff.patience
         await node.kill()
 
-    link, prefixes = asyncio.Lock(), ("blobs/snapshots/", "blobs/rounds/")
+    link = asyncio.Lock()
+    prefixes = ("blobs/snapshots/", "blobs/rounds/")
     run_virtual(main, limit_seconds=2000)
 
 
@@ -184,7 +186,8 @@ def test_the_slow_round_of_a_large_fragment_is_not_taken_over_in_later_periods()
     run_virtual(main, limit_seconds=4000)
 
 
-ROUND, TIMEOUT = 60.0, 120.0
+ROUND = 60.0
+TIMEOUT = 120.0
 
 
 def now() -> float:
@@ -203,13 +206,17 @@ async def beats_late_in_a_round(
     world: World, nodes: list[SimulatedNode], role: Literal["closer", "learner"]
 ) -> tuple[SimulatedNode, float]:
     """Wait until a node of this role beats when a round is almost due; that round's start."""
-    rounds, began, beats = 0, now(), dict.fromkeys(range(len(nodes)), 0)
+    rounds = 0
+    began = now()
+    beats = dict.fromkeys(range(len(nodes)), 0)
     while True:
         await asyncio.sleep(0.5)
         if world.archive.rounds() != rounds:
-            rounds, began = world.archive.rounds(), now()
+            rounds = world.archive.rounds()
+            began = now()
         counts = {i: len(happened(node, LeaseRenewed)) for i, node in enumerate(nodes)}
-        fresh, beats = {i for i in counts if counts[i] != beats[i]}, counts
+        fresh = {i for i in counts if counts[i] != beats[i]}
+        beats = counts
         if fresh and rounds > 6 and now() - began > 0.75 * ROUND:
             node = by_role(nodes, role)
             if nodes.index(node) in fresh:
@@ -285,7 +292,8 @@ def test_a_pause_in_training_makes_no_later_loss_longer() -> None:
         survivor = asyncio.ensure_future(life(nodes[0], 10**6))
         await life(nodes[1], 20)
         await nodes[1].kill()
-        killed, rounds = now(), world.archive.rounds()
+        killed = now()
+        rounds = world.archive.rounds()
         await next_commit(world)
         if now() - killed < 10:  # one was under way
             await next_commit(world)

@@ -62,7 +62,8 @@ def test_thin_commits_train_the_same_bytes_and_keep_little():
 def test_the_outer_state_goes_with_the_closer_and_the_next_one_says_so(ending):
     async def main():
         world = World(THIN)
-        first, second = world.node("a"), world.node("b")
+        first = world.node("a")
+        second = world.node("b")
         await first.join()
         await first.train(21)
         await second.join()
@@ -91,7 +92,8 @@ def test_a_kept_delta_is_lost_only_with_its_closer(fate, merged):
             return await act()
 
     async def main():
-        a, b = world.node("a", wrap=Failing), world.node("b")
+        a = world.node("a", wrap=Failing)
+        b = world.node("b")
         await a.join()
         await b.join()
         training = asyncio.gather(a.train(80), b.train(80))
@@ -105,7 +107,8 @@ def test_a_kept_delta_is_lost_only_with_its_closer(fate, merged):
         await asyncio.gather(a.kill(), b.kill())
         await check(world)
 
-    world, reached = World(THIN), asyncio.Event()
+    world = World(THIN)
+    reached = asyncio.Event()
     run_virtual(main)
     record = records(world.archive)[6]
     assert "".join(one["learner"] for one in record["participants"]) == merged
@@ -141,7 +144,8 @@ def test_a_kill_at_any_write_loses_no_committed_parameter(strike, sized):
         await live_and_die(dying, 24)
         if world.archive.now("manifest.json"):
             await check(world)
-            heir, goal = world.node("heir"), world.archive.rounds() + 10
+            heir = world.node("heir")
+            goal = world.archive.rounds() + 10
             await heir.join()
             await train_until(heir, lambda: world.archive.rounds() >= goal)
             await heir.close()
@@ -246,7 +250,8 @@ def test_the_quickest_link_closes(options, speeds, successors):
 
 async def merger(world, seconds, wrap=lambda box: box):
     """The events of a merger that is killed after ``seconds``."""
-    settings, heard = Settings("merge--1", 1.0, 5.0, 15.0), []
+    settings = Settings("merge--1", 1.0, 5.0, 15.0)
+    heard = []
     machine = Machine(VirtualClock(), Random(0), inline, inline, has_disk=False)
     one = Merger(wrap(world.store.view()), settings, NumpyBackend(), machine, heard.append)
     try:
@@ -272,7 +277,8 @@ def test_a_merger_is_preferred_never_awaited_and_replaced_when_it_dies(options):
         await training
         return [one.round for one in heard if isinstance(one, events.RoundCommitted)]
 
-    closed, found = run_virtual(main), records(world.archive)
+    closed = run_virtual(main)
+    found = records(world.archive)
     assert closed == list(range(closed[0], closed[0] + len(closed)))
     assert (closed[0], len(closed)) == pytest.approx((10, 19), abs=1)
     assert all(len(one["participants"]) == 2 and one["grace_seconds"] < 1 for one in found[:-1])

@@ -69,7 +69,8 @@ def test_a_learner_looks_for_snapshots_unless_its_round_is_about_due(due_in, wai
 
 @pytest.mark.parametrize("paused", range(1, 5))
 def test_one_pause_is_not_in_the_step_time(paused):
-    time, now = StepTime(), 0.0
+    time = StepTime()
+    now = 0.0
     for step in range(1, 7):
         now += 600.0 if step == paused else 2.0
         time.mark(step, now)

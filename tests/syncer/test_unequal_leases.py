@@ -56,7 +56,8 @@ def test_such_a_learner_is_lost_after_two_of_its_own_intervals():
 
 
 def test_a_lease_is_live_until_its_beat_is_read_and_for_an_hour_at_most():
-    book, keys = LeaseBook(30), [beat_key("b", 1)]
+    book = LeaseBook(30)
+    keys = [beat_key("b", 1)]
     for now in range(0, 3620, 10):
         book.observe(keys, now)
         assert book.overdue() == ({"b": 1} if now == 40 else {})

@@ -77,7 +77,8 @@ def test_the_next_rounds_snapshots_are_fetched_while_a_commit_uploads(monkeypatc
     world = World(DiLoCo(sync_every=8, fragments=2, in_flight=2, quorum_size=2))
 
     async def main() -> AwaitsNextRound:
-        closer, other = world.node("closer", wrap=AwaitsNextRound), world.node("other")
+        closer = world.node("closer", wrap=AwaitsNextRound)
+        other = world.node("other")
         await closer.join()
         training = asyncio.ensure_future(train_until(closer, lambda: world.archive.rounds() >= 6))
         await asyncio.sleep(1.5)  # it has the role

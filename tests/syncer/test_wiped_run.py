@@ -23,7 +23,8 @@ async def wipe(world) -> None:
 def test_the_old_nodes_stop_and_leave_the_new_run_alone(pause, late) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
-        olds, new = [world.node("closer"), world.node("follower")], world.node("new")
+        olds = [world.node("closer"), world.node("follower")]
+        new = world.node("new")
         for old in olds:
             await old.join()
         await asyncio.gather(*(old.train(20) for old in olds))
@@ -63,10 +64,8 @@ def test_a_node_whose_run_is_merely_gone_warns_and_trains_on() -> None:
 
 def test_a_young_follower_whose_id_the_new_run_reuses_stops_when_the_folder_is_back() -> None:
     async def main() -> None:
-        world, slow = (
-            World(DiLoCo(sync_every=4, fragments=2)),
-            {"lease_every": 60, "lease_timeout": 120},
-        )
+        world = World(DiLoCo(sync_every=4, fragments=2))
+        slow = {"lease_every": 60, "lease_timeout": 120}
         closer, old, new = (world.node(name, **slow) for name in "abb")
         await closer.join()
         await old.join()
@@ -87,10 +86,8 @@ def test_a_young_follower_whose_id_the_new_run_reuses_stops_when_the_folder_is_b
 
 async def follower_sleeps_through_a_new_run(new_steps):
     """A follower of 20 rounds, which is cut off while another run takes its run's place."""
-    world, slow = (
-        World(DiLoCo(sync_every=4, fragments=2)),
-        {"lease_every": 999, "lease_timeout": 9999},
-    )
+    world = World(DiLoCo(sync_every=4, fragments=2))
+    slow = {"lease_every": 999, "lease_timeout": 9999}
     closer, old, new = (world.node(name, **slow) for name in "abc")
     await closer.join()
     await asyncio.sleep(1)
@@ -110,7 +107,8 @@ async def follower_sleeps_through_a_new_run(new_steps):
 def test_an_old_follower_neither_sweeps_the_new_run_nor_loads_its_commits(new_steps) -> None:
     async def main() -> None:
         world, old = await follower_sleeps_through_a_new_run(new_steps)
-        before, seen = await world.archive.list("blobs/rounds/"), old.node.watch.next_round
+        before = await world.archive.list("blobs/rounds/")
+        seen = old.node.watch.next_round
         old.mailbox.connected = True
         await asyncio.sleep(100)
         assert await world.archive.list("blobs/rounds/") == before
@@ -153,7 +151,8 @@ def test_a_follower_that_sleeps_during_a_request_loads_no_commit_of_the_new_run(
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
         slow = {"lease_every": 999, "lease_timeout": 9999}
-        closer, new = world.node("a", **slow), world.node("c", **slow)
+        closer = world.node("a", **slow)
+        new = world.node("c", **slow)
         old = world.node("b", wrap=Sleeps, poll=10, **slow)
         awake.set()
         await closer.join()
@@ -184,7 +183,8 @@ def test_a_creator_does_not_adopt_the_rounds_that_an_old_node_writes_meanwhile()
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
-        old, new = world.node("old"), world.node("new", wrap=Slow)
+        old = world.node("old")
+        new = world.node("new", wrap=Slow)
         await old.join()
         await old.train(20)
         await asyncio.sleep(5)
@@ -206,10 +206,8 @@ def test_a_closer_that_sleeps_in_a_commit_does_not_sweep_the_new_run(stuck) -> N
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
-        old, new = (
-            world.node("old", wrap=Sleeps, lease_every=999, lease_timeout=9999),
-            world.node("new"),
-        )
+        old = world.node("old", wrap=Sleeps, lease_every=999, lease_timeout=9999)
+        new = world.node("new")
         await old.join()
         await old.train(34)
         old.mailbox.inner.connected = False
@@ -259,7 +257,8 @@ async def commit_lands_in_a_new_run():
                 await awake.wait()
             return await act()
 
-    awake, world = asyncio.Event(), World(DiLoCo(sync_every=4, fragments=2))
+    awake = asyncio.Event()
+    world = World(DiLoCo(sync_every=4, fragments=2))
     old = world.node("old", wrap=Sleeps, lease_every=30, lease_timeout=60)
     new = world.node("new")
     await old.join()
@@ -292,7 +291,9 @@ def test_no_node_loads_a_commit_of_the_old_run() -> None:
 def test_a_snapshot_that_a_killed_node_of_the_old_run_left_is_not_merged(name) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
-        closer, old, new = world.node("a"), world.node("b", samples=3), world.node(name)
+        closer = world.node("a")
+        old = world.node("b", samples=3)
+        new = world.node(name)
         await closer.join()
         await old.join()
         await closer.kill()
@@ -329,7 +330,8 @@ def test_an_old_closer_does_not_commit_when_the_new_run_has_reached_its_round(st
 
     async def main() -> None:
         slow = {"lease_every": 999, "lease_timeout": 9999}
-        old, new = world.node("a", wrap=Slow, **slow), world.node("a", **slow)
+        old = world.node("a", wrap=Slow, **slow)
+        new = world.node("a", **slow)
         await old.join()
         await old.train(14)
         await asyncio.sleep(1)
@@ -343,5 +345,6 @@ def test_an_old_closer_does_not_commit_when_the_new_run_has_reached_its_round(st
         assert world.archive.rounds() == 6
         await asyncio.gather(old.kill(), new.kill())
 
-    awake, world = asyncio.Event(), World(DiLoCo(sync_every=4, fragments=2))
+    awake = asyncio.Event()
+    world = World(DiLoCo(sync_every=4, fragments=2))
     run_virtual(main, limit_seconds=5000)

@@ -49,7 +49,8 @@ def values(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 def same(left: torch.nn.Module, right: torch.nn.Module) -> bool:
     """Whether two models hold the same bits."""
-    a, b = values(left), values(right)
+    a = values(left)
+    b = values(right)
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
 
 
@@ -223,7 +224,8 @@ async def live_and_die(node: SimulatedNode, steps: int) -> bool:
 
     mailbox = node.mailbox
     assert isinstance(mailbox, MortalMailbox)
-    living, dying = asyncio.ensure_future(life()), asyncio.ensure_future(mailbox.dead.wait())
+    living = asyncio.ensure_future(life())
+    dying = asyncio.ensure_future(mailbox.dead.wait())
     await asyncio.wait((living, dying), return_when=asyncio.FIRST_COMPLETED)
     if mailbox.dead.is_set():
         living.cancel()

@@ -42,7 +42,8 @@ def _main(folder, rank, size, timeout, work, arguments):
 
 class Launch:
     def __init__(self, folder, processes):
-        self.folder, self.processes = folder, processes
+        self.folder = folder
+        self.processes = processes
 
     def outcomes(self):
         """By rank: what it returned or raised, or its exit code if that is not 0."""

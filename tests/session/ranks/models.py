@@ -38,15 +38,21 @@ class Training:
 
     def __init__(self, kind, model=None, *, data=0):
         words = kind.split()
-        self.model, self.data, self.position = net() if model is None else model, data, 0
-        self.group, self.share, self.shares, self.counts = None, 0, 1, True
+        self.model = net() if model is None else model
+        self.data = data
+        self.position = 0
+        self.group = None
+        self.share = 0
+        self.shares = 1
+        self.counts = True
         if kind != "plain":
             self._spread(words, dist.get_rank(), dist.get_world_size())
         if "compiled" in words:
             self.model = torch.compile(self.model, backend="aot_eager")
 
     def _spread(self, words, rank, size):
-        self.share, self.shares = rank, size
+        self.share = rank
+        self.shares = size
         if "ddp" in words:
             self.model = nn.parallel.DistributedDataParallel(self.model)
             self.group = dist.group.WORLD
@@ -57,7 +63,9 @@ class Training:
             plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
             parallelize_module(self.model, both["tp"], plan)
             mesh = both["dp"]
-            self.share, self.shares, self.counts = rank // 2, size // 2, rank % 2 == 0
+            self.share = rank // 2
+            self.shares = size // 2
+            self.counts = rank % 2 == 0
         else:
             mesh = init_device_mesh("cpu", (size,))
         if {"fsdp", "hsdp"} & set(words):

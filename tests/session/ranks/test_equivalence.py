@@ -34,7 +34,8 @@ def assert_as_one_process(found, folder, algorithm):
     assert_close(committed(folder / "ranks"), expected)
     assert all(torch.equal(one, committed(folder / "ranks")) for one in found)
     for ours, theirs in zip(records(folder / "ranks"), records(folder / "one"), strict=True):
-        (mine,), (other,) = ours["participants"], theirs["participants"]
+        (mine,) = ours["participants"]
+        (other,) = theirs["participants"]
         assert (mine["steps"], mine["tokens"]) == (other["steps"], other["tokens"])
         means = [dict(one.get("metrics", ())) for one in (mine, other)]
         assert means[0] == pytest.approx(means[1], abs=1e-5)
@@ -69,7 +70,8 @@ def test_each_kind_of_parallelism(kind, size, tmp_path):
 )
 @pytest.mark.one_case
 def test_options_of_the_run_with_anchors_in_files(kind, options, tmp_path):
-    algorithm, scratch = lockstep(**options), {"scratch": tmp_path}
+    algorithm = lockstep(**options)
+    scratch = {"scratch": tmp_path}
     found = on_ranks(2, trained, kind, tmp_path / "ranks", algorithm, scratch)
     assert_as_one_process(found, tmp_path, algorithm)
 

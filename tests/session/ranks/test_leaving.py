@@ -42,7 +42,8 @@ def step_on(session):
 
 def one_raises(folder, culprit):
     """Its process lives on, and so does a child with its sockets, as a DataLoader's worker."""
-    session, (reading, writing) = joined(folder), os.pipe()
+    session = joined(folder)
+    (reading, writing) = os.pipe()
     if not (child := os.fork()):
         os.close(writing)
         session.__exit__(KeyError, KeyError(), None)  # must leave the parent's connections alone
@@ -135,7 +136,8 @@ def test_a_call_on_one_rank_alone_is_named(tmp_path):
 
 
 def stays_away(folder, absent):
-    session, logged = joined(folder), log()
+    session = joined(folder)
+    logged = log()
     if dist.get_rank() == absent:
         session._member._rank.link.broken.wait()
     else:
@@ -244,10 +246,14 @@ def victim(folder, connected):
 def test_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_seed, sized):
     """Every round needs both nodes while they live. The group's timeout would fail the test."""
     print("seed", chaos_seed)
-    random, model, waits = Random(chaos_seed), heavy(), []
+    random = Random(chaos_seed)
+    model = heavy()
+    waits = []
 
     def kill_one(session):
-        size, connected, killed = random.choice((2, 3)), CONTEXT.Semaphore(0), []
+        size = random.choice((2, 3))
+        connected = CONTEXT.Semaphore(0)
+        killed = []
         with launched(size, victim, tmp_path, connected) as launch:
             assert all(connected.acquire(timeout=100) for _ in range(size))
             if random.random() < 0.75:  # else it may be joining still
@@ -337,7 +343,8 @@ def test_a_collective_that_gloo_never_ends_holds_up_no_rank(culprit, tmp_path):
 
 
 def destroys_its_group_after_a_session(folder, fails):
-    listener, rank = socket.create_server(("127.0.0.1", 0)), dist.get_rank()
+    listener = socket.create_server(("127.0.0.1", 0))
+    rank = dist.get_rank()
     dist.broadcast_object_list(address := list(listener.getsockname()))
     dist.destroy_process_group()
     serving = {} if rank else {"is_master": True, "master_listen_fd": listener.detach()}
@@ -402,7 +409,8 @@ def test_a_rank_that_dies_while_connecting_does_not_cost_the_groups_timeout(culp
 
 
 def transfers_late(late):
-    link.CONNECT_SECONDS, rank = 5.0, dist.get_rank()
+    link.CONNECT_SECONDS = 5.0
+    rank = dist.get_rank()
     ours = link.Link(rendezvous.rendezvous([0, 1], dist.group.WORLD))
     time.sleep(6 * (rank == late))
     tensor = torch.tensor([7 + rank])

@@ -57,7 +57,9 @@ def count_up(model, session, **numbers):
 
 
 def carried(carry, overlap_steps, model=None):
-    model, heard, seen = model or zeros(), [], []
+    model = model or zeros()
+    heard = []
+    seen = []
     algorithm = lockstep(sync_every=16, overlap_steps=overlap_steps, **AVERAGING)
     options = QUICK | {"callbacks": [heard.append], "carry": carry, "group": dist.group.WORLD}
     with gm.Session(model, Slow(), algorithm=algorithm, **options) as session:
@@ -100,7 +102,9 @@ def test_each_rank_of_a_paused_node_holds_one_commit_and_its_origin_on_its_gpu(t
 
 
 def half_carried():
-    model, heard, steps = zeros(), [], 0
+    model = zeros()
+    heard = []
+    steps = 0
     algorithm = lockstep(
         sync_every=16, fragments=1, overlap_steps=3, momentum_warmup=0, **AVERAGING
     )
@@ -109,7 +113,8 @@ def half_carried():
         while session.rounds_seen < 4:
             count_up(model, session)
             steps += 1
-        found, seen = values(model).tolist(), session.rounds_seen
+        found = values(model).tolist()
+        seen = session.rounds_seen
     aligned = [one for one in heard if isinstance(one, gm.events.Aligned) and one.round <= seen]
     return found, steps, sum(one.steps_replaced for one in aligned)
 
@@ -122,7 +127,8 @@ def test_by_default_the_ranks_keep_half_of_the_late_steps():
 
 
 def saving_all_the_time():
-    model, algorithm = zeros(), lockstep(sync_every=16, fragments=1, overlap_steps=None)
+    model = zeros()
+    algorithm = lockstep(sync_every=16, fragments=1, overlap_steps=None)
     with (
         patch("gradientmail.session.ranks.leader.MEETING_SECONDS", 100.0),
         gm.Session(model, Slow(), algorithm=algorithm, **QUICK) as session,
@@ -140,7 +146,8 @@ def test_a_state_dict_after_every_step_does_not_put_off_commits():
 
 
 def warming_up_until_stopped(folder):
-    model, steps = zeros(), 0
+    model = zeros()
+    steps = 0
     mine = {"algorithm": gm.DiLoCo(10_000, 2, sync_warmup=10)} if dist.get_rank() == 0 else {}
     with gm.Session(model, folder, lease_every=0.1, **mine, **QUICK) as session:
         asyncio.run(gm.FilesystemMailbox(folder).put_if_absent(layout.stop_key("round", 7), b"{}"))
@@ -160,7 +167,8 @@ def test_all_ranks_follow_the_warmup_and_stop_at_one_step(tmp_path):
 
 
 def measured(folder):
-    model, rank = zeros(), dist.get_rank()
+    model = zeros()
+    rank = dist.get_rank()
     total = DTensor.from_local(torch.tensor(rank + 1.0), model[0].device_mesh, [Partial()])
     with gm.Session(model, folder, algorithm=lockstep(fragments=1), **QUICK) as session:
         for step in range(8):
@@ -198,7 +206,9 @@ def test_each_round_of_one_step_has_the_loss_of_all_ranks(tmp_path):
 
 
 def spoiled(folder):
-    model, heard, logged = zeros(), [], log()
+    model = zeros()
+    heard = []
+    logged = log()
 
     def mend(event):
         if isinstance(event, events.ParametersNotFinite):
@@ -236,7 +246,8 @@ def averaged(folder):
 
 
 def test_all_ranks_end_with_the_committed_buffers(tmp_path):
-    found, model = on_ranks(2, averaged, tmp_path), normed()
+    found = on_ranks(2, averaged, tmp_path)
+    model = normed()
     gm.align(model, tmp_path, buffers="average")
     assert model[1].running_mean.abs().min() > 0
     assert all(torch.equal(one, model[1].running_mean) for one in found)
@@ -346,7 +357,8 @@ def test_the_ranks_count_once_at_a_barrier_and_get_the_same_units_of_work(tmp_pa
 
 
 def signalled(folder, rank):
-    model, steps = zeros(), 0
+    model = zeros()
+    steps = 0
     with gm.Session(model, folder, stop_on=[signal.SIGTERM], carry=1.0, **QUICK) as session:
         while not session.stopping:
             count_up(model, session)
@@ -378,7 +390,8 @@ def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
 
 
 def without_a_group(folder):
-    logged, model = log(), Training("ddp").model
+    logged = log()
+    model = Training("ddp").model
     if dist.get_rank() == 0:
         gm.Session(model, folder, **QUICK).close()
     with gm.Session(net(), folder, **QUICK) as session:
@@ -395,7 +408,9 @@ def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path):
 def refused(folder):
     from torch.distributed.pipelining import PipelineStage
 
-    rank, world, cpu = dist.get_rank(), dist.group.WORLD, torch.device("cpu")
+    rank = dist.get_rank()
+    world = dist.group.WORLD
+    cpu = torch.device("cpu")
     mesh = init_device_mesh("cpu", (2,))
     stages = init_device_mesh("cpu", (2, 1), mesh_dim_names=("pp", "dp"))
 

@@ -54,7 +54,8 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(
     tmp_path, monkeypatch, sized
 ):
     monkeypatch.chdir(ROOT)
-    run, go = tmp_path / "run", tmp_path / "go"
+    run = tmp_path / "run"
+    go = tmp_path / "go"
     monkeypatch.setenv("GO", str(go))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")  # torchrun sets it too late for forked workers
     example = "examples/many_gpus.py", run, "--rounds=100000"
@@ -97,7 +98,8 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(
 def test_the_ranks_of_the_pretraining_resume_after_a_signal_and_finish(tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    run, forked = tmp_path / "run", ("--start-method=forkserver", "--run-path")
+    run = tmp_path / "run"
+    forked = ("--start-method=forkserver", "--run-path")
     line = *forked, "examples/pretrain.py", run, "--tiny", "--batch-size=2", f"--tokens={10**9}"
     line += "--out", tmp_path, "--save-every=10"
     with torchrun(*line) as first:

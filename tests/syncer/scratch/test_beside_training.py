@@ -20,7 +20,8 @@ from gradientmail.syncer.scratch import budget, mapped_files
 
 
 def test_a_merged_snapshot_is_released_while_the_next_one_uploads():
-    uploading, done = threading.Event(), threading.Event()
+    uploading = threading.Event()
+    done = threading.Event()
 
     class Stuck(gm.MemoryMailbox):
         async def put_if_absent(self, key, data, /):
@@ -44,7 +45,9 @@ def test_a_merged_snapshot_is_released_while_the_next_one_uploads():
 def test_the_scratch_folder_gives_way_only_while_step_copies(tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "IN_MEMORY", ())
     monkeypatch.setattr(mapped_files, "PIECE_BYTES", 2**16)
-    slept, found, apply = [], {}, NumpyParameters.apply
+    slept = []
+    found = {}
+    apply = NumpyParameters.apply
     monkeypatch.setattr(mapped_files, "sleep", lambda _: slept.append(threading.get_ident()))
 
     def pauses():
@@ -60,7 +63,8 @@ def test_the_scratch_folder_gives_way_only_while_step_copies(tmp_path, monkeypat
 
         return probe
 
-    model, algorithm = {"w": np.zeros(3, np.float32)}, gm.DiLoCo(1, 1, overlap_steps=0)
+    model = {"w": np.zeros(3, np.float32)}
+    algorithm = gm.DiLoCo(1, 1, overlap_steps=0)
     box = gm.MemoryMailbox()
     with gm.Session(model, box, algorithm=algorithm, scratch=tmp_path, **QUICK) as session:
         handoff = type(session._member.handoff)
@@ -80,7 +84,9 @@ def test_pages_are_faulted_in_without_the_interpreters_lock():
         mmap.mmap(-1, 1).madvise(23)
     except OSError:
         pytest.skip("needs MADV_POPULATE_WRITE, from Linux 5.14 on")
-    ran, interval, gate = [], sys.getswitchinterval(), threading.Event()
+    ran = []
+    interval = sys.getswitchinterval()
+    gate = threading.Event()
     other = threading.Thread(target=lambda: ran.append(gate.wait()))
     other.start()
     pools = [BufferPool() for _ in range(100)]

@@ -65,7 +65,8 @@ def test_the_default_folder(monkeypatch, model, memory, room, kind, expected):
 
 
 def test_a_joining_node_warns_first_then_downloads_in_parallel_with_progress(monkeypatch):
-    heard, waiting = [], []
+    heard = []
+    waiting = []
 
     class Slow(gm.MemoryMailbox):
         async def get(self, key):
@@ -76,7 +77,8 @@ def test_a_joining_node_warns_first_then_downloads_in_parallel_with_progress(mon
                     await asyncio.sleep(0.01)
             return await super().get(key)
 
-    model, box = {name: np.ones(1000, np.float32) for name in "abcd"}, Slow()
+    model = {name: np.ones(1000, np.float32) for name in "abcd"}
+    box = Slow()
     gm.Session(model, box).close()
     monkeypatch.setattr(budget, "available_memory", lambda: 1000)
     monkeypatch.setattr(budget, "REPORTED_FROM", 0)
@@ -155,7 +157,8 @@ def test_the_estimate_covers_the_downloads_of_joining(tmp_path):
 def test_align_gives_its_copy_of_the_model_back(tmp_path, monkeypatch):
     model = {name: np.ones(2**20, np.float32) for name in "ab"}
     gm.Session(model, tmp_path).close()
-    pool, box = BufferPool(), gm.FilesystemMailbox(tmp_path)
+    pool = BufferPool()
+    box = gm.FilesystemMailbox(tmp_path)
     monkeypatch.setattr(box, "_pool", pool)
     monkeypatch.setattr("gradientmail.backend.base.HOST", pool)
     gm.align(model, box)

@@ -38,7 +38,8 @@ def train(run, folder, *, dtype=ml_dtypes.bfloat16, fragments=3, options=None, e
     """Three commits of each fragment by a node alone: the model's bytes, and the events."""
     model = {f"w{i}": np.ones(2**17, dtype) for i in range(fragments)}
     algorithm = gm.DiLoCo(fragments, fragments, overlap_steps=0, **options or {})
-    heard, move = [], np.linspace(0, 0.1, 2**17).astype(dtype)
+    heard = []
+    move = np.linspace(0, 0.1, 2**17).astype(dtype)
     own |= {"scratch": folder, "poll_interval": 0.01, "callbacks": [heard.append]}
     with gm.Session(model, run, algorithm=algorithm, **own) as session:
         for step in range(3 * fragments):
@@ -129,7 +130,8 @@ def test_no_file_outlives_the_session(tmp_path):
 def test_a_file_lives_as_long_as_any_view(tmp_path):
     buffer = MappedFiles(tmp_path).copy(memoryview(b"abcdef"))
     assert is_mapped(buffer[2:])
-    array, unmap = np.frombuffer(buffer[2:], np.uint8), buffer.obj.unmap
+    array = np.frombuffer(buffer[2:], np.uint8)
+    unmap = buffer.obj.unmap
     del buffer
     assert (unmap.alive, array.tobytes()) == (True, b"cdef")
     del array
@@ -138,7 +140,9 @@ def test_a_file_lives_as_long_as_any_view(tmp_path):
 
 def test_worlds_hold_with_folders_that_fail(tmp_path, monkeypatch, request, sized):
     """Random schedules of faults, in which calls of the disk also fail, lag and hang."""
-    enter, drawn, random = Joiner._download, Counter(), Random()
+    enter = Joiner._download
+    drawn = Counter()
+    random = Random()
 
     async def disk(work):
         (fate,) = random.choices(("works", "fails", "lags", "hangs"), (80, 12, 7, 1))
