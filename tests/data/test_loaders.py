@@ -398,7 +398,7 @@ def test_nodes_that_read_one_stream_in_two_orders_are_told_and_dealt_ones_are_no
     def told(name, seed):
         loader = DataLoader(Stream(random.Random(seed).sample(range(4096), 4096)), 512)
         life(store, loader, 8, learner_id=name, callbacks=[events := Events()])
-        return [(one.other, "one seed" in str(one)) for one in events.of(SameBatches)]
+        return [(event.other, "one seed" in str(event)) for event in events.of(SameBatches)]
 
     store = gm.MemoryMailbox()
     assert [told("a", 0), told("b", 0), told("c", 1)] == [[], [], [("a", True)]]

@@ -41,5 +41,5 @@ spans = st.tuples(st.integers(0, 40), st.integers(1, 10)).map(lambda x: (x[0], s
 def test_a_claim_takes_the_lowest_free_positions_and_loses_none(returned, count, least):
     free = sorted({*positions(returned), *range(50, 200)})
     claimed, cursor = claim(with_returned(Cursor(50), returned), count, least)
-    assert positions(claimed) == [one for one in free if one >= least][:count]
+    assert positions(claimed) == [position for position in free if position >= least][:count]
     assert sorted(positions((*claimed, *cursor.returned, (cursor.end, 200)))) == free

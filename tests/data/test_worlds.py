@@ -77,7 +77,7 @@ class Loop:
             positions, granted = zip(*(ready.popleft() for _ in range(batch)), strict=True)
             grant_queue.train_on(sum(granted), 0)
             await node.train(1)
-            self.read += [shuffled(one, self.source.length) for one in positions]
+            self.read += [shuffled(position, self.source.length) for position in positions]
             self.ungranted += batch - sum(granted)
         await node.close()
 
@@ -142,13 +142,13 @@ class Fleet:
 
         async def main():
             await story()
-            done, _ = await asyncio.wait([one.task for one in self.loops])
-            assert [one.result() for one in done if not one.cancelled()]
+            done, _ = await asyncio.wait([loop.task for loop in self.loops])
+            assert [task.result() for task in done if not task.cancelled()]
 
         run_virtual(main)
-        failed = [x for one in self.loops for x in happened(one.node, TaskFailed)]
-        assert not [one for one in failed if one.task == "deal"]
-        read = [index for one in self.loops for index in one.read]
+        failed = [x for loop in self.loops for x in happened(loop.node, TaskFailed)]
+        assert not [event for event in failed if event.task == "deal"]
+        read = [index for loop in self.loops for index in loop.read]
         print(figures := (len(set(read)) / self.length, 1 - len(set(read)) / len(read)))
         return figures
 
@@ -205,7 +205,7 @@ def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
 
     covered, _ = (fleet := Fleet(2000)).run(story)
     assert covered >= 0.99
-    a, b, c = (one.read for one in fleet.loops)
+    a, b, c = (loop.read for loop in fleet.loops)
     assert set(b[-4:]) <= {*a, *c}
 
 
@@ -235,7 +235,7 @@ def test_what_a_killed_node_had_not_committed_is_read_again_and_nothing_else():
 
     fleet = Fleet(1000, total_samples=400, sync_every=10, sync_warmup=0, fragments=1)
     fleet.run(story)
-    first, second = (one.read for one in fleet.loops)
+    first, second = (loop.read for loop in fleet.loops)
     assert second[:28] == first[160:]
     assert not set(first[:160]) & set(second)
 
@@ -244,21 +244,21 @@ def test_nodes_train_through_an_outage_and_are_dealt_to_again():
     async def story():
         loops = [fleet.start(name) for name in "abc"]
         await asyncio.sleep(40)
-        before = [len(one.read) for one in loops]
-        for one in loops:
-            one.view.connected = False
+        before = [len(loop.read) for loop in loops]
+        for loop in loops:
+            loop.view.connected = False
         await asyncio.sleep(60)
-        for one, read in zip(loops, before, strict=True):
-            one.view.connected = True
-            assert len(one.read) - read >= 8 * (60 - PATIENCE_SECONDS - 1)
+        for loop, read in zip(loops, before, strict=True):
+            loop.view.connected = True
+            assert len(loop.read) - read >= 8 * (60 - PATIENCE_SECONDS - 1)
         await asyncio.sleep(45)
-        ungranted.extend(one.ungranted for one in loops)
+        ungranted.extend(loop.ungranted for loop in loops)
 
     ungranted = []
     _, repeats = (fleet := Fleet(10**6, total_samples=5000)).run(story)
     assert repeats < 0.01
     assert min(ungranted) > 0
-    assert ungranted == [one.ungranted for one in fleet.loops]
+    assert ungranted == [loop.ungranted for loop in fleet.loops]
 
 
 def test_what_the_commits_drop_of_a_slow_node_goes_to_the_others():
@@ -279,7 +279,7 @@ def test_what_the_commits_drop_of_a_slow_node_goes_to_the_others():
         await slow.kill()
 
     (fleet := Fleet(10**6, total_samples=3000)).run(story)
-    a, b, slow = (one.read for one in fleet.loops)
+    a, b, slow = (loop.read for loop in fleet.loops)
     assert len(slow) > 300
     assert set(slow[40:]) <= {*a, *b}
 
@@ -297,7 +297,7 @@ def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
 
     covered, repeats = (fleet := Fleet(2000, total_samples=2200)).run(story)
     assert (covered, repeats < 0.12) == (1, True)
-    assert any(happened(one.node, CursorDamaged) for one in fleet.loops)
+    assert any(happened(loop.node, CursorDamaged) for loop in fleet.loops)
 
 
 @pytest.mark.parametrize("keep_every", [None, 12])
@@ -345,4 +345,4 @@ def test_dealing_adds_at_most_a_fifth_to_the_requests(nodes, step_seconds, steps
     covered, _ = (fleet := Fleet(4 * steps * nodes)).run(story)
     print(share := fleet.requests[True] / fleet.requests[False])
     assert (share <= 0.2, covered >= 0.98) == (True, True)
-    assert not any(one.ungranted for one in fleet.loops)
+    assert not any(loop.ungranted for loop in fleet.loops)

@@ -34,9 +34,9 @@ class Bench:
         self.handoff.anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
         manifest = Manifest(
             schema=self.parameters.schema,
-            plan=tuple(tuple(spec.name for spec in one.specs) for one in self.fragments),
+            plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in self.fragments),
             algorithm=algorithm.to_json(),
-            init=tuple(one.payload.ref for one in self.handoff.anchors),
+            init=tuple(anchor.payload.ref for anchor in self.handoff.anchors),
             created_by="me",
         )
         self.learner = Learner(

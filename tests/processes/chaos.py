@@ -151,9 +151,9 @@ class Chaos:
 
     async def _all(self) -> dict[str, bytes]:
         found: dict[str, bytes] = {}
-        for some in batched(await self.box.list(""), 16):
-            bodies = await asyncio.gather(*map(self.box.get, some))
-            found.update((k, bytes(b)) for k, b in zip(some, bodies, strict=True) if b is not None)
+        for keys in batched(await self.box.list(""), 16):
+            bodies = await asyncio.gather(*map(self.box.get, keys))
+            found.update((k, bytes(b)) for k, b in zip(keys, bodies, strict=True) if b is not None)
         return found
 
     def _persist[T](self, act: Callable[[], T]) -> T:

@@ -51,7 +51,7 @@ def suffer(folder: Path, store: Store, seed: int, seconds: float) -> None:
         print(f"{count} rounds, {chaos.count} processes", *chaos.log, sep="\n  ")
         backend = TorchBackend()
         now = asyncio.run(check(chaos.box, backend, pause=0.0))
-        assert [one for one in now.violations if not planted(one, count)] == []
+        assert [violation for violation in now.violations if not planted(violation, count)] == []
         whole = asyncio.run(verify(chaos.history(), backend=backend, swept=False))
         assert whole.violations == ()
         assert whole.recomputed == count or "thin" in options

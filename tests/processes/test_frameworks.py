@@ -25,7 +25,8 @@ def test_both_take_part_both_close_rounds_and_end_equal(tmp_path: Path) -> None:
         by_torch, by_mlx = ([*map(json.loads, text.splitlines())] for text in (twin.stdout, shown))
     assert [line["run"] for line in by_mlx] == list(RUNS)
     for number, name in enumerate(RUNS):
-        before, again, other = *by_torch[2 * number : 2 * number + 2], by_mlx[number]
+        before, again = by_torch[2 * number : 2 * number + 2]
+        other = by_mlx[number]
         assert [line["failed"] for line in (before, again, other)] == [[], [], []]
         records = check_folder(tmp_path / name)
         assert before["closed"] == list(range(len(before["closed"])))

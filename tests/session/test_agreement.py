@@ -101,8 +101,8 @@ def run_two(
             for i in range(2)
         )
     )
-    for one in seen:
-        assert may_fail or one.of(events.TaskFailed) == []
+    for heard in seen:
+        assert may_fail or heard.of(events.TaskFailed) == []
     return models, seen
 
 
@@ -114,7 +114,7 @@ def newest(box: gm.Mailbox, like: torch.nn.Module) -> torch.nn.Module:
 
 def check_agreement(box: gm.Mailbox, models: Sequence[torch.nn.Module], seen: list[Events]) -> None:
     """Each node that saw the last round holds the newest commit, bit for bit."""
-    last = [one.of(events.Closed)[0].rounds_seen for one in seen]
+    last = [heard.of(events.Closed)[0].rounds_seen for heard in seen]
     spare = net(9, next(models[0].parameters()).dtype)
     assert gm.align(spare, mailbox=box) == max(last)
     for number, model in zip(last, models, strict=True):
@@ -203,7 +203,7 @@ def test_precisions_and_compression(
     if commit is not None:
         # One that holds the version before fetches updates and no theta, but for what it joined
         # with and what came two at a time.
-        closers = [len(one.of(events.RoundCommitted)) for one in seen]
+        closers = [len(heard.of(events.RoundCommitted)) for heard in seen]
         follower = boxes[closers.index(min(closers))]
         fetched = [key for key in follower.gets if key in follower.updates]
         thetas = [key for key in follower.gets if key in follower.thetas]
@@ -223,7 +223,7 @@ def test_a_corrupt_update_falls_back_to_theta() -> None:
 
     models, seen = run_two(box, algorithm=algorithm, rounds=6, may_fail=True)
     check_agreement(memory, models, seen)
-    closers = [len(one.of(events.RoundCommitted)) for one in seen]
+    closers = [len(heard.of(events.RoundCommitted)) for heard in seen]
     follower = closers.index(min(closers))
     failed = seen[follower].of(events.TaskFailed)
     assert failed

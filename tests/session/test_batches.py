@@ -62,7 +62,7 @@ def test_each_node_and_each_epoch_has_another_order_until_the_run_ends(kind):
         np.random.seed(0)  # noqa: NPY002
         with node(store) as session:  # its model seeds PyTorch
             read.append(epochs(session, LOADERS[kind](), most))
-    assert ([len(one) for one in read], session.progress) == ([1, 2, 0], 1)
+    assert ([len(batches) for batches in read], session.progress) == ([1, 2, 0], 1)
     orders = {*read[0], *read[1]}
     assert [sorted(order) for order in orders] == [DATA.tolist()] * 3
 
@@ -97,7 +97,7 @@ def test_the_ranks_of_a_node_share_each_epoch():
         ([], "no batches"),
         (DataLoader(DATA, 100, drop_last=True), "no batches"),
         (iter([]), "used up"),
-        ((one for one in DATA.split(2)), "used up"),
+        ((batch for batch in DATA.split(2)), "used up"),
     ],
 )
 def test_a_loader_without_more_batches_is_an_error(loader, words):
@@ -116,7 +116,7 @@ def test_only_the_last_node_to_leave_an_unfinished_run_warns():
     def warned(steps, name="a"):
         with node(store, 100, learner_id=name, callbacks=[events := Events()]) as session:
             epochs(session, LOADERS["list"](), steps)
-        return [one.progress for one in events.of(RunUnfinished)]
+        return [event.progress for event in events.of(RunUnfinished)]
 
     store = gm.MemoryMailbox()
     assert (warned(0), warned(4)) == ([], [0.08])

@@ -168,8 +168,8 @@ def test_a_state_is_plain() -> None:
             assert all(type(key) is str for key in value)
             value = list(value.values())
         if isinstance(value, list):
-            for item in value:
-                check(item)
+            for element in value:
+                check(element)
         else:
             assert type(value) in (int, float, str, torch.Tensor)
 
@@ -392,8 +392,8 @@ def test_two_nodes_stop_and_come_back_and_agree() -> None:
 
     for turn in range(3):
         together(lambda turn=turn: run("a", turn), lambda turn=turn: run("bb", turn))
-    one = net(3)
+    model = net(3)
     other = net(4)
-    assert gm.align(one, mailbox=box) == gm.align(other, mailbox=box) >= 4
-    assert equal(one, other)
-    assert all(p.isfinite().all() for p in one.parameters())
+    assert gm.align(model, mailbox=box) == gm.align(other, mailbox=box) >= 4
+    assert equal(model, other)
+    assert all(p.isfinite().all() for p in model.parameters())

@@ -69,7 +69,7 @@ def test_closing_inside_close(line):
     with Handles(line, session.close):
         session.close()
     assert model["w"].tolist() == [1, 1]
-    assert [one.clean for one in heard if isinstance(one, gm.events.Closed)] == [True]
+    assert [event.clean for event in heard if isinstance(event, gm.events.Closed)] == [True]
 
 
 def test_closing_while_the_pool_is_locked_is_refused(monkeypatch):
@@ -127,7 +127,9 @@ def test_loading_a_state_does_not_overwrite_the_last_commit(flush):
             session.load_state_dict(state)
         newest = {name: np.zeros(2, np.float32) for name in model}
         gm.align(newest, box)
-        assert [one[0] for one in model.values()] == [one[0] for one in newest.values()], line
+        assert [array[0] for array in model.values()] == [array[0] for array in newest.values()], (
+            line
+        )
         if signal.left > 0:
             assert line > 50
             return

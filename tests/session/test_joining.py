@@ -41,8 +41,8 @@ def finished(rounds: int = 3) -> MemoryMailbox:
     """A run that has ended."""
     box = MemoryMailbox()
     model = net()
-    with session(box, model) as one:
-        train_until(one, model, rounds)
+    with session(box, model) as joined:
+        train_until(joined, model, rounds)
     return box
 
 
@@ -145,24 +145,24 @@ def test_a_bad_option_is_named_with_its_value(option: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("samples", [0, -1, -(2**70)])
 def test_samples_that_are_not_positive(samples: int) -> None:
-    with session(MemoryMailbox()) as one, pytest.raises(ValueError, match="samples"):
-        one.step(samples=samples)
+    with session(MemoryMailbox()) as joined, pytest.raises(ValueError, match="samples"):
+        joined.step(samples=samples)
 
 
 @pytest.mark.parametrize("samples", [1.0, "8", None, True, [1], 2.5, torch.tensor(1.5)])
 def test_samples_that_are_no_integer(samples: Any) -> None:
-    with session(MemoryMailbox()) as one, pytest.raises(TypeError, match="samples"):
-        one.step(samples=samples)
+    with session(MemoryMailbox()) as joined, pytest.raises(TypeError, match="samples"):
+        joined.step(samples=samples)
 
 
 def test_samples_may_be_any_integer_type_and_are_keyword_only() -> None:
     import numpy as np
 
-    with session(MemoryMailbox()) as one:
-        one.step(samples=np.int64(3))  # type: ignore[arg-type]
-        one.step(samples=torch.tensor(3))  # type: ignore[arg-type]
+    with session(MemoryMailbox()) as joined:
+        joined.step(samples=np.int64(3))  # type: ignore[arg-type]
+        joined.step(samples=torch.tensor(3))  # type: ignore[arg-type]
         with pytest.raises(TypeError):
-            one.step(3)  # type: ignore[misc]
+            joined.step(3)  # type: ignore[misc]
 
 
 def test_another_model_is_refused_with_names_shapes_and_dtypes() -> None:
@@ -324,8 +324,8 @@ def test_align_on_a_finished_run_publishes_nothing() -> None:
     assert newest >= 5
     assert asyncio.run(box.list("")) == before
     again = net(4)
-    with session(box, again) as one:
-        assert one.rounds_seen == newest
+    with session(box, again) as joined:
+        assert joined.rounds_seen == newest
         assert equal(again, model)
 
 
@@ -402,10 +402,10 @@ def test_old_records_that_are_gone_are_passed_over(lost: list[int]) -> None:
     model = net(1)
     assert gm.align(found, mailbox=box) == newest
     assert equal(found, expected)
-    with session(box, model) as one:
-        assert one.rounds_seen == newest
+    with session(box, model) as joined:
+        assert joined.rounds_seen == newest
         assert equal(model, expected)
-        train_until(one, model, newest + 2)
+        train_until(joined, model, newest + 2)
     there = asyncio.run(box.list("rounds/"))
     assert [key for key in map(layout.round_key, lost) if key in there] == []
 
@@ -438,12 +438,12 @@ def test_what_lies_under_a_later_rounds_key_and_is_no_record_holds_nobody_up() -
     for number in (newest + 5, newest + 6, 10**10 - 1):
         asyncio.run(box.put_if_absent(layout.round_key(number), b"{}"))
     assert gm.align(net(), mailbox=box) == newest
-    with session(box) as one:
-        assert one.rounds_seen == newest
+    with session(box) as joined:
+        assert joined.rounds_seen == newest
     empty = MemoryMailbox()
     asyncio.run(empty.put_if_absent(layout.round_key(7), b"{}"))
-    with session(empty) as one:
-        assert one.rounds_seen == -1
+    with session(empty) as joined:
+        assert joined.rounds_seen == -1
 
 
 def test_a_run_that_lost_its_manifest_and_first_rounds_is_not_created_again() -> None:
@@ -472,11 +472,11 @@ def test_a_session_that_cannot_join_leaves_the_model_alone() -> None:
     for at in range(1, 100):
         model = net(1)
         try:
-            one = session(FailsAt(box), model)
+            joined = session(FailsAt(box), model)
         except OSError:
             assert equal(model, before), at
         else:
-            one.close()
+            joined.close()
             break
     assert 5 < at < 50
 
@@ -489,14 +489,14 @@ def test_a_corrupt_record_stops_no_node_and_is_told() -> None:
     asyncio.run(box.delete([last]))
     asyncio.run(box.put_if_absent(last, b"{}"))
     with no_threads_left():
-        one = session(box, callbacks=[heard])
+        joined = session(box, callbacks=[heard])
         ends = time.monotonic() + 90
         while not heard.of(gm.events.TaskFailed):
             time.sleep(0.005)
             assert time.monotonic() < ends
-        one.step(samples=1)  # nothing is due yet, so that closing waits for no round
+        joined.step(samples=1)  # nothing is due yet, so that closing waits for no round
         with pytest.raises(gm.ProtocolError, match=last):
-            one.close()
+            joined.close()
     assert last in heard.of(gm.events.TaskFailed)[0].error
 
 
@@ -594,11 +594,11 @@ def test_the_default_id_is_host_and_process() -> None:
     import os
     import re
 
-    with session(MemoryMailbox(), learner_id=None) as one:
-        assert re.fullmatch(r"[a-z0-9-]{1,64}", one.learner_id)
-        assert one.learner_id.endswith(f"-{os.getpid()}")
+    with session(MemoryMailbox(), learner_id=None) as joined:
+        assert re.fullmatch(r"[a-z0-9-]{1,64}", joined.learner_id)
+        assert joined.learner_id.endswith(f"-{os.getpid()}")
 
 
 def test_beats_come_at_half_the_lease_timeout_at_least() -> None:
-    with session(MemoryMailbox(), lease_every=60.0, lease_timeout=4.0) as one:
-        assert one._member.node.settings.lease_every == 2.0
+    with session(MemoryMailbox(), lease_every=60.0, lease_timeout=4.0) as joined:
+        assert joined._member.node.settings.lease_every == 2.0

@@ -514,11 +514,11 @@ def test_final_rounds_of_two_learners_close_together() -> None:
             ready.wait()
 
     together(lambda: life(0), lambda: life(1))
-    for one in seen:
-        published = one.of(events.SnapshotPublished)
+    for heard in seen:
+        published = heard.of(events.SnapshotPublished)
         assert {e.final for e in published} == {True}
-        assert one.of(events.GaveUp) == []
-    last = [one.of(events.Closed)[0].rounds_seen for one in seen]
+        assert heard.of(events.GaveUp) == []
+    last = [heard.of(events.Closed)[0].rounds_seen for heard in seen]
     spare = net(7)
     assert gm.align(spare, mailbox=box) == max(last)
     for number, model in zip(last, models, strict=True):
@@ -792,7 +792,9 @@ def test_no_thread_is_left_when_the_block_has_ended(*, fails: bool) -> None:
             if fails:
                 raise RuntimeError
         left = [thread.name for thread in threading.enumerate()]
-        assert [one for one in left if one.startswith(f"gradientmail-{name}")] == []
+        assert [
+            thread_name for thread_name in left if thread_name.startswith(f"gradientmail-{name}")
+        ] == []
 
 
 def test_a_process_that_exits_on_sigterm_leaves_no_lease(tmp_path: Path) -> None:
@@ -896,14 +898,14 @@ def paused_for(rounds, steps):
                 other.step(samples=1)
                 time.sleep(0.02)
             posted = pausing._member.handoff.arrivals
-            until(lambda: any(one.record.round == rounds - 1 for one in tuple(posted)))
+            until(lambda: any(arrival.record.round == rounds - 1 for arrival in tuple(posted)))
             raise KeyError  # so that it does not flush
     return heard
 
 
 def test_the_flush_after_a_pause_covers_every_fragment() -> None:
     heard = paused_for(rounds=4, steps=3)
-    finals = [one.fragment for one in heard.of(events.SnapshotPublished) if one.steps == 3]
+    finals = [event.fragment for event in heard.of(events.SnapshotPublished) if event.steps == 3]
     assert sorted(finals) == [0, 1]
 
 
@@ -940,13 +942,13 @@ def test_a_closed_session_does_not_keep_the_model_alive(buffers) -> None:
     model = torch.nn.Sequential(
         torch.nn.Linear(2, 2).requires_grad_(False), torch.nn.BatchNorm1d(2)
     )
-    held = [weakref.ref(one) for one in (model, *model.parameters(), *model.buffers())]
+    held = [weakref.ref(target) for target in (model, *model.parameters(), *model.buffers())]
     options = {"algorithm": gm.DiLoCo(1, overlap_steps=0), "buffers": buffers, **QUICK}
     with gm.Session(model, gm.MemoryMailbox(), **options) as session:
         session.step(samples=1)
     del model
     gc.collect()
-    assert [one() for one in held] == [None] * 8
+    assert [reference() for reference in held] == [None] * 8
     assert session.rounds_seen == 0
 
 
@@ -983,7 +985,7 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
         released.set()
         until(lambda: session._member.handoff.arrivals)
         session.step(samples=1)
-    assert [(one.steps, one.of) for one in heard.of(events.StepsDropped)] == dropped
+    assert [(event.steps, event.of) for event in heard.of(events.StepsDropped)] == dropped
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -991,7 +993,10 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
 def test_a_blocked_callback_does_not_hold_up_leaving(fails, monkeypatch):
     monkeypatch.setattr("gradientmail.session.host.LEAVE_SECONDS", 0.1)
     monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 0.1)
-    armed, inside, freed, threads = (*(threading.Event() for _ in range(3)), set())
+    armed = threading.Event()
+    inside = threading.Event()
+    freed = threading.Event()
+    threads = set()
 
     def blocks(_):
         if armed.is_set():

@@ -152,18 +152,18 @@ def test_what_was_swept_with_its_round_is_not_called_missing(
     """Another node has committed the round meanwhile: nothing is damaged or lost."""
 
     async def main() -> None:
-        one = Round()
-        payload = await one.stored("b", 1.0)
+        round_ = Round()
+        payload = await round_.stored("b", 1.0)
 
         async def round_of(number: int) -> object:
             return object() if committed and number == 0 else None
 
-        monkeypatch.setattr(one.exchange, "round", round_of)
-        await one.exchange.delete((payload.ref.key,))
-        one.exchange.forget(payload)
-        await one.take("b", payload, accepted=False)
-        assert one.collector.rejected == ({} if committed else {"b": "missing"})
-        assert one.collector.accepted == {}
+        monkeypatch.setattr(round_.exchange, "round", round_of)
+        await round_.exchange.delete((payload.ref.key,))
+        round_.exchange.forget(payload)
+        await round_.take("b", payload, accepted=False)
+        assert round_.collector.rejected == ({} if committed else {"b": "missing"})
+        assert round_.collector.accepted == {}
 
     asyncio.run(main())
 
@@ -175,16 +175,16 @@ def test_a_third_that_comes_to_nothing_changes_nothing(delta_dtype: str | None, 
     """Two contributions give the same whether another one was rejected or not."""
 
     async def main() -> None:
-        one = Round(delta_dtype)
-        await one.take("me", await one.stored("me", 3.0))
-        await one.take("b", await one.stored("b", -1.5))
-        payload = await one.stored("c", 2.0 if why == "missing" else np.nan)
+        round_ = Round(delta_dtype)
+        await round_.take("me", await round_.stored("me", 3.0))
+        await round_.take("b", await round_.stored("b", -1.5))
+        payload = await round_.stored("c", 2.0 if why == "missing" else np.nan)
         if why == "missing":
-            await one.exchange.delete((payload.ref.key,))
-            one.exchange.forget(payload)
-        await one.take("c", payload, accepted=False)
-        assert one.collector.rejected == {"c": why}
-        assert one.merged() == 0.75
+            await round_.exchange.delete((payload.ref.key,))
+            round_.exchange.forget(payload)
+        await round_.take("c", payload, accepted=False)
+        assert round_.collector.rejected == {"c": why}
+        assert round_.merged() == 0.75
 
     asyncio.run(main())
 
@@ -265,13 +265,15 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
         values = [2.0 + number % 3 for number in range(contributions)]
         how = {"memory": pool.take, "clock": MonotonicClock(), "offload": inline}
         files = Scratch(MappedFiles(tmp_path), **how, announce=pytest.fail)
-        one = Round(delta_dtype, merge=merge, mailbox=Lending(pool), take=pool.take, overflow=files)
+        round_ = Round(
+            delta_dtype, merge=merge, mailbox=Lending(pool), take=pool.take, overflow=files
+        )
         for number, value in enumerate(values):
-            payload = await one.stored(f"n{number}", value)
-            one.exchange.forget(payload)  # another node has stored it
-            await one.take(f"n{number}", payload)
-        await one.collector.settle()
-        assert one.merged() == pytest.approx(sum(values) / contributions)
+            payload = await round_.stored(f"n{number}", value)
+            round_.exchange.forget(payload)  # another node has stored it
+            await round_.take(f"n{number}", payload)
+        await round_.collector.settle()
+        assert round_.merged() == pytest.approx(sum(values) / contributions)
         return pool._most
 
     gc.disable()

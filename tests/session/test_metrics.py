@@ -35,7 +35,7 @@ def test_the_mean_since_the_last_snapshot_is_in_the_round() -> None:
 
 
 @pytest.mark.parametrize(
-    "one",
+    "as_number",
     [
         lambda x: torch.tensor(x, requires_grad=True),
         lambda x: torch.tensor([x], dtype=torch.bfloat16),
@@ -44,8 +44,8 @@ def test_the_mean_since_the_last_snapshot_is_in_the_round() -> None:
         int,
     ],
 )
-def test_any_kind_of_number(one: Any) -> None:
-    found = run(lambda step: {"loss": one(float(step))}, steps=8)
+def test_any_kind_of_number(as_number: Any) -> None:
+    found = run(lambda step: {"loss": as_number(float(step))}, steps=8)
     assert [r["participants"][0]["metrics"] for r in found] == [[["loss", 1.5]], [["loss", 5.5]]]
 
 

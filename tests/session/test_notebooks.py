@@ -53,7 +53,7 @@ def test_a_new_session_on_the_model_closes_the_old_one() -> None:
         first = session(box, model, learner_id="a", callbacks=[heard])
         train(first, model)
         with session(box, torch.nn.DataParallel(model), learner_id="b") as second:
-            assert [one.clean for one in heard.of(events.Closed)] == [False]
+            assert [event.clean for event in heard.of(events.Closed)] == [False]
             with pytest.raises(gm.SessionClosed, match="another Session was made with its model"):
                 first.step(samples=1)
             assert {key.split("/")[1] for key in asyncio.run(box.list("leases/"))} == {"b"}
@@ -111,8 +111,8 @@ def test_a_step_that_waits_in_another_thread_ends() -> None:
     second = session(box, model, algorithm=algorithm, learner_id="b")
     waiting.join(90)
     assert "another Session was made" in told[0]
-    for one in (other, second):
-        with pytest.raises(KeyboardInterrupt), one:
+    for opened in (other, second):
+        with pytest.raises(KeyboardInterrupt), opened:
             raise KeyboardInterrupt
 
 

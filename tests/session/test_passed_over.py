@@ -31,7 +31,7 @@ class Spoiled(WrappedMailbox):
 
 
 @contextmanager
-def two(
+def two_sessions(
     number: int, algorithm: gm.DiLoCo
 ) -> Iterator[tuple[gm.Session, gm.Session, dict[str, np.ndarray], dict[str, np.ndarray]]]:
     """Sessions that a and b train in; b cannot read round ``number``."""
@@ -59,7 +59,7 @@ def wait(sessions: tuple[gm.Session, ...], number: int) -> None:
 
 def test_a_commit_that_is_there_is_not_dropped_for_one_that_cannot_be_read() -> None:
     algorithm = gm.DiLoCo(sync_every=4, fragments=1, in_flight=1, outer_lr=1.0, outer_momentum=0.0)
-    with two(1, algorithm) as (a, b, model, other):
+    with two_sessions(1, algorithm) as (a, b, model, other):
         for number in range(2):
             for _ in range(4):
                 model["w"] += 1
@@ -67,7 +67,7 @@ def test_a_commit_that_is_there_is_not_dropped_for_one_that_cannot_be_read() -> 
             wait((a,), number)
             a._member.learner._act_at = 0
             ends = time.monotonic() + 60
-            while [one.record.round for one in b._member.handoff.arrivals] != list(
+            while [arrival.record.round for arrival in b._member.handoff.arrivals] != list(
                 range(number + 1)
             ):
                 assert time.monotonic() < ends
@@ -89,7 +89,7 @@ def test_no_step_counts_twice_after_a_round_that_was_passed_over(mixing: float) 
         outer_momentum=0.0,
         mixing=mixing,
     )
-    with two(0, algorithm) as (a, b, model, other):
+    with two_sessions(0, algorithm) as (a, b, model, other):
         left = []
         for number in range(2):
             for _ in range(4):

@@ -76,7 +76,7 @@ def test_a_nan_that_spreads_harms_nobody_else_and_the_run_goes_on(kind: str) -> 
     assert 1 <= len(found) <= 2, [event.round for event in found]
     assert {name for event in found for name in event.tensors} == parameters(models[0]).keys()
     assert seen[1].of(events.ParametersNotFinite) == []
-    rounds = {event.round: event for one in seen for event in one.of(events.RoundSeen)}
+    rounds = {event.round: event for heard in seen for event in heard.of(events.RoundSeen)}
     rejected = {row for event in rounds.values() for row in event.rejected}
     # The closer may see only what the learner published again, once it was mended.
     assert rejected <= {("sick", "zero_steps")}

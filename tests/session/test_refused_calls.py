@@ -136,6 +136,6 @@ def test_an_error_does_not_hold_itself(call: Callable[[], Awaitable[object]]) ->
         except Refused as error:
             found.append(weakref.ref(error))
         await asyncio.sleep(0.01)
-        assert [one() for one in found] == [None]
+        assert [reference() for reference in found] == [None]
 
     asyncio.run(main())

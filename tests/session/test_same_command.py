@@ -45,7 +45,7 @@ def test_the_seed_is_new_at_each_start_and_comes_back_with_the_state():
     with node()[0] as second:
         fresh = second.seed
         assert (fresh != first.seed, second.progress) == (True, None)
-        second.load_state_dict({name: one for name, one in state.items() if name != "seed"})
+        second.load_state_dict({name: value for name, value in state.items() if name != "seed"})
         assert second.seed == fresh
         second.load_state_dict(state)
         assert second.seed == first.seed
@@ -86,7 +86,10 @@ def test_a_node_that_resumes_is_told_of_the_same_batches_if_the_other_lives():
         third, warned = repeat("c")
         with third:
             until(lambda: warned.of(SameBatches))
-    assert ([one.other for one in warned.of(SameBatches)], unwarned.of(SameBatches)) == (["b"], [])
+    assert ([event.other for event in warned.of(SameBatches)], unwarned.of(SameBatches)) == (
+        ["b"],
+        [],
+    )
 
 
 def test_a_replacement_goes_on_to_the_end_and_a_later_node_changes_nothing():
@@ -106,7 +109,7 @@ def test_a_replacement_goes_on_to_the_end_and_a_later_node_changes_nothing():
         assert (third.progress, third.stopping) == (1, True)
         train(third, w, 5)
     assert (third.samples_seen, w.tolist()) == (100, final.tolist())
-    assert [one.state for one in events if one.level >= RunResumed.level] == ["finished"]
+    assert [event.state for event in events if event.level >= RunResumed.level] == ["finished"]
     assert main(["fork", "run", "longer", "--set", "total_samples=400"]) == 0
     with node(run="longer")[0] as longer:
         assert (longer.progress, longer.stopping) == (0.25, False)
@@ -136,7 +139,7 @@ def test_a_node_is_told_if_an_idle_run_replaces_its_weights():
     def told(**arguments):
         session, _, events = node(**arguments)
         session.close()
-        return [one.state for one in events.of(RunResumed)]
+        return [event.state for event in events.of(RunResumed)]
 
     session, w, events = node(options())
     with session:
@@ -158,7 +161,7 @@ def test_training_past_a_stop_draws_one_warning(capsys):
     assert events.of(StopIgnored) == [StopIgnored(steps=100)]
     session, _, events = node()
     session.close()
-    assert [one.state for one in events.of(RunResumed)] == ["stopped"]
+    assert [event.state for event in events.of(RunResumed)] == ["stopped"]
     assert main(["status", "run"]) == 1
     shown = capsys.readouterr().out
     assert "asked to stop after round 1, but went on" in shown
@@ -176,7 +179,7 @@ def test_one_seed_draws_a_warning_unless_the_shards_differ():
                 error = w - draw.choice(data[shard], 4)
                 w -= 0.02 * error.mean(0)
                 session.step(samples=4, loss=np.square(error).mean())
-        return [one.other for one in events.of(SameBatches)]
+        return [event.other for event in events.of(SameBatches)]
 
     assert told("a", 0, 0) == told("b", 1, 0) == told("c", 0, 1) == []
     assert told("d", 0, 0) == ["a"]

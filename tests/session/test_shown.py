@@ -90,7 +90,7 @@ def test_a_slow_first_upload_and_a_slow_close_show_how_far_they_are(monkeypatch)
         return {(x.sent_bytes, x.total_bytes) for x in seen.of(events.Uploading) if x.sent_bytes}
 
     def left():
-        return [one.rounds_left for one in seen.of(events.Closing)]
+        return [event.rounds_left for event in seen.of(events.Closing)]
 
     monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 0.02)
     algorithm = gm.DiLoCo(100, 2, flush_on_close=True)

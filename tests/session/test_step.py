@@ -167,9 +167,9 @@ def test_the_training_thread_waits_for_no_copy(monkeypatch: pytest.MonkeyPatch) 
         assert busy.isdisjoint(threads.waited)
         assert busy.isdisjoint(threads.staged)
         # What the model takes is what another thread has brought to it.
-        brought = [id(one) for one in threads.brought]
+        brought = [id(array) for array in threads.brought]
         assert len(threads.applied) >= 2
-        assert [one for one in threads.applied if id(one) not in brought] == []
+        assert [array for array in threads.applied if id(array) not in brought] == []
 
 
 async def _nothing() -> None:

@@ -126,7 +126,9 @@ def test_stop_timeout_counts_from_the_signal(timeout, waited, monkeypatch):
             )
             signal.raise_signal(TERM)
         signal.raise_signal(TERM)
-    assert [(one.waited_seconds, one.signalled) for one in heard.of(GaveUp)] == [(waited, True)]
+    assert [(event.waited_seconds, event.signalled) for event in heard.of(GaveUp)] == [
+        (waited, True)
+    ]
 
 
 def test_sessions_share_a_signal_and_may_end_in_any_order_on_any_thread(earlier):
@@ -136,7 +138,7 @@ def test_sessions_share_a_signal_and_may_end_in_any_order_on_any_thread(earlier)
     first, second, third = (joined(gm.MemoryMailbox(), stop_on=[TERM]) for _ in range(3))
     first.close()
     signal.raise_signal(TERM)
-    assert [one.stopping for one in (first, second, third)] == [False, True, True]
+    assert [session.stopping for session in (first, second, third)] == [False, True, True]
     together(second.close, third.close)
     assert earlier == []
     signal.raise_signal(TERM)
@@ -212,6 +214,6 @@ def test_four_nodes_finish_a_queue_through_a_sigterm_and_two_sigkills(tmp_path):
         assert c.wait() == 0
         (tmp_path / "go").touch()
         assert d.wait() == 0
-        finished = Counter(int(unit) for one in (a, b, c, d) for unit in one.stdout.split())
+        finished = Counter(int(unit) for process in (a, b, c, d) for unit in process.stdout.split())
     assert finished.keys() == set(UNITS.values())
     assert merged(box, "c") == [int((tmp_path / "c").read_text())] * FRAGMENTS

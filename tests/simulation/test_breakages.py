@@ -23,13 +23,15 @@ def end_once_told(monkeypatch, invariant):
     next_commits = Simulation._next_commits
 
     async def unless_told(self, goal):
-        is_told = any(one.invariant == invariant for one in self.recording.violations)
+        is_told = any(violation.invariant == invariant for violation in self.recording.violations)
         return not is_told and await next_commits(self, goal)
 
     monkeypatch.setattr(Simulation, "_next_commits", unless_told)
 
 
-@pytest.mark.parametrize("breakage", BREAKAGES, ids=lambda one: one.name.replace(" ", "-"))
+@pytest.mark.parametrize(
+    "breakage", BREAKAGES, ids=lambda breakage: breakage.name.replace(" ", "-")
+)
 @pytest.mark.one_case
 def test_a_breakage_is_told(
     breakage: Breakage, monkeypatch: pytest.MonkeyPatch, count: Callable[[str, int], None]
@@ -47,7 +49,7 @@ def test_a_breakage_is_told(
     pytest.fail(f"{breakage.told_by} does not tell in {SEEDS} seeds; told: {sorted(told)}")
 
 
-PLANS = list(dict.fromkeys(one.plan for one in BREAKAGES))
+PLANS = list(dict.fromkeys(breakage.plan for breakage in BREAKAGES))
 
 
 @pytest.mark.parametrize("plan", PLANS, ids=[str(number) for number in range(len(PLANS))])
@@ -57,4 +59,4 @@ def test_unbroken_it_holds_under_the_same_plans(plan: Plan) -> None:
 
 
 def test_every_invariant_tells_of_a_breakage() -> None:
-    assert SIMULATED_INVARIANTS.keys() == {one.told_by for one in BREAKAGES}
+    assert SIMULATED_INVARIANTS.keys() == {breakage.told_by for breakage in BREAKAGES}

@@ -188,7 +188,7 @@ def test_schedules_that_shrink(
 
 
 def test_half_of_the_plans_have_other_formats_and_the_same_faults() -> None:
-    plans = [(one, with_random_formats(one, one.seed)) for one in map(faulty_plan, range(300))]
+    plans = [(plan, with_random_formats(plan, plan.seed)) for plan in map(faulty_plan, range(300))]
     assert 120 < sum(plain == other for plain, other in plans) < 180
     for plain, other in plans:
         kept = replace(

@@ -143,7 +143,7 @@ def check_history(archive: Archive) -> list[dict[str, Any]]:
 
 
 def length_of(arrays: Arrays) -> float:
-    return float(np.linalg.norm([np.linalg.norm(one) for one in arrays.values()]))
+    return float(np.linalg.norm([np.linalg.norm(array) for array in arrays.values()]))
 
 
 def momentum_of(options: dict[str, Any], commits: int) -> float:

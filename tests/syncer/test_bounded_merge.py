@@ -58,7 +58,7 @@ def test_a_closer_follows_the_manifest_and_its_commit_is_recomputed(wrap, start,
     run_virtual(main)
     moved = np.diag(nodes[0].training.model["w"]) / steps
     assert moved == pytest.approx([1, 0.001 * factor], rel=0.04)
-    assert ([one.bounded for one in store.records], store.violations) == ([wrap is None], [])
+    assert ([record.bounded for record in store.records], store.violations) == ([wrap is None], [])
 
 
 def test_short_deltas_are_flattened_after_60_commits():

@@ -141,9 +141,11 @@ def test_a_commit_that_nobody_can_read_costs_rounds_and_not_the_run(
         for node in nodes:
             await node.join()
         await asyncio.gather(*(node.train(100) for node in nodes))
-        failed = [one for node in nodes for one in happened(node, TaskFailed)]
+        failed = [event for node in nodes for event in happened(node, TaskFailed)]
         assert 1 <= sum(event.task == "fetch" for event in failed) <= TRIES
-        assert all("blobs/rounds/0000000005/" in one.error for one in failed if one.task == "fetch")
+        assert all(
+            "blobs/rounds/0000000005/" in event.error for event in failed if event.task == "fetch"
+        )
         found = check_history(world.archive)
         assert len(found) >= 30
         for node in ("a", "b"):  # both contribute again

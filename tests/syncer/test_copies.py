@@ -129,7 +129,9 @@ def test_what_is_stored_lies_where_it_was_made(
     assert [stored for stored in snapshots if stored not in made] == []
     assert set(over) == {dtype is None and mixing > 0.0}
     kinds = [arrays for arrays in written if arrays]
-    assert [one for one in commits if not any(lie_in(arrays, one) for arrays in kinds)] == []
+    assert [
+        commit for commit in commits if not any(lie_in(arrays, commit) for arrays in kinds)
+    ] == []
 
 
 def payloads(found: Mapping[str, range], kind: str) -> list[range]:
@@ -150,7 +152,7 @@ def test_what_the_store_gave_is_what_is_merged_and_held(monkeypatch: pytest.Monk
 
     def see(node: SimulatedNode) -> None:
         if node.settings.learner == "other":
-            held.update((one.payload.ref.key, one.arrays) for one in node.handoff.anchors)
+            held.update((anchor.payload.ref.key, anchor.arrays) for anchor in node.handoff.anchors)
 
     monkeypatch.setattr(Encoded, "whole", reads)
     closer, other = train(World(DiLoCo(sync_every=8, fragments=2)), see)

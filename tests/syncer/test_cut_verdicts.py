@@ -142,7 +142,9 @@ def test_verify_recomputes_cut_commits_with_the_guards_verdicts(tampered):
     records = train(
         0, cut=True, nodes=3, own_rows=True, dense=4, sick_from=10, steps=24, store=store
     ).records
-    clipped = next(one for one in records if any(0 < part.scale < 1 for part in one.participants))
+    clipped = next(
+        record for record in records if any(0 < part.scale < 1 for part in record.participants)
+    )
     if tampered:
         at_once(gm.MemoryMailbox.delete(store, [clipped.key]))
         at_once(store.put_if_absent(clipped.key, replace(clipped, rms=False).to_bytes()))

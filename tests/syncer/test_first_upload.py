@@ -22,7 +22,7 @@ def join(*, differing=0, speed=1.0, dies_at=None, compressed=False):
     values = np.random.default_rng(0).random((8, SIZE), np.float32)
 
     def node(name, speed, differing):
-        model = {f"w{i}": one + (i < differing) for i, one in enumerate(values)}
+        model = {f"w{i}": array + (i < differing) for i, array in enumerate(values)}
         link = Connection(0.01, up=speed * 4 * SIZE / SECONDS)
         return world.node(name, model=model, connection=link, poll=1.0, compressed=compressed)
 

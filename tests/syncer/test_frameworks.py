@@ -100,7 +100,7 @@ def participants(archive: Archive, number: int) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("one", "other"),
+    ("first_kind", "other"),
     [("torch", "mlx"), ("mlx", "torch"), ("torch", "numpy"), ("numpy", "torch")],
 )
 @pytest.mark.parametrize(
@@ -117,7 +117,11 @@ def participants(archive: Archive, number: int) -> list[str]:
 )
 @pytest.mark.one_case
 def test_both_take_part_both_close_rounds_and_all_end_equal(
-    one: str, other: str, dtype: torch.dtype, delta_dtype: str | None, commit_dtype: str | None
+    first_kind: str,
+    other: str,
+    dtype: torch.dtype,
+    delta_dtype: str | None,
+    commit_dtype: str | None,
 ) -> None:
     """The first closes the rounds of both. It leaves, and the other closes its own alone.
 
@@ -138,9 +142,9 @@ def test_both_take_part_both_close_rounds_and_all_end_equal(
         model = MODELS[framework](seed, dtype)
         return world.node(name, change=drift(seed), model=model, compressed=compressed)
 
-    first = node("first", one, 1)
+    first = node("first", first_kind, 1)
     second = node("second", other, 2)
-    again = node("again", one, 3)
+    again = node("again", first_kind, 3)
 
     async def main() -> None:
         await first.join()

@@ -174,11 +174,11 @@ def test_an_object_in_the_place_of_the_next_record_is_told_and_the_training_goes
         key = f"rounds/{count:010d}.json"
         world.archive.plant(key, b"not a record")
         await asyncio.gather(node.train(60), other.train(60))
-        for one in (node, other):
-            told = {event.task: event.error for event in failures(one)}
+        for member in (node, other):
+            told = {event.task: event.error for event in failures(member)}
             assert key in told["poll"]
             assert "until it is removed" in told["poll"]
-            assert happened(one, LearnerLost) == []
+            assert happened(member, LearnerLost) == []
         assert (
             len([k for k in world.archive.ever if k.startswith(f"blobs/rounds/{count:010d}")]) <= 4
         )

@@ -31,7 +31,9 @@ def slowed(store, seconds):
 def participants(steps, options, *, gap=6, upload=0.0, rounds=10):
     async def main():
         world = World(DiLoCo(2 * gap, 2, **options))
-        nodes = [world.node(f"n{i}", step_seconds=one, poll=1.0) for i, one in enumerate(steps)]
+        nodes = [
+            world.node(f"n{i}", step_seconds=seconds, poll=1.0) for i, seconds in enumerate(steps)
+        ]
         await asyncio.gather(*(node.join() for node in nodes))
         for node in nodes:
             node.node.exchange.store = slowed(node.node.exchange.store, upload)
@@ -71,9 +73,14 @@ def test_the_final_rounds_of_a_faster_learner_have_the_slower_one(length):
     async def main():
         world = World(DiLoCo(12, 2, overlap_steps=0, flush_on_close=True))
         steps = {"fast": 1.5, "slow": 1.95}
-        nodes = [world.node(name, step_seconds=one, poll=1.0) for name, one in steps.items()]
+        nodes = [
+            world.node(name, step_seconds=seconds, poll=1.0) for name, seconds in steps.items()
+        ]
         await train_together(nodes, length)
-        return [{p["learner"] for p in one["participants"]} for one in check_history(world.archive)]
+        return [
+            {p["learner"] for p in record["participants"]}
+            for record in check_history(world.archive)
+        ]
 
     assert {"fast"} not in run_virtual(main, limit_seconds=2000)
 
@@ -83,9 +90,14 @@ def test_the_final_rounds_of_a_faster_learner_have_the_slower_one(length):
 def test_a_final_round_waits_for_the_slowest_learner_after_another_has_answered(steps):
     async def main():
         world = World(DiLoCo(12, 2, overlap_steps=0, flush_on_close=True))
-        nodes = [world.node(f"n{i}", step_seconds=one, poll=1.0) for i, one in enumerate(steps)]
+        nodes = [
+            world.node(f"n{i}", step_seconds=seconds, poll=1.0) for i, seconds in enumerate(steps)
+        ]
         await train_together(nodes, 72)
-        return [{p["learner"] for p in one["participants"]} for one in check_history(world.archive)]
+        return [
+            {p["learner"] for p in record["participants"]}
+            for record in check_history(world.archive)
+        ]
 
     rounds = run_virtual(main, limit_seconds=5000)
     assert [set().union(*rounds[number:]) for number in range(len(rounds))] == rounds
@@ -127,7 +139,7 @@ def test_a_short_training_that_waits_for_its_rounds_includes_a_distant_node_in_e
         far = world.node("far", step_seconds=0.1, poll=1.0, wrap=Distant)
         await asyncio.gather(near.join(), far.join())
         await asyncio.gather(near.train(60), far.train(60))
-        assert [len(one["participants"]) for one in records(world.archive)][:8] == [2] * 8
+        assert [len(record["participants"]) for record in records(world.archive)][:8] == [2] * 8
         for node in (near, far):
             await node.kill()
 
@@ -150,7 +162,7 @@ def test_the_first_rounds_wait_for_a_follower_that_still_downloads_a_commit() ->
         nodes = [world.node(name, wrap=Slow, poll=1, lease_timeout=120) for name in "ab"]
         await asyncio.gather(*(node.join() for node in nodes))
         await asyncio.gather(*(node.train(80) for node in nodes))
-        assert [len(one.learners) for one in happened(nodes[0], RoundSeen)[:4]] == [2] * 4
+        assert [len(event.learners) for event in happened(nodes[0], RoundSeen)[:4]] == [2] * 4
         await asyncio.gather(*(node.kill() for node in nodes))
 
     run_virtual(main, limit_seconds=2000)
@@ -193,7 +205,9 @@ def test_the_first_rounds_after_a_restart_wait_like_those_of_a_new_run(names, ov
             await node.join()
         first = nodes[0].node.watch.next_round
         await asyncio.gather(*map(life, nodes, (0, 0.5)))
-        return [one.learners for one in happened(nodes[0], RoundSeen) if one.round >= first][:4]
+        return [event.learners for event in happened(nodes[0], RoundSeen) if event.round >= first][
+            :4
+        ]
 
     async def main():
         world = World(DiLoCo(12, 2, overlap_steps=overlap_steps))
@@ -227,7 +241,9 @@ def beside_an_idle_one(algorithm, step_seconds, steps, idle_after):
 def test_a_closer_that_waits_out_its_grace_is_not_replaced(idle_after):
     events, graces, *_ = beside_an_idle_one(DiLoCo(sync_warmup=10), 3.0, 330, idle_after)
     assert max(graces) > 30
-    assert [one for one in events if isinstance(one, TookOver) and one.reason == "silence"] == []
+    assert [
+        event for event in events if isinstance(event, TookOver) and event.reason == "silence"
+    ] == []
 
 
 @pytest.mark.parametrize(

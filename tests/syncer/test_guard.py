@@ -30,7 +30,7 @@ def live(world, *spans):
 
 
 def scales(world, learner, since=0):
-    parts = [part for one in records(world.archive) for part in one["participants"]]
+    parts = [part for record in records(world.archive) for part in record["participants"]]
     return [p.get("scale", 1) for p in parts if p["learner"] == learner and p["local_step"] > since]
 
 

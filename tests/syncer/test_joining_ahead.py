@@ -42,6 +42,6 @@ def test_the_wait_for_the_next_round_begins_again(monkeypatch):
     monkeypatch.setattr(SnapshotWaiter, "_look_around", find_the_newcomer)
     run_virtual(main)
     record = json.loads(world.archive.ever[layout.round_key(SLOW + 1)][0])
-    assert [one.learner for one in happened(closer, events.LearnerAppeared)] == ["newcomer"]
+    assert [event.learner for event in happened(closer, events.LearnerAppeared)] == ["newcomer"]
     assert record["quorum_seconds"] == 0
     assert happened(closer, events.TaskFailed) == []

@@ -60,7 +60,7 @@ def test_a_kill_at_any_call_leaves_the_run_as_it_should_be(sized) -> None:
     for at, call in enumerate(calls, 1):
         writes = not call.startswith(("get ", "list "))
         # A read leaves the store as it was, so one kill after each kind of read is enough.
-        is_new = not any(one.startswith(call.partition("/")[0]) for one in killed_at)
+        is_new = not any(killed.startswith(call.partition("/")[0]) for killed in killed_at)
         strikes = ["before", "after"] if writes or is_new else ["before"]
         for strike in sized(["after"] if writes else [], strikes):
             assert history(at, strike) == (False, calls[:at])

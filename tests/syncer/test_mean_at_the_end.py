@@ -39,7 +39,7 @@ def test_a_run_of_one_period_ends_at_the_mean_of_its_nodes(total):
 )
 def test_records_say_which_rounds_took_the_mean(steps, period, total, means):
     found = records(train(steps, period, total).archive)
-    assert [one["round"] for one in found if one.get("mean")] == means
+    assert [record["round"] for record in found if record.get("mean")] == means
 
 
 def test_each_fragment_takes_the_mean_when_one_node_of_two_leaves():
@@ -50,11 +50,14 @@ def test_each_fragment_takes_the_mean_when_one_node_of_two_leaves():
         await asyncio.gather(train_together([a], 50), train_together([b], 90))
 
     run_virtual(main)
-    shared = [one for one in records(world.archive) if len(one["participants"]) == 2]
-    assert [one.get("mean", False) for one in shared[-8:]] == [False] * 4 + [True] * 4
+    shared = [record for record in records(world.archive) if len(record["participants"]) == 2]
+    assert [record.get("mean", False) for record in shared[-8:]] == [False] * 4 + [True] * 4
 
 
 def test_both_kinds_of_commit_are_recomputed():
     store = RecordingMailbox(backend=NumpyBackend(), now=lambda: 0.0)
     train(35, 10, 2 * 8 * 35, store)
-    assert ([one.mean for one in store.records], store.violations) == ([False] * 2 + [True] * 2, [])
+    assert ([record.mean for record in store.records], store.violations) == (
+        [False] * 2 + [True] * 2,
+        [],
+    )

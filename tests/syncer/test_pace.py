@@ -47,7 +47,7 @@ def test_a_run_that_stands_still_does_not_repeat_its_last_speed():
         await node.train(20)
         await asyncio.sleep(300)
         await node.close()
-        return [one.round for one in node.events if isinstance(one, TrainingProgress)]
+        return [event.round for event in node.events if isinstance(event, TrainingProgress)]
 
     rounds = run_virtual(main, limit_seconds=2000)
     assert rounds
@@ -66,8 +66,8 @@ def test_a_restarted_node_reports_only_rounds_since_it_joined():
         await node.join()
         await node.train(10)
         await node.close()
-        return earlier, [one for one in node.events if isinstance(one, TrainingProgress)]
+        return earlier, [event for event in node.events if isinstance(event, TrainingProgress)]
 
     earlier, reports = run_virtual(main, limit_seconds=2000)
     assert reports[0].round >= earlier
-    assert max(one.samples_per_second or 0 for one in reports) == pytest.approx(0.1, rel=0.2)
+    assert max(report.samples_per_second or 0 for report in reports) == pytest.approx(0.1, rel=0.2)

@@ -72,14 +72,14 @@ class Fleet:
         await asyncio.sleep(after)
         settings = Settings(f"merge--{after}", 0.25, lease_every=10.0)
         machine = Machine(VirtualClock(), Random(after), inline, inline, has_disk=False)
-        one = Merger(self.store.view(connection), settings, NumpyBackend(), machine, bool)
+        merger = Merger(self.store.view(connection), settings, NumpyBackend(), machine, bool)
         try:
-            await one.run()
+            await merger.run()
         finally:
-            await one.abandon()
+            await merger.abandon()
 
     def heard(self, kind):
-        return [one for node in self.nodes for one in node.events if isinstance(one, kind)]
+        return [event for node in self.nodes for event in node.events if isinstance(event, kind)]
 
 
 def slow_down_copies(fleet, seconds):
@@ -124,7 +124,7 @@ def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll
     assert made - found[-13].participants[0].local_step == 3 * steps
     assert period(found) == steps
     assert found[-1].step - found[-1].period.ahead == pytest.approx(made, abs=2)
-    assert {(len(one.participants), mean_loss([one])) for one in found} == {(2, 3.0)}
+    assert {(len(record.participants), mean_loss([record])) for record in found} == {(2, 3.0)}
     speed = sum(node.training.samples for node in fleet.nodes) / 10
     assert mean_speed(found[-17:]) == pytest.approx(speed, rel=0.05)
     assert asyncio.run(verify(fleet.store.mailbox, backend=NumpyBackend())).violations == ()
@@ -141,7 +141,7 @@ def test_a_node_whose_step_outlasts_a_short_period_gets_in(after):
         fleet.nodes.append(slow)
         await slow.train(10**9)
 
-    assert all(one.part_of("n1") for one in fleet.run(600, join())[-8:])
+    assert all(record.part_of("n1") for record in fleet.run(600, join())[-8:])
 
 
 def test_a_closer_whose_link_prevents_a_short_period_hands_over():
@@ -192,7 +192,7 @@ def test_a_slow_link_gets_the_period_that_doctor_predicts():
     plan = Workload(3, 4 * SIZE, 16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
     predicted = links.limit_of(plan, 8e-6 * DELTA / 5, 8e-6 * DELTA)
     assert period(found) == pytest.approx(predicted.seconds, rel=0.15)
-    assert all(len(one.participants) == 3 for one in found[8:])
+    assert all(len(record.participants) == 3 for record in found[8:])
     assert period_limit(found[-1]) == "n0's uplink"
 
 
@@ -212,10 +212,14 @@ def test_it_follows_a_link_that_changes_without_swinging():
                 node.mailbox.connection = connection
 
     found = fleet.run(1600, change())
-    slow = [one.period.sized for one in found if 500 < one.closed_at - found[0].closed_at < 1100]
+    slow = [
+        record.period.sized
+        for record in found
+        if 500 < record.closed_at - found[0].closed_at < 1100
+    ]
     assert 4 * 6 * (1 + 32 / 16 / 4.25) < min(slow) <= max(slow) < 1.2 * min(slow)
     assert period(found) == 16
-    seconds = [max(one.period.sized, 16) for one in found]
+    seconds = [max(record.period.sized, 16) for record in found]
     assert all(0.499 < b / a < 2.001 for a, b in zip(seconds, seconds[4:], strict=False))
 
 
@@ -234,7 +238,7 @@ def test_an_outage_is_not_taken_for_a_slow_link():
     found = fleet.run(110, cut(fleet.nodes[0].mailbox))
     assert fleet.heard(events.StoreUnavailable)
     assert not fleet.heard(events.MomentumReset)
-    assert max(one.period.sized for one in found) < 16
+    assert max(record.period.sized for record in found) < 16
 
 
 @pytest.mark.full_size
@@ -248,7 +252,7 @@ def test_a_late_node_with_a_slow_downlink_catches_up():
         fleet.nodes.append(late)
         await late.train(10**9)
 
-    assert all(len(one.participants) == 3 for one in fleet.run(1600, join())[-8:])
+    assert all(len(record.participants) == 3 for record in fleet.run(1600, join())[-8:])
 
 
 def test_the_period_weighs_copies_against_the_gain_of_more_periods():
@@ -292,7 +296,7 @@ def test_one_odd_timing_at_the_start_sets_no_period(what, odd):
 
     node.offload = once_slow(inline) if what == "work" else inline
     node.hashing = inline
-    assert max(one.period.sized for one in fleet.run(80, train=train)) < 16
+    assert max(record.period.sized for record in fleet.run(80, train=train)) < 16
 
 
 def test_the_next_round_is_merged_while_a_commit_goes_up():
@@ -327,14 +331,14 @@ def test_steps_in_bursts_do_not_postpone_the_rounds():
 @pytest.mark.full_size
 def test_a_slow_link_counts_where_that_helps(others, upload):
     found = Fleet(*[link()] * others, link(upload, 1)).run(200 + 25 * upload)
-    assert all(len(one.participants) == others + 1 for one in found[-8:])
+    assert all(len(record.participants) == others + 1 for record in found[-8:])
     assert period_limit(found[-1]) == f"n{others}'s uplink"
 
 
 def test_a_fixed_period_that_no_link_can_keep_still_has_the_slower_link():
     options = DiLoCo(16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
     found = Fleet(link(30, 1), link(40, 1), poll=2.0, options=options).run(900)
-    assert [len(one.participants) for one in found[-8:]] == [2] * 8
+    assert [len(record.participants) for record in found[-8:]] == [2] * 8
 
 
 @pytest.mark.full_size
@@ -348,14 +352,14 @@ def test_otherwise_the_run_stays_quick_and_the_node_is_told():
 @pytest.mark.full_size
 def test_a_node_with_slower_steps_is_in_every_round():
     found = Fleet(link(), link(), steps=[1.0, 6.0]).run(400)
-    assert all(len(one.participants) == 2 for one in found[-20:])
+    assert all(len(record.participants) == 2 for record in found[-20:])
 
 
 @pytest.mark.full_size
 def test_a_much_slower_node_does_not_set_the_period_and_joins_the_rounds_that_it_reaches():
     found = Fleet(*[link()] * 4, poll=1.0, steps=[4.0, 4.0, 4.0, 41.0]).run(1000)
     assert (period(found), found[-1].period.too_slow) == (pytest.approx(16, abs=1), ("n3",))
-    assert 3 <= sum(bool(one.part_of("n3")) for one in found[-40:]) <= 16  # it makes 16 steps
+    assert 3 <= sum(bool(record.part_of("n3")) for record in found[-40:]) <= 16  # it makes 16 steps
 
 
 def test_a_dead_node_is_soon_not_awaited():
@@ -372,7 +376,7 @@ def test_a_dead_node_is_soon_not_awaited():
 def test_the_quicker_downlink_closes_and_the_lost_momentum_is_reported():
     fleet = Fleet(*[link(0.5, 3)] * 3, link(0.5, 0.2))
     assert period(fleet.run(400)) <= 20
-    assert [one.successor for one in fleet.heard(events.HandedOver)] == ["n3"]
+    assert [event.successor for event in fleet.heard(events.HandedOver)] == ["n3"]
     assert len(fleet.heard(events.MomentumReset)) == 1
 
 
@@ -380,20 +384,20 @@ def test_the_quicker_downlink_closes_and_the_lost_momentum_is_reported():
 def test_a_slow_merger_gives_the_role_up_for_good():
     fleet = Fleet(link(), link(), poll=1.0)
     found = fleet.run(400, fleet.merger(link(6, 0.1), after=5))
-    assert 3 <= sum(bool(one.merger) for one in found) <= 6
+    assert 3 <= sum(bool(record.merger) for record in found) <= 6
     assert period(found) == 16
 
 
 def test_a_merger_on_a_busy_machine_keeps_the_role_beside_quick_steps():
     fleet = Fleet(link(), steps=[0.01], options=replace(THIN, adaptive=False, overlap_steps=0))
     found = fleet.run(40, fleet.merger(link(latency=0.1), after=1))
-    assert {one.merger for one in found[-10:]} == {"merge--1"}
+    assert {record.merger for record in found[-10:]} == {"merge--1"}
 
 
 def test_a_spare_merger_keeps_waiting():
     fleet = Fleet(link())
     found = fleet.run(300, fleet.merger(link(), after=5), fleet.merger(link(), after=40))
-    assert {one.merger for one in found[10:]} == {"merge--5"}
+    assert {record.merger for record in found[10:]} == {"merge--5"}
 
 
 @pytest.mark.full_size

@@ -373,7 +373,7 @@ def test_a_creator_whose_line_is_slow_is_not_taken_for_dead() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=8, fragments=8))
         large = {f"w{i}": np.zeros(2**22, np.float32) for i in range(8)}  # 16 MiB, 8 seconds each
-        models = {"a": large, "b": {name: one + 1 for name, one in large.items()}}
+        models = {"a": large, "b": {name: array + 1 for name, array in large.items()}}
         nodes = [world.node(name, wrap=SlowLine, model=models[name]) for name in "ab"]
         joining = asyncio.ensure_future(nodes[0].join())
         await asyncio.sleep(1)

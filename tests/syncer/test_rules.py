@@ -56,8 +56,12 @@ def train(world, steps):
 
 
 def statuses(world):
-    found = [RoundRecord.from_bytes(json.dumps(one).encode()) for one in records(world.archive)]
-    return {one.learner: one for one in learners_of(found, {}, 0.0, world.algorithm.fragments)}
+    found = [
+        RoundRecord.from_bytes(json.dumps(record).encode()) for record in records(world.archive)
+    ]
+    return {
+        status.learner: status for status in learners_of(found, {}, 0.0, world.algorithm.fragments)
+    }
 
 
 @pytest.mark.parametrize(("warmup", "least", "most"), [(None, 0.96, 1.0), (0, 0.0, 0.9)])
@@ -116,9 +120,9 @@ def test_a_sick_learner_is_left_out_named_once_and_verify_recomputes_it(healthy,
     found = train(world, 200)
     parts = [part for record in found for part in record["participants"]]
     assert {part["learner"] for part in parts if "scale" in part} == {"sick"}
-    assert max(abs(one).max() for one in newest(world.archive).values()) < 10
+    assert max(abs(array).max() for array in newest(world.archive).values()) < 10
     for node in world.nodes:
-        assert [one.learner for one in happened(node, events.DeltaTooLong)] == ["sick"]
+        assert [event.learner for event in happened(node, events.DeltaTooLong)] == ["sick"]
     sick = statuses(world)["sick"]
     assert sick.scaled > 10
     assert sick.merged_share == pytest.approx(0.3, abs=0.06)
@@ -157,7 +161,9 @@ def test_a_long_delta_is_scaled_and_verify_checks_length_scale_and_momentum(heal
                 else data
             )
 
-        assert {one.invariant for one in verified(world, damaged).violations} == {"commits"}
+        assert {violation.invariant for violation in verified(world, damaged).violations} == {
+            "commits"
+        }
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
@@ -175,7 +181,9 @@ def test_learners_that_all_change_together_are_healthy():
     world = World(FLUSHING)
     for number in range(2):
         world.node(f"n{number}", change=times(100, number, since=60))
-    assert not [1 for one in train(world, 150) for part in one["participants"] if "scale" in part]
+    assert not [
+        1 for record in train(world, 150) for part in record["participants"] if "scale" in part
+    ]
 
 
 def test_weights_by_samples():
@@ -214,7 +222,7 @@ def slow_world(up, down, algorithm=FLUSHING):
 
     run_virtual(run)
     assert began[:2] == pytest.approx([1000] * 2) or algorithm.overlap_steps
-    return world, {who: one.merged_share for who, one in statuses(world).items()}, began
+    return world, {who: status.merged_share for who, status in statuses(world).items()}, began
 
 
 @pytest.mark.parametrize(("up", "down"), [(15, 0), (30, 0), (15, 15), (2, 15)])
@@ -222,7 +230,7 @@ def slow_world(up, down, algorithm=FLUSHING):
 def test_most_steps_of_a_slow_link_are_merged_and_nobody_waits(up, down):
     world, shares, _ = slow_world(up, down)
     assert min(shares.values()) > 0.5
-    assert max(one["grace_seconds"] for one in check_history(world.archive)) <= 40.01
+    assert max(record["grace_seconds"] for record in check_history(world.archive)) <= 40.01
     assert not happened(world.nodes[1], events.TookOver)[:-1]
 
 
@@ -237,7 +245,7 @@ def test_a_hopeless_link_does_not_stretch_the_rounds():
 def test_with_overlap_steps_nobody_waits_for_a_slow_link():
     world, _, seconds = slow_world(15, 0, replace(FLUSHING, overlap_steps=12))
     assert seconds[0] < 1050
-    assert not any("awaited" in one for one in records(world.archive))
+    assert not any("awaited" in record for record in records(world.archive))
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
@@ -255,5 +263,7 @@ def test_one_warning_says_that_the_run_goes_on_without_a_learner(is_replaced):
         await asyncio.gather(train_together([stays], 400), leave())
 
     run_virtual(run)
-    told = [(one.learner, round(one.share, 1)) for one in happened(stays, events.TrainsWithout)]
+    told = [
+        (event.learner, round(event.share, 1)) for event in happened(stays, events.TrainsWithout)
+    ]
     assert told == [("b", 0.5)] * (not is_replaced)

@@ -101,7 +101,8 @@ def test_the_last_deltas_go_up_before_any_commit(signalled):
 
     run_virtual(main)
     assert (
-        signalled or [one["participants"][0]["steps"] for one in records(world.archive)] == [4] * 8
+        signalled
+        or [record["participants"][0]["steps"] for record in records(world.archive)] == [4] * 8
     )
 
 
@@ -122,5 +123,5 @@ def test_close_moves_each_delta_and_each_update_once():
         )
 
     assert max(run_virtual(main)) < 1.15 * 8 * (2 + 2)
-    steps = [part["steps"] for one in records(world.archive) for part in one["participants"]]
+    steps = [part["steps"] for record in records(world.archive) for part in record["participants"]]
     assert steps == [4] * 16

@@ -43,7 +43,7 @@ def test_a_pause_does_not_lengthen_the_wait_for_an_idle_learner(warmup):
         world, a, b = await pair(DiLoCo(48, 4, sync_warmup=warmup))
         await train(a, 1, 25, 200)
         await asyncio.gather(a.kill(), b.kill())
-        return max(one["grace_seconds"] for one in check_history(world.archive))
+        return max(record["grace_seconds"] for record in check_history(world.archive))
 
     assert run_virtual(main, limit_seconds=5000) == pytest.approx(12 * 0.25 + 3, abs=0.5)
 
@@ -59,7 +59,7 @@ def test_a_pause_does_not_delay_a_takeover(before, after):
         follower.events.clear()
         await follower.train(200)
         await follower.kill()
-        return [one.after_seconds for one in follower.events if isinstance(one, TookOver)]
+        return [event.after_seconds for event in follower.events if isinstance(event, TookOver)]
 
     assert run_virtual(main, limit_seconds=5000) == [pytest.approx(30, abs=2)]
 

@@ -34,7 +34,7 @@ async def check(world):
     late = world.node("late")
     await late.join()
     found = records(world.archive)[-world.algorithm.fragments :]
-    assert {one.payload.ref.key for one in late.handoff.anchors} >= {
+    assert {anchor.payload.ref.key for anchor in late.handoff.anchors} >= {
         x["theta"]["key"] for x in found
     }
     await late.kill()
@@ -48,14 +48,16 @@ def test_thin_commits_train_the_same_bytes_and_keep_little():
         await train_together([world.node("a"), world.node("b")], 200)
         return world, await check(world)
 
-    (_, fat), (world, thin) = (run_virtual(lambda x=one: main(x)) for one in (FAT, THIN))
+    (_, fat), (world, thin) = (
+        run_virtual(lambda x=algorithm: main(x)) for algorithm in (FAT, THIN)
+    )
     assert same(model_of(fat), model_of(thin))
     found = records(world.archive)
-    stored = [one["round"] for one in found if one["theta"]["key"] in world.archive.ever]
+    stored = [record["round"] for record in found if record["theta"]["key"] in world.archive.ever]
     assert stored[:4] == [3, 6, 11, 14]
-    assert not any(one["outer"]["key"] in world.archive.ever for one in found)
+    assert not any(record["outer"]["key"] in world.archive.ever for record in found)
     assert len(world.archive.now("blobs/rounds/")) <= 4 * 2 * 6
-    assert not any("without_momentum" in one for one in found)
+    assert not any("without_momentum" in record for record in found)
 
 
 @pytest.mark.parametrize("ending", ["close", "kill"])
@@ -73,9 +75,11 @@ def test_the_outer_state_goes_with_the_closer_and_the_next_one_says_so(ending):
         await train_until(second, lambda: world.archive.rounds() >= before + 20)
         await second.close()
         await check(world)
-        lost = [one["round"] for one in records(world.archive) if one.get("without_momentum")]
+        lost = [
+            record["round"] for record in records(world.archive) if record.get("without_momentum")
+        ]
         assert lost == [before, before + 1]
-        assert [one.round for one in happened(second, events.MomentumReset)] == [before]
+        assert [event.round for event in happened(second, events.MomentumReset)] == [before]
 
     run_virtual(main)
 
@@ -111,7 +115,7 @@ def test_a_kept_delta_is_lost_only_with_its_closer(fate, merged):
     reached = asyncio.Event()
     run_virtual(main)
     record = records(world.archive)[6]
-    assert "".join(one["learner"] for one in record["participants"]) == merged
+    assert "".join(part["learner"] for part in record["participants"]) == merged
     assert record["rejected"] == []
 
 
@@ -129,8 +133,8 @@ def test_a_pause_in_training_does_not_cost_the_momentum():
 
     world = World(THIN)
     run_virtual(main)
-    assert not [one for node in world.nodes for one in happened(node, events.TookOver)[:-1]]
-    assert not any("without_momentum" in one for one in records(world.archive))
+    assert not [event for node in world.nodes for event in happened(node, events.TookOver)[:-1]]
+    assert not any("without_momentum" in record for record in records(world.archive))
 
 
 @pytest.mark.parametrize("strike", ["before", "after"])
@@ -150,7 +154,10 @@ def test_a_kill_at_any_write_loses_no_committed_parameter(strike, sized):
             await train_until(heir, lambda: world.archive.rounds() >= goal)
             await heir.close()
             await check(world)
-            assert min(one.get("whole", 0) for one in records(world.archive)[-2:]) >= goal // 2 - 3
+            assert (
+                min(record.get("whole", 0) for record in records(world.archive)[-2:])
+                >= goal // 2 - 3
+            )
         return dying.mailbox.calls
 
     calls = run_virtual(lambda: main(10**9))
@@ -180,7 +187,7 @@ def test_updates_stay_while_no_whole_version_can_be_stored():
         await check(world)
         lost = records(world.archive)[7]["update"]["payload"]["key"]
         await world.archive.delete([lost])
-        assert {one.key for one in (await verify(world.archive)).violations} == {lost}
+        assert {violation.key for violation in (await verify(world.archive)).violations} == {lost}
 
     run_virtual(main)
 
@@ -241,7 +248,9 @@ async def run_linked(world, steps=600):
 def test_the_quickest_link_closes(options, speeds, successors):
     world = linked(options, *speeds)
     run_virtual(lambda: run_linked(world))
-    handed = [one.successor for node in world.nodes for one in happened(node, events.HandedOver)]
+    handed = [
+        event.successor for node in world.nodes for event in happened(node, events.HandedOver)
+    ]
     assert handed == successors
     if successors:
         assert world.archive.rounds() >= 45
@@ -253,12 +262,12 @@ async def merger(world, seconds, wrap=lambda box: box):
     settings = Settings("merge--1", 1.0, 5.0, 15.0)
     heard = []
     machine = Machine(VirtualClock(), Random(0), inline, inline, has_disk=False)
-    one = Merger(wrap(world.store.view()), settings, NumpyBackend(), machine, heard.append)
+    node = Merger(wrap(world.store.view()), settings, NumpyBackend(), machine, heard.append)
     try:
         with suppress(TimeoutError):
-            await asyncio.wait_for(one.run(), seconds)
+            await asyncio.wait_for(node.run(), seconds)
     finally:
-        await one.abandon()
+        await node.abandon()
     return heard
 
 
@@ -275,16 +284,18 @@ def test_a_merger_is_preferred_never_awaited_and_replaced_when_it_dies(options):
         heard = await merger(world, 200)
         assert world.nodes[1].learner.outlook().live == 2
         await training
-        return [one.round for one in heard if isinstance(one, events.RoundCommitted)]
+        return [event.round for event in heard if isinstance(event, events.RoundCommitted)]
 
     closed = run_virtual(main)
     found = records(world.archive)
     assert closed == list(range(closed[0], closed[0] + len(closed)))
     assert (closed[0], len(closed)) == pytest.approx((10, 19), abs=1)
-    assert all(len(one["participants"]) == 2 and one["grace_seconds"] < 1 for one in found[:-1])
+    assert all(
+        len(record["participants"]) == 2 and record["grace_seconds"] < 1 for record in found[:-1]
+    )
     assert len(found) >= 53
     assert sum(len(happened(node, events.HandedOver)) for node in world.nodes) == 1
-    lost = [one["round"] for one in found if one.get("without_momentum")]
+    lost = [record["round"] for record in found if record.get("without_momentum")]
     assert lost == ([*closed[:2], closed[-1] + 1, closed[-1] + 2] if options.full_every else [])
     assert json.loads(world.archive.ever[f"claims/{closed[0]:010d}/001.json"][0]) == {
         "learner": "merge--1"

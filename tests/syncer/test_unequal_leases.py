@@ -36,7 +36,7 @@ def test_a_short_timeout_loses_no_learner_that_renews_less_often(timeout, others
         await asyncio.gather(*map(life, world.nodes))
         assert not happened(world.nodes[0], LearnerLost)
         stored = (all_[0] for key, all_ in world.archive.ever.items() if key.startswith("rounds/"))
-        steps = sum(part["steps"] for one in stored for part in json.loads(one)["participants"])
+        steps = sum(part["steps"] for body in stored for part in json.loads(body)["participants"])
         assert steps == 96 * 2 * (others + 1)
 
     run_virtual(main, limit_seconds=2000)

@@ -101,7 +101,7 @@ class AwaitsTheOthers(Patient):
 
     @override
     def look(self, operation: str, blob: BlobKey) -> None:
-        if sum(one.index == blob.index for one in self.in_time) == self.wanted:
+        if sum(earlier.index == blob.index for earlier in self.in_time) == self.wanted:
             self.began[blob.index].set()
 
 

@@ -112,7 +112,7 @@ def test_an_old_follower_neither_sweeps_the_new_run_nor_loads_its_commits(new_st
         old.mailbox.connected = True
         await asyncio.sleep(100)
         assert await world.archive.list("blobs/rounds/") == before
-        assert all(one.record.round < seen for one in old.handoff.arrivals)
+        assert all(arrival.record.round < seen for arrival in old.handoff.arrivals)
         assert "another run" in str(old.handoff.failure)
         assert not await world.archive.list("leases/")
         await old.kill()
@@ -167,7 +167,7 @@ def test_a_follower_that_sleeps_during_a_request_loads_no_commit_of_the_new_run(
         seen = old.node.watch.next_round
         awake.set()
         await asyncio.sleep(10)
-        assert all(one.record.round < seen for one in old.handoff.arrivals)
+        assert all(arrival.record.round < seen for arrival in old.handoff.arrivals)
         assert "another run" in str(old.handoff.failure)
         await asyncio.gather(old.kill(), new.kill())
 

@@ -59,7 +59,7 @@ class Launch:
     def results(self):
         """By rank, what it returned."""
         outcomes = self.outcomes()
-        errors = [one for one in outcomes if isinstance(one, BaseException)]
+        errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         assert not errors, errors
         assert not any(process.exitcode for process in self.processes)
         return outcomes

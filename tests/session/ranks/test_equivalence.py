@@ -32,12 +32,12 @@ def assert_as_one_process(found, folder, algorithm):
     expected = trained("plain", folder / "one", algorithm, {})
     assert (expected - values(net())).abs().max() > 0.01
     assert_close(committed(folder / "ranks"), expected)
-    assert all(torch.equal(one, committed(folder / "ranks")) for one in found)
+    assert all(torch.equal(vector, committed(folder / "ranks")) for vector in found)
     for ours, theirs in zip(records(folder / "ranks"), records(folder / "one"), strict=True):
         (mine,) = ours["participants"]
         (other,) = theirs["participants"]
         assert (mine["steps"], mine["tokens"]) == (other["steps"], other["tokens"])
-        means = [dict(one.get("metrics", ())) for one in (mine, other)]
+        means = [dict(entry.get("metrics", ())) for entry in (mine, other)]
         assert means[0] == pytest.approx(means[1], abs=1e-5)
 
 
@@ -130,7 +130,9 @@ def test_an_fsdp_node_a_ddp_node_and_a_plain_one_train_one_run(tmp_path):
         assert_close(parameters, expected)
         assert batch_size == 30
     parts = [record["participants"] for record in records(tmp_path / "mixed")]
-    assert [[one["tokens"] / one["steps"] for one in part] for part in parts] == [[BATCH] * 3] * 8
+    assert [[entry["tokens"] / entry["steps"] for entry in part] for part in parts] == [
+        [BATCH] * 3
+    ] * 8
 
 
 def stopped(kind, folder):
@@ -164,7 +166,7 @@ def test_a_state_goes_on_with_other_ranks_and_other_shards(kind, size, tmp_path)
     expected = trained("plain", tmp_path / "one", lockstep(), {})
     for found in on_ranks(size, resumed, kind, tmp_path / "ranks", state):
         assert_close(found, expected)
-    tokens = [one["participants"][0]["tokens"] for one in records(tmp_path / "ranks")]
+    tokens = [record["participants"][0]["tokens"] for record in records(tmp_path / "ranks")]
     assert tokens == [2 * BATCH] + [4 * BATCH] * 5
 
 
@@ -181,4 +183,6 @@ def aligned(folder):
 def test_align_loads_every_rank_through_the_first(tmp_path):
     expected = trained("plain", tmp_path, lockstep(), {})
     for found in on_ranks(2, aligned, tmp_path):
-        assert [(newest, torch.equal(one, expected)) for newest, one in found] == [(5, True)] * 3
+        assert [(newest, torch.equal(vector, expected)) for newest, vector in found] == [
+            (5, True)
+        ] * 3

@@ -57,7 +57,7 @@ def one_raises(folder, culprit):
     except (KeyError, gm.SessionClosed) as error:
         dist.barrier()
         joined(folder).close()
-        until(lambda: not [one for one in threading.enumerate() if "-rank" in one.name])
+        until(lambda: not [thread for thread in threading.enumerate() if "-rank" in thread.name])
         return str(error)
     finally:
         os.close(writing)
@@ -269,7 +269,7 @@ def test_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_seed, size
             waits.append(time.monotonic() - killed[1])
             outcomes = launch.outcomes()
         assert outcomes.pop(rank) == -signal.SIGKILL
-        assert all(isinstance(one, RuntimeError) for one in outcomes), outcomes
+        assert all(isinstance(outcome, RuntimeError) for outcome in outcomes), outcomes
 
     def ahead(session):
         return len(records(tmp_path)) > session.rounds_seen + 1
@@ -373,7 +373,7 @@ def test_a_closed_session_leaves_the_stores_port_to_the_next_group(fails, tmp_pa
 
 def keeps_only_its_session(folder, how):
     model = net()
-    held = [weakref.ref(one) for one in (model, *model.parameters())]
+    held = [weakref.ref(target) for target in (model, *model.parameters())]
     with (
         suppress(KeyError, gm.SessionClosed),
         gm.Session(model, folder, algorithm=lockstep(), group=dist.group.WORLD, **QUICK) as session,
@@ -384,7 +384,7 @@ def keeps_only_its_session(folder, how):
             raise KeyError
     del model
     gc.collect()
-    return sum(one() is not None for one in held)
+    return sum(reference() is not None for reference in held)
 
 
 @pytest.mark.parametrize("how", ["closes", "fails"])

@@ -115,8 +115,10 @@ def half_carried():
             steps += 1
         found = values(model).tolist()
         seen = session.rounds_seen
-    aligned = [one for one in heard if isinstance(one, gm.events.Aligned) and one.round <= seen]
-    return found, steps, sum(one.steps_replaced for one in aligned)
+    aligned = [
+        event for event in heard if isinstance(event, gm.events.Aligned) and event.round <= seen
+    ]
+    return found, steps, sum(event.steps_replaced for event in aligned)
 
 
 def test_by_default_the_ranks_keep_half_of_the_late_steps():
@@ -250,7 +252,7 @@ def test_all_ranks_end_with_the_committed_buffers(tmp_path):
     model = normed()
     gm.align(model, tmp_path, buffers="average")
     assert model[1].running_mean.abs().min() > 0
-    assert all(torch.equal(one, model[1].running_mean) for one in found)
+    assert all(torch.equal(mean, model[1].running_mean) for mean in found)
 
 
 def adapted(seed):
@@ -284,7 +286,7 @@ def offloaded(folder):
 
 
 def test_shards_that_move_to_meta_before_close_are_named(tmp_path):
-    assert all("offloaded" in one for one in on_ranks(2, offloaded, tmp_path))
+    assert all("offloaded" in message for message in on_ranks(2, offloaded, tmp_path))
 
 
 def many_tensors(folder):
@@ -292,7 +294,7 @@ def many_tensors(folder):
     numbers = torch.arange(6.0).view(2, 3)
     kinds = [(numbers.bfloat16(), Shard(1)), (numbers.half(), Shard(0))] * 30
     placed = (distribute_tensor(x.clone(), mesh, [how], src_data_rank=None) for x, how in kinds)
-    model = nn.ParameterDict({f"{i:0200}": one for i, one in enumerate(placed)})
+    model = nn.ParameterDict({f"{i:0200}": tensor for i, tensor in enumerate(placed)})
     with torch.inference_mode():
         session = gm.Session(model, folder, algorithm=lockstep(fragments=1, **AVERAGING), **QUICK)
     with session:
@@ -315,14 +317,22 @@ def paused(folder):
         dist.barrier()
         if dist.get_rank() == 0:
             other = Training("plain")
-            with other.session(folder, learner_id="other") as its:
-                other.train(its, 20)
+            with other.session(folder, learner_id="other") as other_session:
+                other.train(other_session, 20)
             arrivals = session._member._host.handoff.arrivals
-            until(lambda: any(one.record.round == its.rounds_seen for one in list(arrivals)))
+            until(
+                lambda: any(
+                    arrival.record.round == other_session.rounds_seen for arrival in list(arrivals)
+                )
+            )
         dist.barrier()
         until(lambda: len(part._staged) == 2)
-        held = sum(one.numel() for staged in part._staged.values() for one in staged.values())
-    return held, sum(piece(one).numel() for one in training.model.parameters()), len(part._staged)
+        held = sum(tensor.numel() for staged in part._staged.values() for tensor in staged.values())
+    return (
+        held,
+        sum(piece(parameter).numel() for parameter in training.model.parameters()),
+        len(part._staged),
+    )
 
 
 def test_a_rank_holds_its_own_pieces_of_the_newest_commits_and_no_more(tmp_path):
@@ -341,7 +351,7 @@ def in_two_groups(folder):
 def test_a_part_of_the_world_is_a_node(tmp_path):
     names, parameters = zip(*on_ranks(4, in_two_groups, tmp_path), strict=True)
     assert names[0] == names[1] != names[2] == names[3]
-    assert all(one == parameters[0] for one in parameters)
+    assert all(vector == parameters[0] for vector in parameters)
 
 
 def sharing_work(folder):
@@ -386,7 +396,7 @@ def one_is_slow(folder):
 
 def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
     with launched(3, one_is_slow, tmp_path) as launch:
-        assert [type(one) for one in launch.outcomes()] == [ValueError] * 3
+        assert [type(outcome) for outcome in launch.outcomes()] == [ValueError] * 3
 
 
 def without_a_group(folder):

@@ -145,8 +145,10 @@ def test_a_thin_runs_outer_state_stays_in_memory_without_a_disk(
 def test_the_estimate_counts_the_pool_and_the_largest_tensors():
     schema = tuple(TensorSpec(f"w{n}", "F32", (n * 2**20,)) for n in (1, 2, 9))
     fragments = planned(schema, options := gm.DiLoCo(1, 1))
-    one, two = (budget.Budget.of_run(costs_of(fragments, options), n).closer(None) for n in (1, 2))
-    assert two - one == (4 * 2 + budget.STAGING) * 2**20
+    with_one, with_two = (
+        budget.Budget.of_run(costs_of(fragments, options), n).closer(None) for n in (1, 2)
+    )
+    assert with_two - with_one == (4 * 2 + budget.STAGING) * 2**20
 
 
 def test_the_estimate_covers_the_downloads_of_joining(tmp_path):

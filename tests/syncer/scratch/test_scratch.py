@@ -34,7 +34,9 @@ def _any_folder_is_a_disk(monkeypatch):
         monkeypatch.setattr(mapped_files, "file_system", lambda _: "ext4")
 
 
-def train(run, folder, *, dtype=ml_dtypes.bfloat16, fragments=3, options=None, each=None, **own):
+def train(
+    run, folder, *, dtype=ml_dtypes.bfloat16, fragments=3, options=None, after_step=None, **own
+):
     """Three commits of each fragment by a node alone: the model's bytes, and the events."""
     model = {f"w{i}": np.ones(2**17, dtype) for i in range(fragments)}
     algorithm = gm.DiLoCo(fragments, fragments, overlap_steps=0, **options or {})
@@ -45,14 +47,16 @@ def train(run, folder, *, dtype=ml_dtypes.bfloat16, fragments=3, options=None, e
         for step in range(3 * fragments):
             model[f"w{step % fragments}"] += move
             session.step(samples=1)
-            if each:
-                each(step)
-    assert not [one for one in heard if isinstance(one, events.TaskFailed | events.MomentumLost)]
-    return hash(b"".join(one.tobytes() for one in model.values())), heard
+            if after_step:
+                after_step(step)
+    assert not [
+        event for event in heard if isinstance(event, events.TaskFailed | events.MomentumLost)
+    ]
+    return hash(b"".join(array.tobytes() for array in model.values())), heard
 
 
 def faults(heard):
-    return [one for one in heard if isinstance(one, events.ScratchFailed)]
+    return [event for event in heard if isinstance(event, events.ScratchFailed)]
 
 
 @pytest.mark.parametrize("writable", [True, False])
@@ -95,16 +99,16 @@ def test_a_folder_that_fails_is_reported_at_growing_intervals(tmp_path, monkeypa
         elif step == 1:
             monkeypatch.setattr(mapped_files, "room_in", lambda _: 0)
 
-    found, heard = train(tmp_path / "a", tmp_path / "scratch" / "inner", each=fail)
+    found, heard = train(tmp_path / "a", tmp_path / "scratch" / "inner", after_step=fail)
     assert found == train(tmp_path / "b", None)[0]
-    assert {one.error for one in faults(heard)} == {os.strerror(code)}
-    assert [one.times for one in faults(heard)][:3] == [1, 2, 4]
+    assert {event.error for event in faults(heard)} == {os.strerror(code)}
+    assert [event.times for event in faults(heard)][:3] == [1, 2, 4]
 
 
 def test_a_file_in_the_folders_place_is_reported_once(tmp_path):
     (tmp_path / "scratch").touch()
     _, heard = train(tmp_path / "run", tmp_path / "scratch")
-    assert [one.error for one in faults(heard)] == ["it is a file"]
+    assert [event.error for event in faults(heard)] == ["it is a file"]
 
 
 @pytest.mark.parametrize("bad", [True, 3, "", "s3://bucket/scratch"])
@@ -119,7 +123,7 @@ def test_no_file_outlives_the_session(tmp_path):
         return Path("/proc/self/maps").read_text().count(str(tmp_path / "scratch"))
 
     counts = []
-    train(tmp_path / "run", tmp_path / "scratch", each=lambda _: counts.append(mapped()))
+    train(tmp_path / "run", tmp_path / "scratch", after_step=lambda _: counts.append(mapped()))
     assert counts[-1] >= 5
     gc.collect()
     while mapped():
@@ -189,8 +193,8 @@ def test_a_folder_that_hangs_does_not_keep_a_node_from_joining(tmp_path, monkeyp
     thawed = threading.Event()
     monkeypatch.setattr(budget, "_prepare", lambda _: thawed.wait(100) and "")
     monkeypatch.setattr("gradientmail.syncer.scratch.folder.PATIENCE_SECONDS", 0.5)
-    _, heard = train(tmp_path / "run", tmp_path, each=lambda _: thawed.set())
-    assert [one.error for one in faults(heard)] == ["it does not answer"]
+    _, heard = train(tmp_path / "run", tmp_path, after_step=lambda _: thawed.set())
+    assert [event.error for event in faults(heard)] == ["it does not answer"]
 
 
 def test_a_folder_that_vanishes_right_after_it_was_found_is_called_missing(tmp_path, monkeypatch):
