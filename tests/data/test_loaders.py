@@ -105,7 +105,7 @@ LOADERS = {
 
 
 @pytest.mark.parametrize("kind", LOADERS)
-def test_nodes_with_other_batch_sizes_go_on_where_the_last_has_left(kind):
+def test_nodes_with_other_batch_sizes_resume_where_the_last_node_stopped(kind):
     store = gm.MemoryMailbox()
     new = LOADERS[kind]
     read = life(store, new(2), 9) + life(store, new(3), 4) + life(store, new(5), 6)
@@ -281,7 +281,7 @@ def test_a_node_that_joins_passes_over_the_present_pass_only():
     assert (stream.epochs, stream.loaded) == ([0, 20], 5)
 
 
-def test_a_stream_whose_passes_are_equal_needs_no_epochs_for_that():
+def test_a_stream_with_equal_passes_skips_earlier_ones_without_epochs():
     same = type("Same", (Counting,), {"set_epoch": None})
     life(store := gm.MemoryMailbox(), same(), 203, every=100)
     assert life(store, stream := same(), 1, every=100) == ALL[18:24]
@@ -304,7 +304,7 @@ def test_a_stream_that_only_begins_alike_is_not_replayed():
     assert [event.kind for event in events.of(DataDiffers)] == ["later"]
 
 
-def test_a_stream_that_shuffles_by_global_seeds_is_told_what_shares_it(caplog):
+def test_a_stream_that_shuffles_by_global_seeds_draws_advice_on_sharing_it(caplog):
     def read(store, deal):
         loaders = (parts.Recipe(order="stream by global seed", length=60).build()[0] for _ in "ab")
         return [row for loader in loaders for row in life(store, Tensors(loader), 7, deal)]
@@ -384,7 +384,7 @@ def test_a_node_says_that_it_is_catching_up(monkeypatch, caplog):
     assert "3 more follow" in caplog.text
 
 
-def test_nothing_is_passed_over_of_what_a_queue_has_dealt(tmp_path):
+def test_no_example_that_a_queue_has_dealt_is_passed_over(tmp_path):
     for epoch in ("first", "second"):
         with (
             node(tmp_path, learner_id="a") as session,

@@ -80,7 +80,7 @@ def test_one_node_reads_what_the_loader_gives_alone(recipe, is_zipped):
 
 @unshrunk
 @given(recipes, st.booleans(), st.integers(1, 40), st.integers(1, 7))
-def test_three_nodes_read_it_between_them_across_a_restart(recipe, is_zipped, first, second):
+def test_three_nodes_share_the_loaders_examples_across_a_restart(recipe, is_zipped, first, second):
     store = gm.MemoryMailbox()
     alone = flat(recipe.alone(PASSES))
     first = min(first, 3 * len(alone) // 4)
@@ -211,7 +211,9 @@ def _seeded_nodes(monkeypatch):
     st.lists(st.integers(1, 3), min_size=2, max_size=3),
     st.sampled_from([(0,), (0, 1)]),
 )
-def test_nodes_and_lives_repeat_no_more_than_with_independent_seeds(recipe, order, shifts, sizes):
+def test_nodes_and_restarts_repeat_no_more_than_with_independent_seeds(
+    recipe, order, shifts, sizes
+):
     recipe = replace(recipe, order=order or recipe.order, is_named=False)
     reads = [life.read[0] for life in live([recipe], [1], shifts, 14, sizes)]
     counts = list(map(len, reads))

@@ -171,7 +171,7 @@ def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
     ("fate", "seed"), [("killed", 0), ("killed", 1), ("restarted", 1), ("paused", 0), ("leaves", 2)]
 )
 @pytest.mark.one_case
-def test_the_rest_of_a_node_is_dealt_again(fate, seed):
+def test_the_unread_examples_of_an_absent_node_are_dealt_again(fate, seed):
     async def story():
         victim = [fleet.start(name) for name in "abc"][seed]
         await asyncio.sleep(Random(seed).uniform(40, 120))
@@ -261,7 +261,7 @@ def test_nodes_train_through_an_outage_and_are_dealt_to_again():
     assert ungranted == [loop.ungranted for loop in fleet.loops]
 
 
-def test_what_the_commits_drop_of_a_slow_node_goes_to_the_others():
+def test_examples_of_a_slow_nodes_dropped_steps_go_to_the_others():
     async def story():
         fleet.start("a")
         fleet.start("b")

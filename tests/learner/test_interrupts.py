@@ -49,7 +49,7 @@ def in_a_group(learner):
 @pytest.mark.parametrize("step", [alone, in_a_group])
 @pytest.mark.parametrize("news", [commit, lost_snapshot, not_finite, stop_withdrawn])
 @pytest.mark.one_case
-def test_the_next_round_is_published(news, step):
+def test_the_next_round_is_published_after_an_interrupt_at_any_line(news, step):
     for line in count(1):
         bench = Bench(DiLoCo(sync_every=4, fragments=2, in_flight=1))
         bench.steps(6)

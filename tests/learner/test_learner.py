@@ -29,7 +29,7 @@ def standing(
 @pytest.mark.parametrize(
     ("seen", "published", "expected"), [(-1, -1, 0), (-1, 0, 1), (4, 2, 5), (4, 5, 6), (4, 4, 5)]
 )
-def test_next_round(seen: int, published: int, expected: int) -> None:
+def test_next_round_decides_as_the_table_says(seen: int, published: int, expected: int) -> None:
     assert next_round(standing(rounds_seen=seen, last_published=published)) == expected
 
 
@@ -62,7 +62,9 @@ def test_next_round(seen: int, published: int, expected: int) -> None:
         (standing(rounds_seen=7, last_published=2, published_at=10), 2, False, 14),
     ],
 )
-def test_due(state: PublishCounters, in_flight: int, closing: bool, expected: float) -> None:
+def test_due_decides_as_the_table_says(
+    state: PublishCounters, in_flight: int, closing: bool, expected: float
+) -> None:
     assert due_at(state, SCHEDULE, in_flight, closing=closing) == expected
 
 
@@ -70,7 +72,9 @@ def test_due(state: PublishCounters, in_flight: int, closing: bool, expected: fl
     ("quorum", "live", "expected"),
     [(1, 1, 1), (1, 5, 1), (2, 2, 1), (2, 5, 1), (4, 3, 2), (4, 5, 3), (9, 4, 3)],
 )
-def test_enough_others(quorum: int, live: int, expected: int) -> None:
+def test_enough_others_is_one_less_than_the_reachable_quorum(
+    quorum: int, live: int, expected: int
+) -> None:
     """``max(min(quorum, live) − 1, 1)``."""
     assert enough_others(quorum, live) == expected
 
@@ -212,7 +216,7 @@ def test_a_late_report_of_a_repaired_nan_drops_no_sound_steps() -> None:
 
 
 def test_every_round_that_is_asked_for_again_is_published_again() -> None:
-    """Of two that are asked for between two steps, the earlier one last."""
+    """Two rounds are asked for between two steps, and the earlier one is asked for last."""
     bench = Bench(DiLoCo(sync_every=6, fragments=3, in_flight=3))
     bench.steps(6)
     assert [row[0] for row in bench.sent()] == [0, 1, 2]
@@ -237,7 +241,7 @@ def test_leaving_with_nothing_in_flight_is_immediate() -> None:
 
 
 def test_the_loop_knows_when_a_round_is_due() -> None:
-    """Which is next, and in how many seconds as steps come; none while it needs a commit."""
+    """The loop learns the next round and the seconds until it, unless a commit is awaited."""
     bench = Bench(DiLoCo(sync_every=20, fragments=2, in_flight=1))
     for _ in range(4):
         bench.now += 0.5

@@ -19,7 +19,7 @@ from gradientmail.runtime.lanes import Lanes
         pytest.param(-3.0, 0.5, 0.0, id="changes its thread"),
     ],
 )
-def test_the_overhead_of_a_round_of_a_second(cpu, background, lost):
+def test_the_overhead_counts_only_stalls_that_background_work_explains(cpu, background, lost):
     meter = LoopMeter()
     for step in range(6):
         load = meter.mark(step, in_step=0.03 * step, wall=step, cpu=cpu * step)

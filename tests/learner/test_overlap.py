@@ -67,7 +67,7 @@ def test_a_commit_in_time_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> 
     assert bench.learner.rounds_seen == 0
 
 
-def test_none_never_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_overlap_steps_the_learner_never_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(DiLoCo(sync_every=4, fragments=1, in_flight=1))
     waits = Waits(bench, monkeypatch)
     bench.steps(100)

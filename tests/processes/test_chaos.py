@@ -60,7 +60,9 @@ def suffer(folder: Path, store: Store, seed: int, seconds: float) -> None:
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.full_size
-def test_over_a_folder(tmp_path: Path, chaos_seed: int, chaos_seconds: float) -> None:
+def test_a_run_in_a_folder_survives_chaos(
+    tmp_path: Path, chaos_seed: int, chaos_seconds: float
+) -> None:
     suffer(tmp_path, Folder(tmp_path / "run"), chaos_seed, chaos_seconds)
 
 
@@ -68,7 +70,7 @@ def test_over_a_folder(tmp_path: Path, chaos_seed: int, chaos_seconds: float) ->
 @pytest.mark.full_size
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("options", ["thin", "auto", "auto-thin"])
-def test_with_other_options(
+def test_thin_and_adaptive_runs_survive_chaos(
     options: str, tmp_path: Path, chaos_seed: int, chaos_seconds: float
 ) -> None:
     store = Folder(tmp_path / "run")
@@ -82,7 +84,7 @@ def test_with_other_options(
 @pytest.mark.soak
 @pytest.mark.full_size
 @pytest.mark.timeout(900)
-def test_over_seaweedfs(
+def test_a_run_on_seaweedfs_survives_chaos(
     tmp_path: Path, chaos_seed: int, chaos_seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", servers.KEY)

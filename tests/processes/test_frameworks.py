@@ -15,7 +15,7 @@ PATIENCE = 250.0
 
 
 @pytest.mark.full_size
-def test_both_take_part_both_close_rounds_and_end_equal(tmp_path: Path) -> None:
+def test_torch_and_mlx_processes_contribute_close_rounds_and_end_equal(tmp_path: Path) -> None:
     folders = [str(tmp_path / name) for name in RUNS]
     # MLX gets a new interpreter, which has not imported PyTorch.
     with script(NODE, "torch", *folders) as twin:

@@ -8,13 +8,13 @@ from gradientmail.session import host
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine may take longer than 0.8 s for the last words; who hangs sets it again."""
+    """A busy machine may need over 0.8 s to leave. Tests of hanging stores set their own limit."""
     monkeypatch.setattr(host, "ABANDON_SECONDS", 60.0)
 
 
 @pytest.fixture
 def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who closes rounds keeps the role while it lives, however slow the machine is."""
+    """The closer keeps its role while it lives, however slow the machine is."""
     monkeypatch.setattr("gradientmail.timing.waits.takeover", lambda _: 100.0)
 
 

@@ -16,7 +16,7 @@ from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 
 
-def test_align_warns_where_no_run_is(tmp_path, caplog):
+def test_align_warns_if_the_mailbox_holds_no_run(tmp_path, caplog):
     model = {"w": np.zeros(2, np.float32)}
     gm.Session(model, tmp_path / "run", callbacks=()).close()
     gm.align(model, tmp_path / "run")

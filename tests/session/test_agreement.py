@@ -176,7 +176,7 @@ PRECISIONS = [
 @pytest.mark.parametrize("compression", ["off", "zstd"])
 @pytest.mark.parametrize(("delta", "commit"), PRECISIONS)
 @pytest.mark.one_case
-def test_precisions_and_compression(
+def test_sessions_agree_with_every_precision_and_compression(
     delta: str | None, commit: str | None, compression: str
 ) -> None:
     algorithm = gm.DiLoCo(
@@ -234,14 +234,14 @@ def test_a_corrupt_update_falls_back_to_theta() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
-def test_half_precision_models(dtype: torch.dtype) -> None:
+def test_sessions_with_half_precision_models_agree(dtype: torch.dtype) -> None:
     memory = gm.MemoryMailbox()
     models, seen = run_two(lambda: memory, make=lambda seed: net(seed, dtype), rounds=6)
     check_agreement(memory, models, seen)
     assert {p.dtype for model in models for p in model.parameters()} == {dtype}
 
 
-def test_alignment_writes_in_place_and_leaves_everything_else() -> None:
+def test_alignment_writes_parameters_in_place_and_changes_nothing_else() -> None:
     """Storage, ``requires_grad``, gradients, optimizer state, tied and frozen parameters."""
 
     class Tied(torch.nn.Module):
@@ -359,7 +359,9 @@ def mapped(view: memoryview) -> Buffer:
 
 @pytest.mark.parametrize("as_type", [bytes, bytearray, memoryview, mapped])
 @pytest.mark.one_case
-def test_a_mailbox_that_keeps_the_very_buffers(as_type: Callable[[memoryview], Buffer]) -> None:
+def test_a_mailbox_may_keep_the_buffers_that_it_is_given(
+    as_type: Callable[[memoryview], Buffer],
+) -> None:
     box = Keeping(as_type)
     models, seen = run_two(lambda: box, rounds=12)
     check_agreement(box, models, seen)

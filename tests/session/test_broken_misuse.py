@@ -1,4 +1,4 @@
-"""What users do by mistake gets an error that says so, and never a session that stands still."""
+"""Misuse raises an error that names the mistake, and never stalls a session."""
 
 import asyncio
 import os
@@ -30,7 +30,7 @@ def run_until(session: gm.Session, model: torch.nn.Module, rounds: int) -> bool:
     return session.rounds_seen >= rounds
 
 
-def test_a_callback_cannot_close_the_session_and_is_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_callback_that_closes_the_session_gets_an_error(caplog: pytest.LogCaptureFixture) -> None:
     """It runs on the thread that closing waits for."""
     model = net()
     sessions = list[gm.Session]()
@@ -119,7 +119,7 @@ class Ending(gm.MemoryMailbox):
 def test_a_mailbox_that_ends_the_program_does_not_end_the_loop(
     end: type[BaseException], operation: str, in_a_task: bool
 ) -> None:
-    """It failed, and is asked again."""
+    """The call counts as failed, and is repeated."""
     box = Ending(end, operation, in_a_task=in_a_task)
     heard = Events()
     with no_threads_left():
@@ -195,7 +195,7 @@ def test_samples_of_all_steps_together_fit_a_record() -> None:
     assert heard.of(events.SnapshotRejected) == []
 
 
-def test_compression_without_its_extra_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compression_without_its_extra_is_refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that joins would otherwise fail to publish, again and again."""
     options: dict[str, Any] = {"algorithm": ALGORITHM, "mailbox": gm.MemoryMailbox(), **QUICK}
     with gm.Session(net(), callbacks=[], **options):

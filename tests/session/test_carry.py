@@ -53,7 +53,7 @@ def train(carry: float, fragments: int) -> tuple[np.ndarray, list[events.Aligned
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
-def test_alone_with_all_steps_kept_it_is_plain_training(fragments: int) -> None:
+def test_a_lone_node_that_carries_all_steps_over_matches_plain_training(fragments: int) -> None:
     """With plain averages no step is lost, and none counts twice."""
     found, aligned, steps = train(1.0, fragments)
     assert found.tolist() == [steps] * 6
@@ -61,14 +61,14 @@ def test_alone_with_all_steps_kept_it_is_plain_training(fragments: int) -> None:
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
-def test_without_it_the_steps_are_replaced(fragments: int) -> None:
+def test_without_carry_a_commit_replaces_the_late_steps(fragments: int) -> None:
     found, aligned, steps = train(0.0, fragments)
     assert max(found) < steps
     assert sum(event.steps_replaced for event in aligned) > 0
 
 
 @pytest.mark.parametrize("bad", [-0.1, 1.1, "0.5", True, None, float("nan")])
-def test_a_share_is_from_0_to_1(bad: object) -> None:
+def test_the_carried_share_must_be_from_0_to_1(bad: object) -> None:
     with pytest.raises((TypeError, ValueError), match="carry must be"):
         gm.Session(
             {"w": np.zeros(3, np.float32)},

@@ -11,7 +11,9 @@ from gradientmail.syncer import node
 
 
 @pytest.mark.parametrize(("delay", "patience", "told"), [(0.2, 10, 1), (3600, 0.01, 0)])
-def test_a_session_that_closes_at_once(monkeypatch, delay, patience, told):
+def test_a_session_that_closes_at_once_waits_only_briefly_for_cautions(
+    monkeypatch, delay, patience, told
+):
     class Slow(gm.MemoryMailbox):
         async def cautions(self):
             await asyncio.sleep(delay)

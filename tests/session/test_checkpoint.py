@@ -34,7 +34,7 @@ def sgd(model: torch.nn.Module) -> torch.optim.Optimizer:
 
 
 def loaded(state: dict[str, Any]) -> dict[str, Any]:
-    """As it comes back from a file."""
+    """The state after it was saved to a file and loaded again."""
     file = io.BytesIO()
     torch.save(state, file)
     file.seek(0)
@@ -72,7 +72,7 @@ class Late(Keeper):
         self.commits = threading.Event()
 
     async def put_if_absent(self, key: str, data: Any, /) -> bool:
-        """As the store's, in time."""
+        """Stores the object, but holds commits back until they are let through."""
         if key.startswith("rounds/"):
             await asyncio.to_thread(self.commits.wait, 60.0)
         return await super().put_if_absent(key, data)
@@ -138,7 +138,7 @@ def life(
 
 
 @pytest.mark.parametrize("model_first", [True, False])
-def test_a_node_that_comes_back_publishes_what_an_uninterrupted_one_does(
+def test_a_restored_node_publishes_what_an_uninterrupted_one_does(
     model_first: bool,
 ) -> None:
     """No step is lost: the same delta, of the same steps, bit for bit."""
@@ -160,7 +160,7 @@ def test_a_node_that_comes_back_publishes_what_an_uninterrupted_one_does(
     assert whole_end["session"]["fragments"] == state["session"]["fragments"]
 
 
-def test_a_state_is_plain() -> None:
+def test_a_state_holds_only_plain_values_and_tensors() -> None:
     state, _ = life(gm.MemoryMailbox(), range(3))
 
     def check(value: object) -> None:
@@ -180,7 +180,7 @@ def test_a_state_is_plain() -> None:
 
 
 @pytest.mark.parametrize("mixing", [0.0, 0.25])
-def test_what_the_run_committed_meanwhile_is_aligned_with(mixing: float) -> None:
+def test_a_restored_node_aligns_with_the_commits_that_it_missed(mixing: float) -> None:
     """As a live learner does: Θ, or the mix, and the counters that mixing leaves."""
     box = Keeper()
     algorithm = gm.DiLoCo(sync_every=20, fragments=2, in_flight=2, mixing=mixing, sync_warmup=0)
@@ -263,13 +263,13 @@ class Mute(gm.MemoryMailbox):
     mute = True
 
     async def put_if_absent(self, key: str, data: Any, /) -> bool:
-        """As the store's, but for snapshots."""
+        """Stores everything except snapshots."""
         if self.mute and "snapshots/" in key:
             raise gm.MailboxUnavailable("away")
         return await super().put_if_absent(key, data)
 
 
-def test_a_snapshot_that_never_left_is_published_again() -> None:
+def test_a_snapshot_that_was_never_uploaded_is_published_again() -> None:
     """Else the node would wait for ever for the commit of a round that nobody contributes to."""
     box = Mute()
     algorithm = gm.DiLoCo(sync_every=10, fragments=1, in_flight=1)
@@ -281,7 +281,7 @@ def test_a_snapshot_that_never_left_is_published_again() -> None:
     assert seen.of(events.Closed)[0].rounds_seen >= 0
 
 
-def test_under_another_name_what_was_in_flight_is_left_to_the_old_one() -> None:
+def test_a_node_restored_under_another_id_does_not_republish_rounds_in_flight() -> None:
     box = Mute()
     state, _ = life(box, range(12))
     assert state["session"]["in_flight"] == [0]
@@ -318,7 +318,7 @@ def broken(state: dict[str, Any], **changes: Any) -> dict[str, Any]:
     return {**copy.deepcopy(state), **changes}
 
 
-def test_what_is_no_state_of_this_run_is_refused_and_changes_nothing() -> None:
+def test_a_state_that_is_not_of_this_run_is_refused_and_changes_nothing() -> None:
     box = gm.MemoryMailbox()
     model = net(0)
     with gm.Session(model, algorithm=SLOW, mailbox=box, learner_id="a", **QUICK) as session:

@@ -59,7 +59,7 @@ def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
 
 
 @pytest.mark.parametrize("line", [*range(1, 6), 20, *range(58, 400, 57)])
-def test_closing_inside_close(line):
+def test_closing_inside_close_ends_the_session_once_and_cleanly(line):
     model = {"w": np.zeros(2, np.float32)}
     heard = []
     options = {"algorithm": gm.DiLoCo(1, 1, outer_lr=1), "callbacks": [heard.append]}
@@ -95,7 +95,7 @@ def after_three_steps(box, **options):
 
 @pytest.mark.parametrize("saves_first", [False, True])
 @pytest.mark.one_case
-def test_a_state_is_true_or_refused(saves_first):
+def test_a_state_saved_while_closing_is_correct_or_refused(saves_first):
     def handle():
         states.extend([session.state_dict()] if saves_first else [])
         close_unless_allocating(session)

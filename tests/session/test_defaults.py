@@ -71,6 +71,6 @@ def test_older_versions_cannot_read_a_new_rule_as_a_number(options):
         gm.DiLoCo.from_json(row | {"rules": 4})
 
 
-def test_the_published_design_writes_nothing_new():
+def test_the_published_design_stores_none_of_the_later_options():
     row = gm.DiLoCo(momentum_warmup=0).to_json()
     assert (row["outer_momentum"], row.keys() & {"rules", "weights"}) == (0.9, set())

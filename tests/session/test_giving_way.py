@@ -1,4 +1,4 @@
-"""The background leaves ``step`` the cores, and has its memory ready."""
+"""Background work yields the cores to ``step``, and prepares its buffers."""
 
 import threading
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Arguments, mismatches, ``align``, corrupt runs: what a user gets told."""
+"""Joining: the errors for bad arguments, mismatches and corrupt runs, and ``align``."""
 
 import asyncio
 import itertools
@@ -92,7 +92,7 @@ def test_a_mailbox_may_be_given_by_its_address(tmp_path: Path) -> None:
         gm.Session(net(), "ftp://somewhere")
 
 
-def test_who_has_no_options_takes_the_runs(tmp_path: Path) -> None:
+def test_a_session_without_options_takes_those_of_the_run(tmp_path: Path) -> None:
     """Also those of a run that version 0.1.0 made, which has none of the later ones."""
     algorithm = gm.DiLoCo(6, 2, in_flight=1, outer_lr=0.5, momentum_warmup=0, sync_warmup=0)
     with gm.Session(net(), tmp_path, algorithm=algorithm, callbacks=(), **QUICK) as first:
@@ -104,7 +104,7 @@ def test_who_has_no_options_takes_the_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("box", [None, {}, object()])
-def test_a_mailbox_that_is_none(box: Any) -> None:
+def test_an_object_that_is_no_mailbox_is_refused(box: Any) -> None:
     with pytest.raises(TypeError, match="put_if_absent"):
         session(box)
     with pytest.raises(TypeError, match="put_if_absent"):
@@ -144,13 +144,13 @@ def test_a_bad_option_is_named_with_its_value(option: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("samples", [0, -1, -(2**70)])
-def test_samples_that_are_not_positive(samples: int) -> None:
+def test_samples_that_are_not_positive_are_refused(samples: int) -> None:
     with session(MemoryMailbox()) as joined, pytest.raises(ValueError, match="samples"):
         joined.step(samples=samples)
 
 
 @pytest.mark.parametrize("samples", [1.0, "8", None, True, [1], 2.5, torch.tensor(1.5)])
-def test_samples_that_are_no_integer(samples: Any) -> None:
+def test_samples_that_are_no_integer_are_refused(samples: Any) -> None:
     with session(MemoryMailbox()) as joined, pytest.raises(TypeError, match="samples"):
         joined.step(samples=samples)
 
@@ -207,10 +207,10 @@ def test_other_options_are_refused_with_both_values() -> None:
     ],
     ids=["options", "model", "parameters"],
 )
-def test_who_cannot_join_ends_no_session_with_its_id(
+def test_a_failed_join_does_not_end_a_live_session_with_the_same_id(
     changes: dict[str, Any], refused: type[Exception]
 ) -> None:
-    """Neither by a beat, which would end one in another process, nor in this one."""
+    """It writes no beat, which would end a session in another process, and ends none here."""
     box = MemoryMailbox()
     model = net()
     heard = list[Call]()
@@ -237,7 +237,7 @@ def test_who_cannot_join_ends_no_session_with_its_id(
     assert live.rounds_seen >= 3
 
 
-def test_who_fails_while_it_takes_the_lease_leaves_no_beat() -> None:
+def test_a_join_that_fails_while_taking_the_lease_leaves_no_beat() -> None:
     class Failing(WrappedMailbox):
         failed = False
 
@@ -256,7 +256,7 @@ def test_who_fails_while_it_takes_the_lease_leaves_no_beat() -> None:
 
 @pytest.mark.parametrize("how", ["same", "other"])
 def test_a_run_that_has_lost_its_manifest_is_not_created_again(how: str) -> None:
-    """With other options, perhaps, while nodes that still live go on with the old ones."""
+    """The new run might have other options, while live nodes go on with the old ones."""
     box = finished(3)
     asyncio.run(box.delete(["manifest.json"]))
     before = list(asyncio.run(box.list("")))
@@ -271,7 +271,7 @@ def test_a_run_that_has_lost_its_manifest_is_not_created_again(how: str) -> None
     assert list(asyncio.run(box.list(""))) == before
 
 
-def test_what_creators_left_that_died_goes_when_the_run_is_created() -> None:
+def test_creating_a_run_deletes_the_leftovers_of_dead_creators() -> None:
     class Dying(WrappedMailbox):
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
             if call.operation == "put_if_absent" and call.key == "manifest.json":
@@ -329,7 +329,7 @@ def test_align_on_a_finished_run_publishes_nothing() -> None:
         assert equal(again, model)
 
 
-def test_align_on_a_foreign_mailbox() -> None:
+def test_a_foreign_manifest_is_refused_and_other_foreign_files_are_ignored() -> None:
     box = MemoryMailbox()
     asyncio.run(box.put_if_absent("manifest.json", b'{"hello": 1}'))
     with pytest.raises(gm.ProtocolError, match="manifest has no"):
@@ -368,7 +368,7 @@ class Spoiled(WrappedMailbox):
 
 
 @pytest.mark.parametrize("how", ["flipped", "cut", "longer", "empty", "gone"])
-def test_a_corrupt_commit_is_named_and_never_a_group(how: str) -> None:
+def test_a_corrupt_commit_is_named_in_a_plain_error_not_an_exception_group(how: str) -> None:
     box = finished(4)
     last = max(key for key in asyncio.run(box.list("rounds/")))
     key = json.loads(asyncio.run(box.get(last)) or b"")["theta"]["key"]
@@ -382,7 +382,7 @@ def test_a_corrupt_commit_is_named_and_never_a_group(how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["flipped", "cut", "gone"])
-def test_a_corrupt_beginning_is_named_too(how: str) -> None:
+def test_corrupt_initial_parameters_are_named(how: str) -> None:
     box = MemoryMailbox()
     session(box).close()
     key = asyncio.run(box.list("blobs/init/"))[1]
@@ -422,7 +422,7 @@ def test_any_two_old_records_may_be_gone() -> None:
 
 
 @pytest.mark.parametrize("how", ["gone", "empty"])
-def test_one_of_the_last_records_that_is_gone_is_named(how: str) -> None:
+def test_a_missing_recent_record_is_named(how: str) -> None:
     box = finished(9)
     newest = gm.align(net(), mailbox=box)
     key = layout.round_key(newest - 1)
@@ -432,7 +432,7 @@ def test_one_of_the_last_records_that_is_gone_is_named(how: str) -> None:
             call()
 
 
-def test_what_lies_under_a_later_rounds_key_and_is_no_record_holds_nobody_up() -> None:
+def test_garbage_under_a_later_rounds_key_does_not_delay_joining() -> None:
     box = finished(3)
     newest = gm.align(net(), mailbox=box)
     for number in (newest + 5, newest + 6, 10**10 - 1):
@@ -481,7 +481,7 @@ def test_a_session_that_cannot_join_leaves_the_model_alone() -> None:
     assert 5 < at < 50
 
 
-def test_a_corrupt_record_stops_no_node_and_is_told() -> None:
+def test_a_corrupt_record_stops_no_node_and_is_reported() -> None:
     """Training goes on; that no round can be committed is an error event which names the object."""
     box = finished(4)
     heard = Events()
@@ -500,7 +500,7 @@ def test_a_corrupt_record_stops_no_node_and_is_told() -> None:
     assert last in heard.of(gm.events.TaskFailed)[0].error
 
 
-def test_a_store_that_refuses_is_told_at_once_and_once() -> None:
+def test_a_store_that_refuses_is_reported_immediately_and_only_once() -> None:
     class Denied(WrappedMailbox):
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
             raise PermissionError("access denied to this prefix; ask its owner")
@@ -514,7 +514,7 @@ def test_a_store_that_refuses_is_told_at_once_and_once() -> None:
 
 
 def test_a_wrong_address_is_suspected_until_the_store_has_answered() -> None:
-    """It is waited for, as a store that is away; who interrupts that is told of nothing else."""
+    """The node waits as for an outage, and a user who interrupts it gets no other hint."""
 
     class Nowhere(WrappedMailbox):
         calls = 0
@@ -543,7 +543,7 @@ def test_a_wrong_address_is_suspected_until_the_store_has_answered() -> None:
     assert "https://mistyped" in str(told[0])
 
 
-def test_align_tells_of_a_store_that_does_not_answer(caplog: pytest.LogCaptureFixture) -> None:
+def test_align_reports_a_store_that_does_not_answer(caplog: pytest.LogCaptureFixture) -> None:
     class Late(WrappedMailbox):
         calls = 0
 
@@ -560,7 +560,7 @@ def test_align_tells_of_a_store_that_does_not_answer(caplog: pytest.LogCaptureFi
     assert told.endswith("https://mistyped: no such host")
 
 
-def test_a_store_that_has_answered_is_away() -> None:
+def test_a_store_that_fails_after_an_answer_is_reported_as_unavailable() -> None:
     class Stumbling(WrappedMailbox):
         calls = 0
 
@@ -577,7 +577,7 @@ def test_a_store_that_has_answered_is_away() -> None:
     assert str(told).startswith("mailbox ")
 
 
-def test_the_same_id_twice_in_one_process() -> None:
+def test_a_second_session_with_the_same_id_replaces_the_first() -> None:
     box = MemoryMailbox()
     model = net()
     first = session(box, model)

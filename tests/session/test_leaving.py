@@ -225,7 +225,7 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
 def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Longer than the last words may, which are small."""
+    """The fetch outlasts the time limit for a session's last, small writes."""
     slow = False
 
     class Slow(WrappedMailbox):
@@ -321,7 +321,7 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
         assert other.rounds_seen == sent
 
 
-def test_closing_twice_is_no_error_and_going_on_afterwards_is_one() -> None:
+def test_closing_twice_is_allowed_but_using_a_closed_session_is_not() -> None:
     model = net()
     seen = Events()
     session = gm.Session(
@@ -340,7 +340,7 @@ def test_closing_twice_is_no_error_and_going_on_afterwards_is_one() -> None:
 
 
 @pytest.mark.parametrize("kind", [Boom, KeyboardInterrupt, SystemExit])
-def test_an_exception_goes_on_unchanged_and_nothing_is_published(
+def test_an_exception_propagates_unchanged_and_nothing_is_published(
     kind: type[BaseException],
 ) -> None:
     box = gm.MemoryMailbox()
@@ -377,7 +377,7 @@ def test_an_exception_goes_on_unchanged_and_nothing_is_published(
 def test_an_exception_is_not_held_up_by_a_store_that_hangs(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever waited for the store, or as long as a clean exit may, would wait for ever here."""
+    """Waiting for the store, or for as long as a clean exit may, would never end here."""
     monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
     monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", 1000.0)
     box = Hanging(gm.MemoryMailbox(), how)
@@ -398,7 +398,9 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
 
 
 @pytest.mark.parametrize("where", ["body", "close"])
-def test_ctrl_c(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_ends_the_session_though_the_store_hangs(
+    where: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """In the body, and in ``close`` while it waits for a round that does not commit."""
     monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
@@ -551,7 +553,7 @@ def test_without_flush_local_steps_are_dropped() -> None:
         (0, True, 1, False, (0, 2)),
     ],
 )
-def test_training_that_is_in_no_round_is_told(
+def test_training_that_is_in_no_round_draws_a_warning(
     steps: int, moved: bool, rounds: int, flush: bool, told: tuple[int, int] | None
 ) -> None:
     """``step`` was forgotten, or came too seldom; not when there was nothing to lose.
@@ -580,7 +582,7 @@ def test_training_that_is_in_no_round_is_told(
         assert all(torch.equal(committed[name], now) for name, now in parameters(model).items())
 
 
-def test_what_an_earlier_session_has_shared_is_not_called_lost() -> None:
+def test_steps_that_an_earlier_session_shared_are_not_reported_as_lost() -> None:
     box = gm.MemoryMailbox()
     model = net()
     with gm.Session(model, algorithm=ALGORITHM, mailbox=box, **QUICK) as session:
@@ -694,7 +696,7 @@ def test_the_interpreter_exits_without_close(tmp_path: Path) -> None:
         assert [p for p in (tmp_path / how / "leases").rglob("*") if p.is_file()] == []
 
 
-def test_an_interpreter_that_exits_right_after_joining_tells_of_no_failure(tmp_path: Path) -> None:
+def test_an_interpreter_that_exits_right_after_joining_reports_no_failure(tmp_path: Path) -> None:
     script = """
     import atexit, sys, time
     import numpy
@@ -724,7 +726,7 @@ def test_an_interpreter_that_exits_right_after_joining_tells_of_no_failure(tmp_p
     assert "TaskFailed" not in done.stdout
 
 
-def test_works_inside_a_running_event_loop() -> None:
+def test_a_session_works_inside_a_running_event_loop() -> None:
     async def main() -> bool:
         model = net()
         box = gm.MemoryMailbox()
@@ -771,7 +773,7 @@ def test_events_are_logged_by_default(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.usefixtures("threads_joined")
 def test_no_thread_is_left_when_the_block_has_ended(*, fails: bool) -> None:
-    """Not for a moment: who looks at once finds none."""
+    """The threads are gone as soon as the block ends, not a moment later."""
     for name in ("a", "b", "c"):
         model = net()
         mailbox = gm.MemoryMailbox()

@@ -146,7 +146,7 @@ class Round:
 
 
 @pytest.mark.parametrize("committed", [True, False])
-def test_what_was_swept_with_its_round_is_not_called_missing(
+def test_a_delta_swept_with_its_round_is_not_reported_as_missing(
     monkeypatch: pytest.MonkeyPatch, *, committed: bool
 ) -> None:
     """Another node has committed the round meanwhile: nothing is damaged or lost."""
@@ -171,7 +171,9 @@ def test_what_was_swept_with_its_round_is_not_called_missing(
 @pytest.mark.parametrize(
     ("delta_dtype", "why"), [(None, "missing"), (None, "corrupt"), ("F4", "missing")]
 )
-def test_a_third_that_comes_to_nothing_changes_nothing(delta_dtype: str | None, why: str) -> None:
+def test_a_rejected_third_contribution_does_not_change_the_merge(
+    delta_dtype: str | None, why: str
+) -> None:
     """Two contributions give the same whether another one was rejected or not."""
 
     async def main() -> None:
@@ -191,7 +193,7 @@ def test_a_third_that_comes_to_nothing_changes_nothing(delta_dtype: str | None, 
 
 @pytest.mark.parametrize("how", ["with", "exception", "close"])
 @pytest.mark.usefixtures("threads_joined")
-def test_a_session_that_has_ended_holds_no_buffer_though_its_name_lives(
+def test_a_closed_session_holds_no_buffer_though_it_is_still_referenced(
     how: str, tmp_path: Path
 ) -> None:
     """The name of a session outlives its ``with`` block, in a script for as long as that runs."""
@@ -257,7 +259,7 @@ class Lending(WrappedMailbox):
 def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
     delta_dtype: str | None, merge: gm.Rda | gm.WeightedMean, tmp_path, monkeypatch
 ) -> None:
-    """Nor with cycles that wait for the garbage collector: it does not come."""
+    """The garbage collector is off, so reference cycles would count too."""
     monkeypatch.setattr("gradientmail.syncer.scratch.budget.HELD_BYTES", 0)
 
     async def peak(contributions: int) -> int:
@@ -287,7 +289,7 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
 
 
 @pytest.mark.usefixtures("threads_joined")
-def test_what_the_cancelled_publisher_has_held_is_released(monkeypatch) -> None:
+def test_a_cancelled_publisher_releases_its_payload(monkeypatch) -> None:
     class Held:
         """Stands for the payload in the frame of the cancelled call."""
 

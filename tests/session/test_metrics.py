@@ -44,7 +44,7 @@ def test_the_mean_since_the_last_snapshot_is_in_the_round() -> None:
         int,
     ],
 )
-def test_any_kind_of_number(as_number: Any) -> None:
+def test_a_metric_may_be_any_kind_of_number(as_number: Any) -> None:
     found = run(lambda step: {"loss": as_number(float(step))}, steps=8)
     assert [r["participants"][0]["metrics"] for r in found] == [[["loss", 1.5]], [["loss", 5.5]]]
 
@@ -60,12 +60,12 @@ def test_names_that_vary_by_step_are_refused_before_a_snapshot_has_too_many() ->
         run(lambda step: {"metrics": {f"{step} {i}": 1 for i in range(40)}}, steps=4)
 
 
-def test_a_loss_of_nan_is_told_as_none() -> None:
+def test_a_loss_of_nan_is_recorded_as_none() -> None:
     (record,) = run(lambda _: {"loss": math.nan}, steps=4)
     assert record["participants"][0]["metrics"] == [["loss", None]]
 
 
-def test_without_numbers_the_records_are_as_they_were() -> None:
+def test_records_have_no_metrics_if_step_gets_none() -> None:
     (record,) = run(lambda _: {}, steps=4)
     assert "metrics" not in record["participants"][0]
 
@@ -95,7 +95,7 @@ def test_a_loss_keeps_no_graph() -> None:
         ({"metrics": {str(i): 1 for i in range(64)}}, "fewer than 64"),
     ],
 )
-def test_what_is_no_number_is_refused_at_once(numbers: dict[str, Any], what: str) -> None:
+def test_a_metric_that_is_no_number_is_refused_at_once(numbers: dict[str, Any], what: str) -> None:
     with (
         gm.Session(
             net(), algorithm=gm.DiLoCo(100, 1), mailbox=gm.MemoryMailbox(), callbacks=()

@@ -61,10 +61,10 @@ def test_a_new_session_on_the_model_closes_the_old_one() -> None:
             first.close()
 
 
-def test_a_step_that_copies_while_another_thread_takes_the_model_over_ends_as_ever(
+def test_a_copying_step_finishes_when_another_thread_takes_the_model_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What it still needs is not let go under its hands."""
+    """The buffers that the step still uses are not released meanwhile."""
     box = gm.MemoryMailbox()
     model = net()
     later = list[gm.Session]()
@@ -256,7 +256,7 @@ def test_ctrl_c_at_every_line_of_step_leaves_a_session_that_trains_on(
     assert joined.rounds_seen == max(published)
 
 
-def test_ctrl_c_in_the_loop_and_the_loop_run_again() -> None:
+def test_a_loop_can_be_run_again_after_ctrl_c() -> None:
     model = net()
     joined = session(gm.MemoryMailbox(), model)
     for _ in range(3):
@@ -273,7 +273,7 @@ def interrupted_cell(joined: gm.Session, model: torch.nn.Module) -> None:
     raise KeyboardInterrupt
 
 
-def test_cells_inside_a_running_loop_across_awaits() -> None:
+def test_a_session_lives_across_cells_that_await_in_a_running_loop() -> None:
     """Each cell is a task of the notebook's loop; the session lives between them."""
 
     async def notebook() -> int:

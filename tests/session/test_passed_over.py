@@ -57,7 +57,7 @@ def wait(sessions: tuple[gm.Session, ...], number: int) -> None:
         time.sleep(0.01)
 
 
-def test_a_commit_that_is_there_is_not_dropped_for_one_that_cannot_be_read() -> None:
+def test_a_fetched_commit_is_not_dropped_for_an_unreadable_one() -> None:
     algorithm = gm.DiLoCo(sync_every=4, fragments=1, in_flight=1, outer_lr=1.0, outer_momentum=0.0)
     with two_sessions(1, algorithm) as (a, b, model, other):
         for number in range(2):

@@ -1,4 +1,4 @@
-"""Work beside the training that fails, for want of memory say: no snapshot may be made of ruins."""
+"""When background work fails, say for lack of memory, no half-made delta is published."""
 
 import contextlib
 import traceback
@@ -94,7 +94,7 @@ def test_a_delta_that_fails_while_a_session_leaves_is_in_its_last_rounds(
 
 
 @pytest.mark.parametrize("turn", range(2 * ROUNDS))
-def test_a_snapshot_that_is_posted_twice_is_not_made_of_ruins(
+def test_a_snapshot_posted_twice_is_not_built_from_a_half_overwritten_buffer(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C right after it was posted, and then its delta fails halfway."""

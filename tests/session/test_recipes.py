@@ -180,7 +180,7 @@ def compare(expected: list[list[Values]]) -> Callable[[int, int, Values], None]:
     return check
 
 
-def test_standard_diloco() -> None:
+def test_standard_diloco_matches_a_plain_implementation() -> None:
     algorithm = gm.DiLoCo(
         sync_every=5,
         fragments=1,
@@ -199,7 +199,7 @@ def test_standard_diloco() -> None:
     run_with_sessions(algorithm, 30, compare(expected))
 
 
-def test_local_sgd() -> None:
+def test_local_sgd_matches_a_plain_implementation() -> None:
     algorithm = gm.DiLoCo(
         sync_every=4,
         fragments=1,
@@ -218,7 +218,7 @@ def test_local_sgd() -> None:
 
 @pytest.mark.parametrize(("mixing", "carry"), [(0.0, 0.0), (0.5, 0.0), (0.0, 0.5), (0.0, 1.0)])
 @pytest.mark.one_case
-def test_streaming_diloco(mixing: float, carry: float) -> None:
+def test_streaming_diloco_matches_a_plain_implementation(mixing: float, carry: float) -> None:
     """Fragments in strides of the depth, and an outer step that overlaps with training."""
     algorithm = gm.DiLoCo(
         sync_every=6,

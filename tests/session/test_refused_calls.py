@@ -1,4 +1,4 @@
-"""Calls that a store refuses: what was to be sent is let go at once, without the collector.
+"""The payload of a refused call is released at once, without garbage collection.
 
 Training loops that turn it off would run out of memory, and views that it finds are not safe from
 it: Python 3.12 may crash where it clears one that is still exported.
@@ -108,7 +108,7 @@ def test_refused_calls_hold_no_memory(operation: str, refusal: str) -> None:
 
 
 class Refused(Exception):
-    """Unlike those of the interpreter one that can be referred to weakly."""
+    """An error that can be referred to weakly, unlike the built-in ones."""
 
 
 async def fails() -> None:
@@ -126,8 +126,8 @@ async def fails() -> None:
     ],
     ids=["uncancelled", "all_ended", "side_by_side"],
 )
-def test_an_error_does_not_hold_itself(call: Callable[[], Awaitable[object]]) -> None:
-    """By way of the frames in its traceback, and with them whatever was to be sent."""
+def test_an_error_is_in_no_reference_cycle(call: Callable[[], Awaitable[object]]) -> None:
+    """A cycle through its traceback's frames would keep the payload alive."""
 
     async def main() -> None:
         found: list[weakref.ref[Refused]] = []

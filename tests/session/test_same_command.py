@@ -1,4 +1,4 @@
-"""One script on every machine, and once more: its seed, the run's length, and what it is told."""
+"""The same script on every machine and after a restart: its seed, length and warnings."""
 
 from pathlib import Path
 

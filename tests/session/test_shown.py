@@ -35,7 +35,7 @@ def train(session):
 
 
 @pytest.mark.usefixtures("untouched")
-def test_a_healthy_node_says_a_few_lines(tmp_path, capsys, monkeypatch):
+def test_a_healthy_node_prints_only_a_few_lines(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 1000.0)
     with node(tmp_path, "b", callbacks=()), node(tmp_path) as session:
         train(session)
@@ -50,7 +50,7 @@ def test_a_healthy_node_says_a_few_lines(tmp_path, capsys, monkeypatch):
 
 @pytest.mark.usefixtures("untouched")
 @pytest.mark.parametrize("setup", ["handler", "level", "callbacks"])
-def test_a_program_that_has_chosen_gets_no_lines(setup, capsys, monkeypatch):
+def test_a_program_that_has_set_up_its_own_reporting_gets_no_lines(setup, capsys, monkeypatch):
     if setup == "handler":
         monkeypatch.setattr(LOGGER, "handlers", [logging.NullHandler()])
     elif setup == "level":

@@ -135,14 +135,14 @@ class Threads:
         return self.brought[-1]
 
     def apply(self, staged: Mapping[str, Any], *, mixing: float = 0.0) -> None:
-        """As everywhere."""
+        """Does what every backend does."""
         self.applied.append(staged)
         self._apply(staged, mixing=mixing)
 
     def carry_over(
         self, staged: Mapping[str, Any], origin: Mapping[str, Any], share: float
     ) -> bool:
-        """As everywhere."""
+        """Does what every backend does."""
         self.applied += [staged, origin]
         return self._carry_over(staged, origin, share)
 

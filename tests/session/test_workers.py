@@ -42,7 +42,7 @@ def in_a_child(work: Callable[[], object]) -> str:
     return "hangs"
 
 
-def test_a_fork_waits_for_whoever_is_in_the_pool() -> None:
+def test_a_fork_waits_for_a_thread_that_holds_the_pools_lock() -> None:
     """A thread is inside ``take`` when another one forks; the child takes from the same pool."""
     inside = threading.Event()
 
@@ -60,7 +60,7 @@ def test_a_fork_waits_for_whoever_is_in_the_pool() -> None:
     assert pool.take(300).nbytes == 300
 
 
-def test_a_fork_waits_for_whoever_is_in_the_mailbox() -> None:
+def test_a_fork_waits_for_a_thread_that_holds_the_mailboxs_lock() -> None:
     box = gm.MemoryMailbox()
     box._lock.acquire()
     threading.Timer(0.2, box._lock.release).start()
@@ -127,7 +127,7 @@ class Shards(Dataset[torch.Tensor]):
         return torch.full((4,), float(index))
 
 
-def test_workers_by_fork_beside_a_session_that_exchanges_at_every_step(tmp_path: Any) -> None:
+def test_forked_workers_run_beside_a_session_that_exchanges_at_every_step(tmp_path: Any) -> None:
     box = gm.FilesystemMailbox(tmp_path)
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -143,7 +143,7 @@ def test_workers_by_fork_beside_a_session_that_exchanges_at_every_step(tmp_path:
     assert session.rounds_seen >= 0
 
 
-def test_workers_by_spawn_beside_a_session() -> None:
+def test_spawned_workers_run_beside_a_session() -> None:
     model = net()
     box = gm.MemoryMailbox()
     data = TensorDataset(torch.arange(8.0))

@@ -62,7 +62,7 @@ def test_a_signalled_worker_ends_with_its_parent(tmp_path):
         assert job.communicate(timeout=PATIENCE)[0] == b""  # the worker holds this pipe too
 
 
-def test_nohup_holds_and_later_workers_are_left_alone():
+def test_nohup_stays_in_effect_and_later_workers_are_left_alone():
     code = """
 import multiprocessing, signal, warnings, numpy, gradientmail as gm
 warnings.simplefilter("ignore")

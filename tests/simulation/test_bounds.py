@@ -53,6 +53,6 @@ def test_leases_are_bounded_however_many_learners_die() -> None:
 
 @pytest.mark.parametrize("seed", [0, 3])
 @pytest.mark.full_size
-def test_who_wakes_when_its_lease_is_swept_does_no_harm(seed: int) -> None:
+def test_a_node_that_wakes_after_its_lease_was_swept_does_no_harm(seed: int) -> None:
     """Hours in which learners with ids of their own die, and one sleeps for more than an hour."""
     assert simulate(long_plan(seed)).violations == ()

@@ -54,7 +54,7 @@ PLANS = list(dict.fromkeys(breakage.plan for breakage in BREAKAGES))
 
 @pytest.mark.parametrize("plan", PLANS, ids=[str(number) for number in range(len(PLANS))])
 @pytest.mark.one_case
-def test_unbroken_it_holds_under_the_same_plans(plan: Plan) -> None:
+def test_the_unbroken_protocol_holds_under_the_same_plans(plan: Plan) -> None:
     assert simulate(plan).violations == ()
 
 

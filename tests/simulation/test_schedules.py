@@ -102,7 +102,7 @@ def violations_of_strikes(
 @pytest.mark.parametrize("how", CALL_STRIKES)
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
-def test_every_single_fault_of_a_short_run(
+def test_invariants_hold_under_every_single_fault_of_a_short_run(
     struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
     """Each call of each node: lost before or after it acts, a crash, a node that wakes up late.
@@ -169,7 +169,7 @@ strikes = st.builds(
     formats=None,
 )
 @pytest.mark.full_size
-def test_schedules_that_shrink(
+def test_invariants_hold_under_schedules_that_hypothesis_draws(
     algorithm: DiLoCo,
     link: Connection,
     rates: tuple[float, float],
@@ -279,7 +279,9 @@ def test_a_failing_seed_is_one_line_to_run_again(monkeypatch: pytest.MonkeyPatch
     assert "1 schedules failed" in said[-1]
 
 
-def test_without_zstandard_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_zstandard_is_reported_with_what_to_install(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(sys.modules, "zstandard", None)
     with pytest.raises(MissingExtra, match=r"pip install zstandard"):
         main(["--count", "1"])
@@ -288,7 +290,7 @@ def test_without_zstandard_it_says_what_to_install(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     "seed", [2099, 20060, 30036, 30506, 51024, 51234, 52345, 103117, 109055, 304753, 308786, 408719]
 )
-def test_seeds_that_failed_once(seed: int) -> None:
+def test_seeds_that_once_failed_now_pass(seed: int) -> None:
     """30036: two closers made the same bytes of different snapshots, and one told of its own.
 
     408719: a process that was cut off outlived one that left cleanly, and ended the one after it.

@@ -1,4 +1,4 @@
-"""A writer that puts whatever it likes under every prefix of a run, again and again."""
+"""A writer that keeps putting garbage under every prefix of a run."""
 
 import asyncio
 import itertools
@@ -57,7 +57,7 @@ NAMES = (
 
 
 def committed(archive: Archive) -> int:
-    """How many rounds are committed: what else lies there does not count."""
+    """The number of committed rounds. Other objects under ``rounds/`` do not count."""
     return next(r for r in itertools.count() if f"rounds/{r:010d}.json" not in archive._objects)
 
 
@@ -93,7 +93,7 @@ class Garbage:
             await self._well_formed()
 
     def body(self) -> bytes:
-        """Anything."""
+        """A random body: any bytes, or a record with something wrong in it."""
         draw = self.random.random()
         if draw < 0.5:
             return self.random.choice(BODIES)

@@ -1,4 +1,4 @@
-"""What every history of a run must be, checked with arithmetic of its own (NumPy, float64)."""
+"""Checks a run's history with independent arithmetic (NumPy, float64)."""
 
 import hashlib
 import json
@@ -27,7 +27,7 @@ def records(archive: Archive) -> list[dict[str, Any]]:
 
 
 def manifest(archive: Archive) -> dict[str, Any]:
-    """The run."""
+    """The run's manifest."""
     found: dict[str, Any] = json.loads(archive.ever["manifest.json"][0])
     return found
 
@@ -216,7 +216,7 @@ def check_settled(archive: Archive, node: SimulatedNode) -> None:
 
 
 async def check_tidy(world: World) -> None:
-    """One that closes 4·P rounds and more after everything finds all that crashes left behind."""
+    """A node that closes 4·P more rounds must sweep everything that crashes left behind."""
     goal = world.archive.rounds() + 4 * len(manifest(world.archive)["plan"]) + 1
     node = world.node("tidy", step_seconds=0.25, lease_every=1.0, lease_timeout=3.0)
     await node.join()

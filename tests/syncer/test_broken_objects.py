@@ -22,10 +22,10 @@ ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 
 
 @pytest.mark.parametrize("damage", ["missing", "corrupt", "stale"])
-def test_a_learner_replaces_a_snapshot_of_its_former_life_that_cannot_be_merged(
+def test_a_restarted_learner_replaces_its_old_snapshot_that_cannot_be_merged(
     damage: str,
 ) -> None:
-    """Else nobody ever contributes to the round, and the run of one node stands still."""
+    """Otherwise nobody contributes to the round, and a run of one node stands still."""
 
     async def main() -> None:
         world = World(ALGORITHM)
@@ -118,7 +118,7 @@ class Damaging(WrappedMailbox):
 
 
 class Losing(Damaging):
-    """They are gone."""
+    """The payloads of that round are missing instead."""
 
     @override
     def instead(self, answer: bytes) -> None:
@@ -156,7 +156,7 @@ def test_a_commit_that_nobody_can_read_costs_rounds_and_not_the_run(
     run_virtual(main, limit_seconds=900)
 
 
-def test_times_at_the_end_of_the_range_do_not_stop_the_closer() -> None:
+def test_huge_times_in_snapshots_do_not_stop_the_closer() -> None:
     """Their sum is infinite, and no record can hold that."""
 
     async def main() -> None:
@@ -189,7 +189,7 @@ class FailingOnce(WrappedMailbox):
 
 
 def test_a_renewal_that_fails_once_is_repeated_in_time() -> None:
-    """Not one beat later: the others would take a node for dead that trains on."""
+    """If it waited for the next beat, the others would take the training node for dead."""
 
     async def main() -> None:
         world = World(ALGORITHM)

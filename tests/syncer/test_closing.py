@@ -37,7 +37,9 @@ from gradientmail.testing.world import SimulatedNode, train_together
         (3, 2, False, True),
     ],
 )
-def test_may_close(accepted: int, quorum: int, everyone: bool, expected: bool) -> None:
+def test_may_close_decides_as_the_table_says(
+    accepted: int, quorum: int, everyone: bool, expected: bool
+) -> None:
     assert may_close(accepted, quorum, everyone=everyone) is expected
 
 
@@ -47,7 +49,7 @@ ALONE = DiLoCo(sync_every=6, fragments=2, in_flight=2, quorum_size=1)
 
 
 def test_hand_written_snapshots_are_judged_by_the_rules() -> None:
-    """One for each reason, one good, in a round whose only live learner is another."""
+    """One bad snapshot for each reason to reject it, and a good one, beside one live learner."""
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=6, fragments=2, in_flight=2, quorum_size=2))
@@ -225,7 +227,7 @@ def test_a_crashed_learner_is_waited_for_until_its_lease_is_stale() -> None:
 @pytest.mark.parametrize("overlap_steps", [None, 0])
 @pytest.mark.parametrize(("sync_every", "fragments"), [(20, 1), (40, 2), (100, 4)])
 @pytest.mark.one_case
-def test_who_begins_within_a_poll_is_in_every_round(
+def test_a_learner_that_starts_within_a_poll_is_in_every_round(
     sync_every: int, fragments: int, overlap_steps: int | None, pace: float, late: float
 ) -> None:
     """A run of ten rounds loses nothing: also while its timing is not known yet."""
@@ -280,7 +282,7 @@ def test_a_learner_within_the_grace_is_counted_and_ends_it_early() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
-def test_a_snapshot_after_the_close_is_not_counted_and_does_not_stay() -> None:
+def test_a_snapshot_after_the_close_is_ignored_and_deleted() -> None:
     async def main() -> None:
         world = World(ALONE)
         node = world.node("a")
@@ -298,7 +300,7 @@ def test_a_snapshot_after_the_close_is_not_counted_and_does_not_stay() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_the_record_says_when_and_what() -> None:
+def test_a_round_record_has_its_step_fragment_and_version() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=7, fragments=3, in_flight=2))
         node = world.node("a")
@@ -321,7 +323,7 @@ def test_the_record_says_when_and_what() -> None:
 
 @pytest.mark.parametrize("cut_at", [None, 30.9], ids=["first round", "later"])
 @pytest.mark.full_size
-def test_one_slow_round_leaves_nobody_out_of_those_after_it(cut_at: float | None) -> None:
+def test_one_slow_round_excludes_no_learner_from_later_rounds(cut_at: float | None) -> None:
     """The average of the time to a quorum says for dozens of rounds that it is long.
 
     20 s before the first step, as imports and compiling take; or the store stands still for 20 s.

@@ -1,6 +1,6 @@
-"""No payload is copied on its way: by addresses, from the model's snapshot to the next model.
+"""No payload is copied between snapshot and load, as memory addresses show.
 
-What was freed may lie again where something else does, so all that is compared is kept.
+Freed addresses are reused, so the tests keep every buffer that they compare.
 """
 
 import asyncio
@@ -29,13 +29,13 @@ ROUNDS = 6
 
 
 def place(memory: Buffer) -> range:
-    """The addresses of its bytes."""
+    """The memory addresses of a buffer's bytes."""
     found = np.frombuffer(memory, np.uint8)
     return range(found.ctypes.data, found.ctypes.data + found.nbytes)
 
 
 def lie_in(arrays: Mapping[str, torch.Tensor], memory: range) -> bool:
-    """Whether all of them lie there."""
+    """Whether all the arrays lie within those addresses."""
     ends = [(x.ctypes.data, x.ctypes.data + x.nbytes) for x in map(np.asarray, arrays.values())]
     return all(memory.start <= start < stop <= memory.stop for start, stop in ends)
 
@@ -65,7 +65,7 @@ class Places(WrappedMailbox):
 
 
 def train(world: World, see: Callable[[SimulatedNode], object] = id) -> tuple[Places, Places]:
-    """What one that closes all rounds has stored and got, and one that only takes part.
+    """The buffers that a closer and a follower have stored and fetched.
 
     ``see`` is shown each of them after every step.
     """
@@ -93,7 +93,7 @@ def train(world: World, see: Callable[[SimulatedNode], object] = id) -> tuple[Pl
 
 @pytest.mark.parametrize("mixing", [0.0, 0.25])
 @pytest.mark.parametrize("dtype", [None, "BF16", "F4"])
-def test_what_is_stored_lies_where_it_was_made(
+def test_payloads_are_uploaded_without_a_copy(
     monkeypatch: pytest.MonkeyPatch, dtype: str | None, mixing: float
 ) -> None:
     """A delta where it was encoded; a commit where the outer step wrote it.
@@ -135,13 +135,15 @@ def test_what_is_stored_lies_where_it_was_made(
 
 
 def payloads(found: Mapping[str, range], kind: str) -> list[range]:
-    """Where those of one kind lie."""
+    """The addresses of the payloads of one kind."""
     blobs = ((layout.parse_blob_key(key), where) for key, where in found.items())
     return [where for blob, where in blobs if blob is not None and blob.kind == kind]
 
 
-def test_what_the_store_gave_is_what_is_merged_and_held(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A contribution lies there; so do the parameters, which a snapshot is subtracted from."""
+def test_downloaded_payloads_are_merged_and_held_without_a_copy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Contributions stay in the downloaded buffers, and so do the anchors' parameters."""
     merged = list[Mapping[str, torch.Tensor]]()
     held = dict[str, Mapping[str, torch.Tensor]]()
     read = Encoded.whole

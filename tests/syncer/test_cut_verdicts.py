@@ -86,7 +86,7 @@ models = pytest.mark.parametrize("dense", [1, 4], ids=["nearly all table", "with
 @data
 @models
 @pytest.mark.pairwise
-def test_healthy_nodes_count_in_full_and_go_as_far(nodes, own_rows, dense):
+def test_healthy_nodes_count_in_full_and_move_as_far_as_in_an_uncut_run(nodes, own_rows, dense):
     case = {"seed": nodes, "nodes": nodes, "own_rows": own_rows, "dense": dense}
     cut = train(cut=True, **case)
     uncut = train(cut=False, **case)
@@ -117,7 +117,7 @@ def test_a_sick_node_is_left_out_and_no_other(nodes, own_rows, dense, sick_from)
 
 
 @pytest.mark.parametrize("rms", [False, True])
-def test_a_clipped_slice_counts_like_a_delta_that_was_that_short(rms):
+def test_a_clipped_slice_counts_like_a_delta_of_the_clipped_length(rms):
     backend = NumpyBackend()
     spec = slice_of(TensorSpec("table", "F32", (8, 4)), 0, 2)
 

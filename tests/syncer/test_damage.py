@@ -78,7 +78,7 @@ class Behind(WrappedMailbox):
         return await act()
 
 
-def test_what_was_swept_because_the_run_went_on_is_not_taken_for_damage() -> None:
+def test_swept_payloads_of_old_commits_are_not_taken_for_damage() -> None:
     """A node that takes over while it is behind finds no payloads of old commits."""
 
     async def main() -> None:
@@ -104,7 +104,7 @@ def test_what_was_swept_because_the_run_went_on_is_not_taken_for_damage() -> Non
 
 @pytest.mark.parametrize("what", ["record", "theta"])
 @pytest.mark.parametrize("back", [0, 1])
-def test_going_back_as_the_page_says(what: str, back: int) -> None:
+def test_a_damaged_run_can_be_rolled_back_as_the_manual_says(what: str, back: int) -> None:
     """docs/troubleshooting.md: delete the damaged round's record and every later one.
 
     And the snapshots: one of an open round was made from the version that is taken back.
@@ -167,9 +167,7 @@ class DamagedOnce(WrappedMailbox):
 
 @pytest.mark.parametrize("away_seconds", [2.6, 3.2])
 @pytest.mark.one_case
-def test_one_damaged_read_lets_no_later_commit_pass_the_one_before_it(
-    away_seconds: float, sized
-) -> None:
+def test_commits_are_loaded_in_order_despite_one_damaged_read(away_seconds: float, sized) -> None:
     """The learner would publish from the version before it, and that would be stale."""
 
     async def main() -> None:

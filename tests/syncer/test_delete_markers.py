@@ -42,7 +42,7 @@ async def train_to(archive, node, rounds):
 
 
 @pytest.mark.full_size
-def test_rounds_walk_over_no_more_markers_as_the_run_grows():
+def test_a_round_lists_no_more_delete_markers_as_the_run_grows():
     async def main():
         archive, node = await lone_node(1e-3)
         walked = []
@@ -79,7 +79,7 @@ def test_recent_leftovers_are_swept_soon_and_old_ones_at_a_takeover():
     run_virtual(main, limit_seconds=5000)
 
 
-def test_looking_for_damage_walks_over_no_old_markers():
+def test_looking_for_damage_lists_no_old_delete_markers():
     async def main():
         archive, node = await lone_node(0.0)
         await train_to(archive, node, 50)

@@ -1,4 +1,4 @@
-"""A round that is about to close without a learner is due at once, and is told in time."""
+"""A learner publishes at once when a round is about to close without it."""
 
 import asyncio
 import json
@@ -13,8 +13,8 @@ from gradientmail.testing.virtual_time import run_virtual
 
 @pytest.mark.parametrize("closer", ["a", "b"])
 @pytest.mark.parametrize("gap", [10, 100, 2000])
-def test_who_became_slow_publishes_when_the_others_have(closer: str, gap: int) -> None:
-    """Its steps came fast when it was told when its round is due, and the other waits for it."""
+def test_a_learner_that_became_slow_publishes_once_the_others_have(closer: str, gap: int) -> None:
+    """Its round's due step was computed while it was fast, and the other learner now waits."""
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=2 * gap, fragments=2, quorum_size=2))
@@ -40,8 +40,8 @@ def test_who_became_slow_publishes_when_the_others_have(closer: str, gap: int) -
 
 @pytest.mark.parametrize("quorum", [3, 8])
 @pytest.mark.parametrize("how", ["leaves", "is killed"])
-def test_who_is_slow_publishes_when_those_who_are_left_have(how: str, quorum: int) -> None:
-    """Of three one has; when another goes, that one is enough."""
+def test_a_slow_learner_publishes_once_the_remaining_learners_have(how: str, quorum: int) -> None:
+    """One of three learners has published. When a second leaves, that snapshot is enough."""
 
     async def main() -> None:
         world = World(DiLoCo(sync_every=2000, fragments=2, quorum_size=quorum))
@@ -69,7 +69,7 @@ def test_who_is_slow_publishes_when_those_who_are_left_have(how: str, quorum: in
 
 @pytest.mark.parametrize("in_flight", [1, 2])
 @pytest.mark.one_case
-def test_a_round_whose_snapshots_wait_is_published_by_the_step_that_makes_it_next(
+def test_a_slow_learner_publishes_an_awaited_round_as_soon_as_it_is_next(
     in_flight: int, sized
 ) -> None:
     """The commit on its way to a slow learner tells which round is next, before it is taken in."""

@@ -43,7 +43,7 @@ async def whole_life(node: SimulatedNode, steps: int) -> None:
 
 
 @pytest.mark.parametrize("quorum_size", [1, 2])
-def test_one_that_comes_late_is_in_the_rounds_that_follow(quorum_size: int) -> None:
+def test_a_late_learner_is_in_the_rounds_that_follow(quorum_size: int) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=8, fragments=2, quorum_size=quorum_size))
         early = world.node("early", connection=LINK)
@@ -71,7 +71,7 @@ def test_one_that_comes_late_is_in_the_rounds_that_follow(quorum_size: int) -> N
 @pytest.mark.parametrize("quorum_size", [1, 2])
 @pytest.mark.parametrize("how", ["leaves", "dies"])
 @pytest.mark.one_case
-def test_after_one_has_gone_the_other_goes_on_alone(how: str, quorum_size: int) -> None:
+def test_a_learner_goes_on_alone_after_the_other_has_gone(how: str, quorum_size: int) -> None:
     """Fewer live than the quorum: rounds close with all there are."""
 
     async def main() -> None:
@@ -136,7 +136,7 @@ def test_a_slow_learner_is_in_the_rounds_with_the_steps_that_it_made(
     run_virtual(main, limit_seconds=6000)
 
 
-def test_ten_times_slower_than_the_rest_of_many_is_not_left_out() -> None:
+def test_a_learner_ten_times_slower_than_many_others_is_not_left_out() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=20, fragments=2))
         nodes = [world.node(f"n{i}", connection=LINK) for i in range(4)]
@@ -150,7 +150,7 @@ def test_ten_times_slower_than_the_rest_of_many_is_not_left_out() -> None:
     run_virtual(main, limit_seconds=6000)
 
 
-def test_alone_it_closes_its_own_rounds_and_nobody_is_missed() -> None:
+def test_a_lone_learner_closes_its_own_rounds_and_misses_nobody() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=8, fragments=2, quorum_size=3))
         node = world.node("alone", connection=LINK)
@@ -166,7 +166,7 @@ def test_alone_it_closes_its_own_rounds_and_nobody_is_missed() -> None:
     run_virtual(main, limit_seconds=2000)
 
 
-def test_the_leases_of_machines_that_were_taken_away_are_told_of_once() -> None:
+def test_leftover_leases_of_removed_machines_are_reported_once() -> None:
     """They count for nothing until they are renewed, and nobody is warned of them."""
 
     async def main() -> None:

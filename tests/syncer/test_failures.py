@@ -1,4 +1,4 @@
-"""What fails again and again: seldom tried, seldom told, and gone on with once it works."""
+"""Work that keeps failing is retried and reported seldom, and resumes once it can."""
 
 import asyncio
 import errno
@@ -22,7 +22,7 @@ from gradientmail.testing.virtual_time import run_virtual
 FULL = OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_the_same_failure_is_told_the_first_second_fourth_time() -> None:
+def test_a_repeated_failure_is_reported_at_doubling_intervals() -> None:
     told: list[Event] = []
     failures = Failures(told.append)
     for number in range(200):
@@ -36,7 +36,7 @@ def test_the_same_failure_is_told_the_first_second_fourth_time() -> None:
     )
 
 
-def test_another_failure_is_told_at_once_and_success_begins_again() -> None:
+def test_a_new_failure_is_reported_at_once_and_success_resets_the_count() -> None:
     told: list[Event] = []
     failures = Failures(told.append)
     for error in (FULL, FULL, FULL, MailboxRefused("not yours"), MemoryError()):
@@ -105,7 +105,7 @@ def test_a_full_disk_fills_no_log_and_the_run_goes_on_when_there_is_space() -> N
     run_virtual(main, limit_seconds=5000)
 
 
-def test_who_cannot_delete_its_lease_says_what_becomes_of_it() -> None:
+def test_a_node_that_cannot_delete_its_lease_reports_the_consequence() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=6, fragments=2))
         node = world.node("a")

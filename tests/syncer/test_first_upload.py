@@ -17,7 +17,7 @@ SECONDS = 10
 
 
 def join(*, differing=0, speed=1.0, dies_at=None, compressed=False):
-    """When two nodes have joined, in uploads of one fragment of the eight."""
+    """How long two nodes take to join, in units of one fragment's upload. There are eight."""
     world = World(DiLoCo(8, 8))
     values = np.random.default_rng(0).random((8, SIZE), np.float32)
 
@@ -62,5 +62,5 @@ def join(*, differing=0, speed=1.0, dies_at=None, compressed=False):
     ],
     ids=str,
 )
-def test_the_other_node_helps_as_far_as_it_can(case, uploads):
+def test_a_second_node_shortens_the_first_upload_where_it_can(case, uploads):
     assert join(**case) == uploads

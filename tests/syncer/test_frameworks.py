@@ -116,7 +116,7 @@ def participants(archive: Archive, number: int) -> list[str]:
     ],
 )
 @pytest.mark.one_case
-def test_both_take_part_both_close_rounds_and_all_end_equal(
+def test_nodes_of_two_frameworks_contribute_close_rounds_and_end_equal(
     first_kind: str,
     other: str,
     dtype: torch.dtype,

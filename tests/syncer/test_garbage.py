@@ -105,7 +105,7 @@ async def started(world: World, steps: int = 9) -> SimulatedNode:
 @pytest.mark.parametrize("number", [2, 57, 10**10 - 1])
 @pytest.mark.one_case
 def test_garbage_under_a_lease_replaces_nobody(number: int, body: bytes) -> None:
-    """It names no process; a node that took it for one would stop training."""
+    """The garbage names no process. A node that took it for a successor would stop training."""
 
     async def main() -> None:
         world = World(ALGORITHM)
@@ -126,7 +126,7 @@ def test_garbage_under_a_lease_replaces_nobody(number: int, body: bytes) -> None
     run_virtual(main, limit_seconds=900)
 
 
-def test_a_beat_just_before_the_last_leaves_room_for_a_restart() -> None:
+def test_a_node_restarts_despite_a_beat_with_almost_the_highest_number() -> None:
     async def main() -> None:
         world = World(ALGORITHM)
         await (await started(world)).close()
@@ -143,7 +143,9 @@ def test_a_beat_just_before_the_last_leaves_room_for_a_restart() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"[" * 200_000, b"x" * 5_000_000, b"{}"])
 @pytest.mark.parametrize("steps", [15, 22])
-def test_garbage_ahead_of_the_run_does_not_hide_its_end(steps: int, body: bytes) -> None:
+def test_garbage_under_future_round_keys_does_not_hide_the_newest_round(
+    steps: int, body: bytes
+) -> None:
     """Under every key where a joining node looks for the last record."""
 
     async def main() -> None:
@@ -162,7 +164,7 @@ def test_garbage_ahead_of_the_run_does_not_hide_its_end(steps: int, body: bytes)
     run_virtual(main, limit_seconds=900)
 
 
-def test_an_object_in_the_place_of_the_next_record_is_told_and_the_training_goes_on() -> None:
+def test_garbage_under_the_next_records_key_is_reported_and_training_goes_on() -> None:
     """No round can be committed, nothing is merged again and again; removing it is enough."""
 
     async def main() -> None:
@@ -192,8 +194,8 @@ def test_an_object_in_the_place_of_the_next_record_is_told_and_the_training_goes
     run_virtual(main, limit_seconds=900)
 
 
-def test_a_node_that_was_behind_a_record_since_damaged_catches_up_by_the_later_ones() -> None:
-    """The record was one; what it said of its fragment is superseded P rounds later."""
+def test_a_lagging_node_catches_up_past_a_damaged_record() -> None:
+    """A record P rounds later supersedes what the damaged one said of its fragment."""
 
     async def main() -> None:
         world = World(ALGORITHM)
@@ -220,7 +222,7 @@ def test_a_node_that_was_behind_a_record_since_damaged_catches_up_by_the_later_o
     run_virtual(main, limit_seconds=900)
 
 
-def test_what_comes_and_goes_under_init_is_no_creator_at_work() -> None:
+def test_garbage_under_init_is_not_taken_for_a_live_creator() -> None:
     """A creator died; whoever waits takes over though strangers keep writing beside it."""
 
     async def main() -> None:
@@ -246,7 +248,7 @@ def test_what_comes_and_goes_under_init_is_no_creator_at_work() -> None:
 @pytest.mark.parametrize("seconds", [1e300, 2.0**62, 2**62])
 @pytest.mark.full_size
 def test_an_absurd_time_in_one_record_does_not_make_later_rounds_wait(seconds: float) -> None:
-    """The grace is a multiple of it; a learner that lives and does not step never ends it early."""
+    """The grace is a multiple of that time, and a live but idle learner never ends it early."""
 
     async def main() -> None:
         world = World(ALGORITHM)

@@ -78,7 +78,7 @@ def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeyp
     assert said in caplog.text
 
 
-def test_an_outage_of_a_sessions_mailbox_casts_no_doubt_on_its_address(caplog):
+def test_an_outage_of_a_sessions_mailbox_is_not_blamed_on_its_address(caplog):
     failures = []
 
     class Flaky(MemoryMailbox):

@@ -21,7 +21,7 @@ class SlowCommit(WrappedMailbox):
         return await act()
 
 
-def test_the_wait_for_the_next_round_begins_again(monkeypatch):
+def test_the_closer_waits_anew_for_a_node_that_joins_during_a_commit(monkeypatch):
     world = World(DiLoCo(8, 4, in_flight=2, sync_warmup=0))
     closer = world.node("closer", wrap=SlowCommit)
     newcomer = world.node("newcomer")

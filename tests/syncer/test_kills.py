@@ -48,7 +48,7 @@ async def history_with_a_kill(
 
 
 @pytest.mark.full_size
-def test_a_kill_at_any_call_leaves_the_run_as_it_should_be(sized) -> None:
+def test_killing_the_closer_at_any_call_does_not_damage_the_run(sized) -> None:
     """A plain run kills only after each write and delete, since only those change the store."""
 
     def history(at, strike):

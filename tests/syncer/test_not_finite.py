@@ -54,7 +54,7 @@ def sick_once(pull: int, at: int, value: float = math.nan) -> Callable[[object, 
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
-def test_a_sick_learner_publishes_nothing_of_it_and_is_put_back(value: float) -> None:
+def test_a_learner_with_nans_publishes_none_and_is_reset(value: float) -> None:
     async def main() -> None:
         world = World(ALGORITHM)
         nodes = [world.node("sick", change=sick_once(0, 7, value)), world.node("well")]
@@ -238,7 +238,7 @@ def test_a_delta_that_its_format_can_hold_is_published_however_large(
     run_virtual(main, limit_seconds=2000)
 
 
-def test_a_second_round_of_the_same_illness_is_mended_once() -> None:
+def test_two_snapshots_with_the_same_nans_cause_one_repair() -> None:
     """Two rounds are published sick before the first is found so; one repair, one event."""
 
     async def main() -> None:
@@ -319,7 +319,7 @@ def test_huge_finite_contributions_leave_the_run_finite() -> None:
 @pytest.mark.parametrize("commit_dtype", [None, "F32", "F16", "F4"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.one_case
-def test_what_was_held_in_range_is_no_violation(
+def test_verify_accepts_commits_that_were_clamped_to_the_finite_range(
     dtype: torch.dtype, commit_dtype: str | None
 ) -> None:
     """Neither with the deltas still there, nor after the sweeps."""

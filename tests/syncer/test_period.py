@@ -92,7 +92,7 @@ def period(records):
 
 
 @pytest.mark.parametrize(("poll", "steps", "limit"), [(0.25, 16, ""), (3.0, 36, "polls")])
-def test_a_quick_link(poll, steps, limit):
+def test_a_quick_link_gets_the_shortest_period_that_polls_allow(poll, steps, limit):
     fleet = Fleet(link(), link(), poll=poll)
     found = fleet.run(300)
     line = fleet.heard(events.TrainingProgress)[-1]
@@ -131,7 +131,7 @@ def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll
 
 
 @pytest.mark.parametrize("after", [0, 60])
-def test_a_node_whose_step_outlasts_a_short_period_gets_in(after):
+def test_a_node_whose_step_outlasts_a_short_period_contributes(after):
     fleet = Fleet(link(), link(), poll=1.0, steps=[5.0, 40.0], options=OPEN)
     slow = fleet.nodes.pop()
 
@@ -202,7 +202,7 @@ def test_a_merger_is_advised_where_it_would_halve_the_period():
 
 
 @pytest.mark.full_size
-def test_it_follows_a_link_that_changes_without_swinging():
+def test_the_period_follows_a_changing_link_without_oscillating():
     fleet = Fleet(link(), link())
 
     async def change():
@@ -329,20 +329,20 @@ def test_steps_in_bursts_do_not_postpone_the_rounds():
 
 @pytest.mark.parametrize(("others", "upload"), [(1, 60), (3, 6)])
 @pytest.mark.full_size
-def test_a_slow_link_counts_where_that_helps(others, upload):
+def test_a_slow_link_sets_the_period_if_the_run_gains_from_its_node(others, upload):
     found = Fleet(*[link()] * others, link(upload, 1)).run(200 + 25 * upload)
     assert all(len(record.participants) == others + 1 for record in found[-8:])
     assert period_limit(found[-1]) == f"n{others}'s uplink"
 
 
-def test_a_fixed_period_that_no_link_can_keep_still_has_the_slower_link():
+def test_rounds_include_the_slower_link_when_no_link_can_keep_a_fixed_period():
     options = DiLoCo(16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
     found = Fleet(link(30, 1), link(40, 1), poll=2.0, options=options).run(900)
     assert [len(record.participants) for record in found[-8:]] == [2] * 8
 
 
 @pytest.mark.full_size
-def test_otherwise_the_run_stays_quick_and_the_node_is_told():
+def test_a_link_that_costs_the_run_too_much_is_left_out_and_reported():
     fleet = Fleet(link(), link(), link(), link(60, 1))
     found = fleet.run(300)
     assert (period(found), found[-1].period.too_slow) == (16, ("n3",))

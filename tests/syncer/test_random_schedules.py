@@ -67,7 +67,7 @@ async def life_with_kills(
     rates=st.lists(st.sampled_from([0.5, 1.0, 1.7]), min_size=3, max_size=3),
 )
 @pytest.mark.full_size
-def test_random_lives(
+def test_histories_stay_valid_under_random_kills_and_restarts(
     seed: int,
     algorithm: DiLoCo,
     link: Connection,

@@ -128,7 +128,7 @@ def test_the_number_of_objects_stays_bounded() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
-def test_what_is_kept_is_exactly_what_the_spec_says() -> None:
+def test_sweeping_keeps_exactly_the_objects_that_the_spec_lists() -> None:
     async def main() -> None:
         world = World(replace(ALGORITHM, keep_every=0))
         node = world.node("a")
@@ -308,7 +308,7 @@ def test_a_creator_that_has_lost_the_race_stops_uploading_a_large_model() -> Non
     run_virtual(main, limit_seconds=500)
 
 
-def test_a_creator_uploads_again_what_was_deleted_meanwhile() -> None:
+def test_a_creator_uploads_deleted_payloads_again() -> None:
     """A launch script on another machine clears the address."""
 
     class Cleared(WrappedMailbox):
@@ -442,8 +442,8 @@ def test_a_restarted_creator_finds_its_own_claim_and_goes_on() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_who_no_longer_finds_its_beat_in_a_listing_renews_at_once() -> None:
-    """Not only when it renews, ten minutes later: until then one of both works in vain."""
+def test_a_node_whose_beat_is_missing_from_a_listing_renews_at_once() -> None:
+    """If it waited ten minutes for its renewal, one of two processes would work in vain."""
 
     async def main() -> None:
         world = World(ALGORITHM)

@@ -23,7 +23,7 @@ def refusing(prefix, refused, is_full=(True,)):
 
 
 @pytest.mark.parametrize("prefix", ["blobs/snapshots/", "blobs/rounds/"])
-def test_the_pauses_grow_to_half_a_minute_and_the_run_goes_on_afterwards(prefix):
+def test_retries_back_off_to_half_a_minute_and_the_run_goes_on_afterwards(prefix):
     refused = []
     is_full = [True]
 

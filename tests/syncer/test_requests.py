@@ -52,7 +52,7 @@ async def all_at_once(nodes: list[SimulatedNode], steps: int) -> None:
     ("nodes", "round_seconds", "steps"), [(2, 2.0, 80), (2, 60.0, 80), (8, 60.0, 40)]
 )
 @pytest.mark.one_case
-def test_requests_of_a_round(nodes: int, round_seconds: float, steps: int) -> None:
+def test_a_round_takes_few_requests_per_node(nodes: int, round_seconds: float, steps: int) -> None:
     world = World(DiLoCo(sync_every=20, fragments=4, quorum_size=nodes))
 
     async def main() -> tuple[int, Counter[Operation]]:
@@ -97,7 +97,7 @@ def test_requests_of_a_round(nodes: int, round_seconds: float, steps: int) -> No
     assert total["get"] / rounds == pytest.approx(expected.gets, rel=0.25)
 
 
-def test_a_node_that_waits_asks_little_and_still_lists_who_lives() -> None:
+def test_a_waiting_node_makes_few_requests_and_still_lists_the_leases() -> None:
     """Its rounds in flight wait for another learner, alive, who takes no step for ten minutes."""
     world = World(DiLoCo(sync_every=20, fragments=4, quorum_size=2))
 

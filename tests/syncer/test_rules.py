@@ -90,7 +90,9 @@ def test_after_a_drop_of_the_rate_the_momentum_does_not_run_on():
     ("factor", "steps", "is_named"), [(8, 250, False), (8, 500, True), (100, 250, True)]
 )
 @pytest.mark.full_size
-def test_a_newcomer_is_scaled_but_not_accused_of_its_fresh_optimizer(factor, steps, is_named):
+def test_a_newcomer_is_scaled_and_named_only_if_its_deltas_stay_long_or_are_huge(
+    factor, steps, is_named
+):
     world = World(replace(FLUSHING, sync_every=100))
     old = world.node("old", change=drift(0))
     new = world.node("new", change=times(factor, 7))
@@ -186,7 +188,7 @@ def test_learners_that_all_change_together_are_healthy():
     ]
 
 
-def test_weights_by_samples():
+def test_deltas_can_be_weighted_by_their_samples():
     world = World(replace(FLUSHING, weights="samples", outer_momentum=0.0, outer_lr=1.0))
     world.node("large", samples=32, change=moving(lambda _: 0.01))
     world.node("small", samples=8, change=moving(lambda _: 0.02))

@@ -31,7 +31,7 @@ def add(world, name, value=0.0, rate=BYTES / 2, **more):
 
 
 def join_after(seconds, first, second):
-    """When the second node has joined."""
+    """The time at which the second node has joined."""
 
     async def main():
         creating = asyncio.ensure_future(first.join())

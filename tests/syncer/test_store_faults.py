@@ -60,7 +60,7 @@ def test_the_store_is_away_and_everything_goes_on_afterwards(away: float) -> Non
     run_virtual(main, limit_seconds=20_000)
 
 
-def test_a_partition_of_one_node_stops_only_that_one() -> None:
+def test_a_node_that_is_cut_off_stops_no_other_node() -> None:
     async def main() -> None:
         world = World(ALGORITHM)
         nodes = [world.node(name) for name in "abc"]
@@ -132,7 +132,7 @@ def test_a_learner_ten_times_slower_contributes() -> None:
 
 
 @pytest.mark.parametrize("mixing", [0.5, 0.9])
-def test_mixing_in_a_world(mixing: float) -> None:
+def test_records_count_steps_and_samples_correctly_with_mixing(mixing: float) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=6, fragments=2, quorum_size=2, mixing=mixing))
         nodes = [world.node("a"), world.node("b")]
@@ -148,7 +148,7 @@ def test_mixing_in_a_world(mixing: float) -> None:
 
 
 @pytest.mark.parametrize("in_flight", [1, 2])
-def test_slow_connections(in_flight: int) -> None:
+def test_a_run_works_when_an_upload_outlasts_a_round(in_flight: int) -> None:
     """A round trip of 2 s and 40 bytes a second: an upload takes longer than a round."""
 
     async def main() -> None:

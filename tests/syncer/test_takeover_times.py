@@ -224,7 +224,7 @@ async def beats_late_in_a_round(
 
 
 async def next_commit(world: World) -> None:
-    """Wait for it."""
+    """Wait for the next commit."""
     before = world.archive.rounds()
     while True:
         await asyncio.sleep(0.5)
@@ -270,7 +270,7 @@ def test_a_node_that_dies_with_a_fresh_beat_delays_a_round_by_one_lease_timeout(
     run_virtual(main, limit_seconds=20_000)
 
 
-def test_a_pause_in_training_makes_no_later_loss_longer() -> None:
+def test_a_pause_in_training_does_not_delay_noticing_a_dead_node() -> None:
     """After it a round is expected to take long; a lease that has run out is noticed all the same.
 
     A quarter of an hour without a step, as in a notebook; the node dies some rounds later.

@@ -61,7 +61,7 @@ def test_thin_commits_train_the_same_bytes_and_keep_little():
 
 
 @pytest.mark.parametrize("ending", ["close", "kill"])
-def test_the_outer_state_goes_with_the_closer_and_the_next_one_says_so(ending):
+def test_the_outer_state_is_lost_with_the_closer_and_its_successor_reports_it(ending):
     async def main():
         world = World(THIN)
         first = world.node("a")

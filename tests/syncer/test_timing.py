@@ -24,11 +24,11 @@ PACE = RoundDurations(
         ({"step": 0.0}, 0.0),
     ],
 )
-def test_grace(changes, expected):
+def test_the_grace_follows_the_pace_of_the_run(changes, expected):
     assert waits.grace(replace(PACE, **changes), patient=False) == expected
 
 
-def test_each_wait_covers_the_one_before():
+def test_each_timeout_covers_the_shorter_ones():
     assert waits.grace(PACE, patient=True) == 10 + 1.5 + 1
     assert waits.takeover(PACE) == 2 + 3 + 2 * 12.5
     assert waits.takeover(replace(PACE, slow_poll=2.0, step=0.1)) == 60
@@ -37,7 +37,7 @@ def test_each_wait_covers_the_one_before():
 
 
 @pytest.mark.parametrize(("upload", "expected"), [(None, 5.0), (2.0, 10.0)])
-def test_transfer(upload, expected):
+def test_the_transfer_time_follows_the_measured_upload(upload, expected):
     assert waits.transfer(upload, delta_bytes=2**20, commit_bytes=3 * 2**20, learners=2) == expected
 
 
@@ -55,7 +55,7 @@ def test_polls_are_rare_until_a_commit_is_due():
     assert polls.poll_pause(rhythm_of(0, 36_000, 72_000), 72_001) == polls.LONGEST_PAUSE
 
 
-def test_one_pause_or_a_burst_of_commits_changes_no_rhythm():
+def test_one_pause_or_a_burst_of_commits_does_not_change_the_polls():
     rhythm = rhythm_of(0, 60, 60, 60, 120, 1020)
     assert (rhythm.length, rhythm.quiet(1020)) == (60, 58)
 

@@ -42,7 +42,7 @@ def test_a_short_timeout_loses_no_learner_that_renews_less_often(timeout, others
     run_virtual(main, limit_seconds=2000)
 
 
-def test_such_a_learner_is_lost_after_two_of_its_own_intervals():
+def test_a_learner_that_renews_less_often_is_lost_after_two_of_its_intervals():
     async def main():
         quick, slow = (await joined(30)).nodes
         await asyncio.gather(quick.train(6), slow.train(6))

@@ -57,12 +57,12 @@ class Patient(WrappedMailbox):
         return all(found for blob, found in self.in_time.items() if blob.index < rounds)
 
     def payloads(self, rounds: int) -> int:
-        """How many the commits of the first rounds had."""
+        """The number of payloads in the commits of the first rounds."""
         return sum(blob.index < rounds for blob in self.in_time)
 
 
 class AwaitsNextRound(Patient):
-    """For a get of another learner's delta of the next round."""
+    """Waits for a get of another learner's delta of the next round."""
 
     @override
     def look(self, operation: str, blob: BlobKey) -> None:
@@ -71,7 +71,7 @@ class AwaitsNextRound(Patient):
 
 
 def test_the_next_rounds_snapshots_are_fetched_while_a_commit_uploads(monkeypatch) -> None:
-    """The upload ends only then: whoever fetched them afterwards would let it wait."""
+    """The upload ends only once they are fetched, so fetching them afterwards would stall it."""
     # Held uploads look like a slow link, which would cost the closer its role.
     monkeypatch.setattr("gradientmail.syncer.closing.succession.ROUNDS", 100)
     world = World(DiLoCo(sync_every=8, fragments=2, in_flight=2, quorum_size=2))
@@ -95,7 +95,7 @@ def test_the_next_rounds_snapshots_are_fetched_while_a_commit_uploads(monkeypatc
 
 
 class AwaitsTheOthers(Patient):
-    """For the puts of all payloads of the commit."""
+    """Waits for the puts of all payloads of the commit."""
 
     wanted = 0
 

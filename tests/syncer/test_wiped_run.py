@@ -45,7 +45,7 @@ def test_the_old_nodes_stop_and_leave_the_new_run_alone(pause, late) -> None:
     run_virtual(main, limit_seconds=5000)
 
 
-def test_a_node_whose_run_is_merely_gone_warns_and_trains_on() -> None:
+def test_a_node_whose_run_was_deleted_but_not_replaced_warns_and_trains_on() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
         node = world.node("a")

@@ -38,7 +38,7 @@ def test_rounds_return_to_the_plan_after_a_delay():
         (Capacity(arithmetic=2), False, 2.5),
     ],
 )
-def test_a_commit_is_late_only_by_what_it_waits_for(closer, trains, delay):
+def test_the_plan_counts_only_the_time_that_a_commit_really_waits(closer, trains, delay):
     thin = replace(FOUR, stored=12, keeps_delta=True, in_flight=1)
     learners = {"b": Capacity(arithmetic=0.5, step=1e-4)} | ({"a": closer} if trains else {})
     closing = limits(thin, closer, "a", trains=trains, merges=len(learners))

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from gradientmail.session.ranks.board import END, StoreBoard
 
 
-def test_the_end_is_posted_when_the_collector_closes_an_unfinished_loop():
+def test_the_end_is_posted_when_garbage_collection_closes_an_unfinished_loop():
     posted = {}
     members = SimpleNamespace(ranks=[0, 1], store=SimpleNamespace(set=posted.__setitem__))
     board = StoreBoard(SimpleNamespace(index=0, is_leader=True, members=members))

@@ -55,7 +55,7 @@ def assert_as_one_process(found, folder, algorithm):
     ],
 )
 @pytest.mark.one_case
-def test_each_kind_of_parallelism(kind, size, tmp_path):
+def test_each_kind_of_parallelism_commits_what_one_process_does(kind, size, tmp_path):
     found = on_ranks(size, trained, kind, tmp_path / "ranks", lockstep(), {})
     assert_as_one_process(found, tmp_path, lockstep())
 
@@ -69,7 +69,7 @@ def test_each_kind_of_parallelism(kind, size, tmp_path):
     ],
 )
 @pytest.mark.one_case
-def test_options_of_the_run_with_anchors_in_files(kind, options, tmp_path):
+def test_ranks_match_one_process_under_other_options_and_a_scratch_folder(kind, options, tmp_path):
     algorithm = lockstep(**options)
     scratch = {"scratch": tmp_path}
     found = on_ranks(2, trained, kind, tmp_path / "ranks", algorithm, scratch)
@@ -93,7 +93,7 @@ def on_a_gpu(folder):
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
-def test_two_ranks_on_one_gpu(tmp_path):
+def test_two_ranks_on_one_gpu_commit_what_one_process_does(tmp_path):
     assert_as_one_process(on_ranks(2, on_a_gpu, tmp_path / "ranks"), tmp_path, lockstep())
 
 
@@ -158,7 +158,7 @@ def resumed(kind, folder, state):
 
 @pytest.mark.parametrize(("kind", "size"), [("tp", 2), ("plain", 1)])
 @pytest.mark.one_case
-def test_a_state_goes_on_with_other_ranks_and_other_shards(kind, size, tmp_path):
+def test_a_checkpoint_resumes_with_other_ranks_and_other_shards(kind, size, tmp_path):
     state, *others = on_ranks(3, stopped, "fsdp", tmp_path / "ranks")
     assert others == [{}, {}]
     torch.save(state, tmp_path / "state.pt")

@@ -106,7 +106,7 @@ def test_a_new_session_takes_over_the_model_on_every_rank(tmp_path):
     assert on_ranks(2, replaced, tmp_path) == [1, 1]
 
 
-def test_the_lease_goes_though_sigterm_comes_while_the_session_leaves(tmp_path, monkeypatch):
+def test_the_lease_is_deleted_though_sigterm_comes_while_the_session_leaves(tmp_path, monkeypatch):
     """``torchrun`` sends it to the first rank as soon as another one has failed."""
     monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 60.0)
     session = Training("plain").session(tmp_path)
@@ -186,7 +186,7 @@ def hangs_elsewhere(folder):
         step_on(session)
 
 
-def test_the_lease_goes_while_the_first_rank_hangs_in_the_users_code(tmp_path):
+def test_the_lease_is_deleted_while_the_first_rank_hangs_in_the_users_code(tmp_path):
     with launched(2, hangs_elsewhere, tmp_path) as launch:
         first, _ = launch.outcomes()
     assert isinstance(first, gm.SessionClosed)

@@ -303,7 +303,7 @@ def many_tensors(folder):
     return values(model).tolist()
 
 
-def test_messages_longer_than_a_frame_and_half_precision(tmp_path):
+def test_ranks_exchange_half_precision_and_messages_longer_than_a_frame(tmp_path):
     assert on_ranks(2, many_tensors, tmp_path) == [[4, 5, 6, 7, 8, 9] * 60] * 2
 
 
@@ -348,7 +348,7 @@ def in_two_groups(folder):
         return session.learner_id, values(session._model).tolist()
 
 
-def test_a_part_of_the_world_is_a_node(tmp_path):
+def test_a_subgroup_of_the_ranks_can_be_a_node(tmp_path):
     names, parameters = zip(*on_ranks(4, in_two_groups, tmp_path), strict=True)
     assert names[0] == names[1] != names[2] == names[3]
     assert all(vector == parameters[0] for vector in parameters)
@@ -463,7 +463,7 @@ def refused(folder):
         steps(1, lambda: model[0].requires_grad_(rank == 0))
 
 
-def test_refusals_reach_every_rank_in_words(tmp_path):
+def test_refusals_reach_every_rank_with_their_messages(tmp_path):
     on_ranks(2, refused, tmp_path)
     assert not leases(tmp_path)
 
@@ -478,5 +478,7 @@ def test_refusals_reach_every_rank_in_words(tmp_path):
         (9, 99, 0, 1),
     ],
 )
-def test_the_next_meeting(due_in, gap, step_seconds, steps):
+def test_the_steps_until_the_ranks_meet_follow_the_due_step_and_the_step_time(
+    due_in, gap, step_seconds, steps
+):
     assert steps_to_meeting(due_in, gap, step_seconds) == steps

@@ -9,7 +9,9 @@ from gradientmail.commands import doctor, main
 
 
 @pytest.mark.parametrize("folder", ["None", "none", "new/scratch"])
-def test_doctor_estimates_for_any_scratch_and_creates_none(tmp_path, monkeypatch, capsys, folder):
+def test_doctor_estimates_for_any_scratch_folder_without_creating_it(
+    tmp_path, monkeypatch, capsys, folder
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(doctor, "IN_MEMORY", ())
     assert main(["doctor", "--params", "100M", "--scratch", folder, "--json"]) == 0
@@ -18,7 +20,7 @@ def test_doctor_estimates_for_any_scratch_and_creates_none(tmp_path, monkeypatch
     assert (found, list(tmp_path.iterdir())) == (named, [])
 
 
-def test_a_node_short_of_memory_and_disk_hears_of_fragments_too():
+def test_a_node_short_of_memory_and_disk_is_advised_to_use_more_fragments():
     sizes = {"follower_bytes": 5, "closer_bytes": 9, "available_bytes": 7, "scratch_bytes": 8}
     text = str(gm.events.MemoryShort(**sizes, scratch="/disk", scratch_lacks_bytes=1))
     assert "8 bytes free, or create the run with more fragments" in text

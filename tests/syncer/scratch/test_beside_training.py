@@ -42,7 +42,7 @@ def test_a_merged_snapshot_is_released_while_the_next_one_uploads():
     assert found == (0, None)
 
 
-def test_the_scratch_folder_gives_way_only_while_step_copies(tmp_path, monkeypatch):
+def test_work_in_the_scratch_folder_pauses_only_while_step_copies(tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "IN_MEMORY", ())
     monkeypatch.setattr(mapped_files, "PIECE_BYTES", 2**16)
     slept = []

@@ -55,7 +55,9 @@ def test_available_memory_follows_cgroups(tmp_path, groups, files, expected):
         (2, 4, 1, "ext4", None),
     ],
 )
-def test_the_default_folder(monkeypatch, model, memory, room, kind, expected):
+def test_the_default_scratch_folder_depends_on_model_memory_and_disk(
+    monkeypatch, model, memory, room, kind, expected
+):
     monkeypatch.setattr(tempfile, "gettempdir", lambda: "/temporary")
     monkeypatch.setattr(budget, "room_in", lambda _: room * GIB)
     monkeypatch.setattr(budget, "file_system", lambda p: kind if p.name == "temporary" else "xfs")
@@ -156,7 +158,7 @@ def test_the_estimate_covers_the_downloads_of_joining(tmp_path):
     assert needs.follower(budget.MappedFiles(tmp_path)) == joining.DOWNLOADS * 100
 
 
-def test_align_gives_its_copy_of_the_model_back(tmp_path, monkeypatch):
+def test_align_releases_its_copy_of_the_model(tmp_path, monkeypatch):
     model = {name: np.ones(2**20, np.float32) for name in "ab"}
     gm.Session(model, tmp_path).close()
     pool = BufferPool()

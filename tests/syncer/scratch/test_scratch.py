@@ -71,7 +71,9 @@ def faults(heard):
     ids=["bf16", "f32", "packed", "decoded"],
 )
 @pytest.mark.one_case
-def test_commits_are_those_of_memory_also_after_a_restart(tmp_path, monkeypatch, how, writable):
+def test_a_scratch_folder_changes_no_commit_even_after_a_restart(
+    tmp_path, monkeypatch, how, writable
+):
     if not writable:
         monkeypatch.setattr(mapped_files, "OVERWRITING", ())
     for _ in range(2):
@@ -112,7 +114,7 @@ def test_a_file_in_the_folders_place_is_reported_once(tmp_path):
 
 
 @pytest.mark.parametrize("bad", [True, 3, "", "s3://bucket/scratch"])
-def test_what_is_no_folder_is_refused(tmp_path, bad):
+def test_a_scratch_argument_that_is_no_folder_is_refused(tmp_path, bad):
     with pytest.raises((TypeError, ValueError), match="scratch must be"):
         train(tmp_path, bad)
 
@@ -142,7 +144,7 @@ def test_a_file_lives_as_long_as_any_view(tmp_path):
     assert not unmap.alive
 
 
-def test_worlds_hold_with_folders_that_fail(tmp_path, monkeypatch, request, sized):
+def test_invariants_hold_when_scratch_folders_fail(tmp_path, monkeypatch, request, sized):
     """Random schedules of faults, in which calls of the disk also fail, lag and hang."""
     enter = Joiner._download
     drawn = Counter()
