@@ -106,7 +106,7 @@ part_python_3_13() {
     use_pinned
     pytest @tests/quick.txt -n 0 tests/runtime tests/promises tests/testing/test_virtual_time.py \
         tests/commands/test_{command,signals}.py tests/mailbox/test_filesystem.py \
-        tests/session/test_{broken_interrupts,exit,notebooks,stop_on,workers_and_signals}.py
+        tests/session/test_{interrupted_step,notebooks,stop_on}.py
 }
 
 # The JAX example trains from a wheel, and without PyTorch.

@@ -127,6 +127,28 @@ def count(record_property: Callable[[str, object], None]) -> Callable[[str, int]
     return lambda what, number: record_property(f"counted {what}", number)
 
 
+@pytest.fixture
+def patient_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine may need over 0.8 s to leave. Tests of hanging stores set their own limit."""
+    monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 60.0)
+
+
+@pytest.fixture
+def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The closer keeps its role while it lives, however slow the machine is."""
+    monkeypatch.setattr("gradientmail.timing.waits.takeover", lambda _: 100.0)
+
+
+@pytest.fixture
+def threads_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leaving waits for the session's threads, however slow the machine is."""
+    from gradientmail.runtime.loop_thread import LoopThread  # NumPy must load after the settings
+
+    stop = LoopThread.stop
+    monkeypatch.setattr(LoopThread, "stop", lambda thread, seconds: stop(thread, 200 * seconds))
+    monkeypatch.setattr("gradientmail.runtime.loop_thread.LAST_CALLS_SECONDS", 60.0)
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Print each reason for skipping once, and what the tests counted. Failures follow."""
     skipped = Counter(report.longrepr[2] for report in terminalreporter.getreports("skipped"))

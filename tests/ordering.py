@@ -9,7 +9,7 @@ LANES = (
     ("processes/", "test_examples", "benchmarks/test_link", "mailbox/s3/test_processes"),
     ("mailbox/s3/", "commands/"),
     ("session/ranks/", "backend/", "mailbox/", "patterns/", "docs/"),
-    ("benchmarks/", "syncer/test_kills", "session/", "simulation/"),
+    ("benchmarks/", "syncer/closing/test_killed_closer", "session/", "simulation/"),
 )
 """The files and folders that each of four workers begins with. The first match counts."""
 

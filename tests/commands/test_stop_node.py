@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 from tests.commands.histories import history
+from tests.syncer.closing.test_guard import OPTIONS, live, wanderer
 from tests.syncer.history import records
-from tests.syncer.test_guard import OPTIONS, live, wanderer
-from tests.syncer.test_period import Fleet, link
 from tests.syncer.worlds import World, happened
+from tests.timing.test_period import Fleet, link
 
 import gradientmail as gm
 from gradientmail.commands.base import find_run

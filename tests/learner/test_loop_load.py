@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from tests.syncer.test_period import Fleet, link
+from tests.timing.test_period import Fleet, link
 
 from gradientmail.learner.step_time import LoopMeter
 from gradientmail.runtime.lanes import Lanes

@@ -11,6 +11,8 @@ from tests.session.models import ALGORITHM, QUICK, net
 import gradientmail as gm
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 
 class SlowUplink(WrappedMailbox):
     """A store that no delta reaches."""

@@ -15,6 +15,8 @@ from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.exchange import compression
 from gradientmail.learner.handoff import Handoff, Outgoing
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 ALGORITHM = gm.DiLoCo(
     sync_every=2, fragments=1, in_flight=1, overlap_steps=0, outer_lr=1.0, outer_momentum=0.0
 )

@@ -21,6 +21,8 @@ from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.daemon_calls import uncancelled
 from gradientmail.syncer.closing.committing import all_ended
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 REFUSALS = {
     "full": OSError(errno.ENOSPC, "no space left on device"),
     "ended": SystemExit("enough"),

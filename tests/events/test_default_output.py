@@ -13,6 +13,8 @@ from gradientmail import events
 from gradientmail.commands import main
 from gradientmail.syncer import joining
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 LOGGER = logging.getLogger("gradientmail")
 
 

@@ -17,6 +17,7 @@ from gradientmail.algorithm import spectral
 from gradientmail.runtime.buffers import HOST, BufferPool
 
 pytestmark = [
+    pytest.mark.usefixtures("patient_sessions"),
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
     pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),
 ]

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from tests.syncer.test_period import Fleet, link
+from tests.timing.test_period import Fleet, link
 
 from gradientmail import DiLoCo, Rda, Spectral
 

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from tests.syncer.test_period import OPEN, Fleet, link
+from tests.timing.test_period import OPEN, Fleet, link
 
 from gradientmail.events import SnapshotPublished
 from gradientmail.exchange.curves import period_limit

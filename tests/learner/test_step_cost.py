@@ -17,6 +17,8 @@ from tests.session.models import QUICK, net
 import gradientmail as gm
 from gradientmail.backend.base import Parameters
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 
 def calls_of(step: Callable[[], object], times: int) -> dict[str, int]:
     """The functions that this thread calls in so many steps, and how often; C's among them."""

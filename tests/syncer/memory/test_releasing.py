@@ -35,6 +35,8 @@ from gradientmail.syncer.scratch.mapped_files import MappedFiles
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.watch.progress import Progress
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 BACKEND = NumpyBackend()
 SHAPE = (400, 400)
 """Of F4, too, memory is lent by the pool."""

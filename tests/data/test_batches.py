@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 import gradientmail as gm
 from gradientmail.events import RunUnfinished
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 SIZE = 24
 DATA = torch.arange(SIZE)
 

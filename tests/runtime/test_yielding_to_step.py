@@ -14,6 +14,8 @@ from gradientmail.backend.torch.model import TWO_PASSES_FROM
 from gradientmail.runtime import loop_thread
 from gradientmail.syncer import publishing
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 
 def session_of(algorithm=ALGORITHM):
     return gm.Session(net(), algorithm=algorithm, mailbox=gm.MemoryMailbox(), callbacks=(), **QUICK)

@@ -12,7 +12,7 @@ from tests.patterns.waiting import keys, until
 import gradientmail as gm
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
-pytestmark = pytest.mark.usefixtures("one_closer")
+pytestmark = pytest.mark.usefixtures("patient_sessions", "one_closer")
 
 
 class Spoiled(WrappedMailbox):

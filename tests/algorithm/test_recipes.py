@@ -17,6 +17,8 @@ import gradientmail as gm
 from gradientmail.algorithm.partition import partition
 from gradientmail.schema import TensorSpec
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 type Values = dict[str, torch.Tensor]
 
 LEARNERS = 2

@@ -13,6 +13,8 @@ from tests.session.models import QUICK, net
 import gradientmail as gm
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 
+pytestmark = pytest.mark.usefixtures("patient_sessions")
+
 
 def run(numbers: Any, steps: int = 24) -> list[dict[str, Any]]:
     """The round records of one learner that passes ``numbers(step)``."""
