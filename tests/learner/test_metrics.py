@@ -84,7 +84,7 @@ def test_a_loss_keeps_no_graph() -> None:
 
 
 @pytest.mark.parametrize(
-    ("numbers", "what"),
+    ("numbers", "message"),
     [
         ({"loss": torch.ones(2)}, "one number"),
         ({"loss": "3.x"}, "3.x"),
@@ -97,12 +97,14 @@ def test_a_loss_keeps_no_graph() -> None:
         ({"metrics": {str(i): 1 for i in range(64)}}, "fewer than 64"),
     ],
 )
-def test_a_metric_that_is_no_number_is_refused_at_once(numbers: dict[str, Any], what: str) -> None:
+def test_a_metric_that_is_no_number_is_refused_at_once(
+    numbers: dict[str, Any], message: str
+) -> None:
     with (
         gm.Session(
             net(), algorithm=gm.DiLoCo(100, 1), mailbox=gm.MemoryMailbox(), callbacks=()
         ) as session,
-        pytest.raises((TypeError, ValueError), match=what),
+        pytest.raises((TypeError, ValueError), match=message),
     ):
         session.step(samples=1, **numbers)
 

@@ -32,8 +32,8 @@ def test_torch_and_mlx_processes_contribute_close_rounds_and_end_equal(tmp_path:
         assert before["closed"] == list(range(len(before["closed"])))
         assert other["closed"] == list(range(len(before["closed"]), len(records)))
         assert min(len(before["closed"]), len(other["closed"])) >= 8
-        who = [{part["learner"] for part in record["participants"]} for record in records]
-        assert who[:8] == [{"torch", "mlx"}] * 8
-        assert who[-6:] == [{"torch-again", "mlx"}] * 6
+        participants = [{part["learner"] for part in record["participants"]} for record in records]
+        assert participants[:8] == [{"torch", "mlx"}] * 8
+        assert participants[-6:] == [{"torch-again", "mlx"}] * 6
         assert again["seen"] == other["seen"] == len(records) - 1
         assert again["digest"] == other["digest"]

@@ -161,7 +161,7 @@ def test_the_late_steps_of_a_short_period_draw_no_warning():
 
 
 def test_a_short_run_does_not_leave_a_slower_node_out_for_a_shorter_period():
-    nodes = {who: Capacity(step=step) for who, step in zip("abcd", (1, 1, 1, 3), strict=True)}
+    nodes = {name: Capacity(step=step) for name, step in zip("abcd", (1, 1, 1, 3), strict=True)}
     traffic = Traffic(1, 1, 1, 4, 0.25, in_flight=2)
     choice = choose(traffic, nodes, (), shortest=None, samples_left=300)
     assert choice.limit == (6, "steps", "d")
@@ -276,8 +276,8 @@ def test_a_long_run_in_a_bucket_saves_egress(steps, is_billed, expected):
 
 
 @pytest.mark.parametrize("odd", [1, 3, 6, 9])
-@pytest.mark.parametrize("what", ["upload", "work"])
-def test_one_odd_timing_at_the_start_sets_no_period(what, odd):
+@pytest.mark.parametrize("slow_part", ["upload", "work"])
+def test_one_odd_timing_at_the_start_sets_no_period(slow_part, odd):
     fleet = Fleet(link(), poll=1.0)
     calls = count(1)
     (node,) = fleet.nodes
@@ -290,11 +290,11 @@ def test_one_odd_timing_at_the_start_sets_no_period(what, odd):
         return slowed
 
     async def train(node):
-        if what == "upload":
+        if slow_part == "upload":
             node.node.exchange.store = once_slow(node.node.exchange.store)
         await node.train(10**9)
 
-    node.offload = once_slow(inline) if what == "work" else inline
+    node.offload = once_slow(inline) if slow_part == "work" else inline
     node.hashing = inline
     assert max(record.period.sized for record in fleet.run(80, train=train)) < 16
 

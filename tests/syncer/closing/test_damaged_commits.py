@@ -102,9 +102,9 @@ def test_swept_payloads_of_old_commits_are_not_taken_for_damage() -> None:
     run_virtual(main, limit_seconds=900)
 
 
-@pytest.mark.parametrize("what", ["record", "theta"])
+@pytest.mark.parametrize("damaged", ["record", "theta"])
 @pytest.mark.parametrize("back", [0, 1])
-def test_a_damaged_run_can_be_rolled_back_as_the_manual_says(what: str, back: int) -> None:
+def test_a_damaged_run_can_be_rolled_back_as_the_manual_says(damaged: str, back: int) -> None:
     """docs/troubleshooting.md: delete the damaged round's record and every later one.
 
     And the snapshots: one of an open round was made from the version that is taken back.
@@ -120,11 +120,12 @@ def test_a_damaged_run_can_be_rolled_back_as_the_manual_says(what: str, back: in
         number = archive.rounds() - 1 - back
         record = f"rounds/{number:010d}.json"
         key = record
-        if what == "theta":
+        if damaged == "theta":
             key = json.loads(archive.ever[record][0])["theta"]["key"]
         await damage(archive, key, "corrupt")
         second = world.node("b")
-        if what == "record" and back == 0:  # it may be one that somebody put there before its time
+        # A bad newest record may be one that somebody put there before its time.
+        if damaged == "record" and back == 0:
             await second.join()
             await second.train(5)
             failed = {event.task for event in happened(second, TaskFailed) if key in event.error}
@@ -132,7 +133,7 @@ def test_a_damaged_run_can_be_rolled_back_as_the_manual_says(what: str, back: in
         else:
             with pytest.raises(GradientMailError, match=key) as caught:
                 await second.join()
-            assert what == "record" or isinstance(caught.value, PayloadCorrupt)
+            assert damaged == "record" or isinstance(caught.value, PayloadCorrupt)
         await second.kill()
         await archive.delete([f"rounds/{n:010d}.json" for n in range(number, number + back + 1)])
         await archive.delete(archive.now("snapshots/"))

@@ -224,7 +224,7 @@ def slow_world(up, down, algorithm=FLUSHING):
 
     run_virtual(run)
     assert began[:2] == pytest.approx([1000] * 2) or algorithm.overlap_steps
-    return world, {who: status.merged_share for who, status in statuses(world).items()}, began
+    return world, {name: status.merged_share for name, status in statuses(world).items()}, began
 
 
 @pytest.mark.parametrize(("up", "down"), [(15, 0), (30, 0), (15, 15), (2, 15)])

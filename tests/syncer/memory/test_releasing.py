@@ -171,10 +171,10 @@ def test_a_delta_swept_with_its_round_is_not_reported_as_missing(
 
 
 @pytest.mark.parametrize(
-    ("delta_dtype", "why"), [(None, "missing"), (None, "corrupt"), ("F4", "missing")]
+    ("delta_dtype", "reason"), [(None, "missing"), (None, "corrupt"), ("F4", "missing")]
 )
 def test_a_rejected_third_contribution_does_not_change_the_merge(
-    delta_dtype: str | None, why: str
+    delta_dtype: str | None, reason: str
 ) -> None:
     """Two contributions give the same whether another one was rejected or not."""
 
@@ -182,12 +182,12 @@ def test_a_rejected_third_contribution_does_not_change_the_merge(
         round_ = Round(delta_dtype)
         await round_.take("me", await round_.stored("me", 3.0))
         await round_.take("b", await round_.stored("b", -1.5))
-        payload = await round_.stored("c", 2.0 if why == "missing" else np.nan)
-        if why == "missing":
+        payload = await round_.stored("c", 2.0 if reason == "missing" else np.nan)
+        if reason == "missing":
             await round_.exchange.delete((payload.ref.key,))
             round_.exchange.forget(payload)
         await round_.take("c", payload, accepted=False)
-        assert round_.collector.rejected == {"c": why}
+        assert round_.collector.rejected == {"c": reason}
         assert round_.merged() == 0.75
 
     asyncio.run(main())
