@@ -201,6 +201,7 @@ def test_standard_diloco_matches_a_plain_implementation() -> None:
     run_with_sessions(algorithm, 30, compare(expected))
 
 
+@pytest.mark.full_size
 def test_local_sgd_matches_a_plain_implementation() -> None:
     algorithm = gm.DiLoCo(
         sync_every=4,

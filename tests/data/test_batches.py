@@ -56,6 +56,7 @@ LOADERS = {
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("kind", LOADERS)
+@pytest.mark.one_case
 def test_each_node_and_each_epoch_has_another_order_until_the_run_ends(kind):
     store = gm.MemoryMailbox()
     read = []
@@ -70,6 +71,7 @@ def test_each_node_and_each_epoch_has_another_order_until_the_run_ends(kind):
 
 
 @pytest.mark.parametrize("kind", ["shuffle", "sampler", "list"])
+@pytest.mark.one_case
 def test_a_node_that_resumes_or_loops_again_repeats_no_order(kind):
     store = gm.MemoryMailbox()
     with node(store) as first:

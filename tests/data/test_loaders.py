@@ -105,6 +105,7 @@ LOADERS = {
 
 
 @pytest.mark.parametrize("kind", LOADERS)
+@pytest.mark.one_case
 def test_nodes_with_other_batch_sizes_resume_where_the_last_node_stopped(kind):
     store = gm.MemoryMailbox()
     new = LOADERS[kind]
@@ -115,6 +116,7 @@ def test_nodes_with_other_batch_sizes_resume_where_the_last_node_stopped(kind):
 
 
 @pytest.mark.parametrize("kind", [list, iter])
+@pytest.mark.one_case
 def test_batches_of_any_library_are_dealt(kind):
     store = gm.MemoryMailbox()
     batches = torch.arange(60).split(2)
@@ -131,6 +133,7 @@ def test_steps_that_no_commit_holds_are_dealt_again(kind):
 
 
 @pytest.mark.parametrize(("flags", "held"), [([], 40), (["--round", "4"], 20)])
+@pytest.mark.one_case
 def test_a_fork_goes_on_after_its_commits(flags, held, tmp_path):
     new = LOADERS["shuffled"]
     read = [row for _ in range(10) for row in life(tmp_path / "old", new(2), 2)]
@@ -146,6 +149,7 @@ SHARDS = {
 
 
 @pytest.mark.parametrize("kind", SHARDS)
+@pytest.mark.one_case
 def test_a_node_reads_all_of_its_own_shard_and_nothing_else_across_restarts(kind):
     store = gm.MemoryMailbox()
     read = ([], [])
@@ -187,6 +191,7 @@ def test_a_weighted_sampler_keeps_its_weights_in_an_order_for_each_node():
 
 @pytest.mark.parametrize("sizes", [(2, 2), (2, 4)])
 @pytest.mark.parametrize("replayed", [0, drawn.REPLAYED_LISTS])
+@pytest.mark.one_case
 def test_a_sampler_that_draws_from_the_global_seed_is_shared(sizes, replayed, monkeypatch):
     def loader(size):
         return DataLoader(ALL, size, sampler=data.WeightedRandomSampler([1] * 60, 60, False))
@@ -199,6 +204,7 @@ def test_a_sampler_that_draws_from_the_global_seed_is_shared(sizes, replayed, mo
 
 
 @pytest.mark.parametrize("kind", ["shuffled", "unshuffled", "buckets"])
+@pytest.mark.one_case
 def test_examples_that_the_data_gains_are_read_in_the_next_pass(kind):
     rows = ALL[:20]
     loader = DataLoader(rows, 4, shuffle=kind == "shuffled")
@@ -211,6 +217,7 @@ def test_examples_that_the_data_gains_are_read_in_the_next_pass(kind):
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.one_case
 def test_persistent_workers_are_dealt_to_and_left_as_they_were(has_begun):
     loader = DataLoader(ALL, 2, num_workers=1, persistent_workers=True)
     if has_begun:
@@ -238,6 +245,7 @@ class GoingOn:
 
 @pytest.mark.parametrize("kind", [Drawing, GoingOn])
 @pytest.mark.parametrize("takes_epochs", [False, True])
+@pytest.mark.one_case
 def test_a_stream_whose_passes_differ_goes_on_exactly_after_a_restart(kind, takes_epochs):
     new = type("Own", (kind,), {"set_epoch": lambda *_: None} if takes_epochs else {})
     store = gm.MemoryMailbox()
@@ -433,6 +441,7 @@ def test_a_group_shares_an_epoch_with_a_single_process(tmp_path):
     assert sorted(ours + theirs + life(tmp_path, LOADERS["shuffled"](3), 8)) == ALL
 
 
+@pytest.mark.full_size
 def test_a_group_goes_on_in_a_sampler_that_is_run(tmp_path):
     lives = [on_ranks(2, rank_reads, tmp_path, "buckets", steps) for steps in (6, 9)]
     assert sorted(row for ranks in lives for read in ranks for row in read) == ALL
@@ -445,11 +454,13 @@ def seeded_rank_reads(distance):
 
 
 @pytest.mark.parametrize("distance", [0, 1])
+@pytest.mark.one_case
 def test_ranks_draw_alike_only_if_their_seeds_were_equal(distance):
     ours, theirs = on_ranks(2, seeded_rank_reads, distance)
     assert (ours == theirs) == (distance == 0)
 
 
+@pytest.mark.full_size
 def test_the_ranks_of_a_group_pass_over_the_same_batches_of_their_streams(tmp_path):
     on_ranks(2, rank_reads, tmp_path, "stream", 6)
     assert list(on_ranks(2, rank_reads, tmp_path, "stream", 9)) == [ALL[24::2], ALL[25::2]]

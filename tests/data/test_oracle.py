@@ -63,44 +63,51 @@ def flat(lists):
     return list(itertools.chain.from_iterable(lists))
 
 
-@unshrunk
-@given(recipes, st.booleans())
-def test_one_node_reads_what_the_loader_gives_alone(recipe, is_zipped):
-    with node(gm.MemoryMailbox(), recipe, is_zipped, "a") as train:
-        for alone in recipe.alone(PASSES):
-            read = train(len(alone))
-            assert list(map(len, read)) == list(map(len, alone))
-            if not recipe.is_plain_shuffle:
-                assert read == alone
-            elif recipe.drop_last:  # any examples may be the last
-                assert len(set(flat(read))) == len(flat(alone))
-            else:
-                assert sorted(flat(read)) == sorted(flat(alone))
+def test_one_node_reads_what_the_loader_gives_alone(sized):
+    @settings(unshrunk, max_examples=sized(10, 50))
+    @given(recipes, st.booleans())
+    def check(recipe, is_zipped):
+        with node(gm.MemoryMailbox(), recipe, is_zipped, "a") as train:
+            for alone in recipe.alone(PASSES):
+                read = train(len(alone))
+                assert list(map(len, read)) == list(map(len, alone))
+                if not recipe.is_plain_shuffle:
+                    assert read == alone
+                elif recipe.drop_last:  # any examples may be the last
+                    assert len(set(flat(read))) == len(flat(alone))
+                else:
+                    assert sorted(flat(read)) == sorted(flat(alone))
+
+    check()
 
 
-@unshrunk
-@given(recipes, st.booleans(), st.integers(1, 40), st.integers(1, 7))
-def test_three_nodes_share_the_loaders_examples_across_a_restart(recipe, is_zipped, first, second):
-    store = gm.MemoryMailbox()
-    alone = flat(recipe.alone(PASSES))
-    first = min(first, 3 * len(alone) // 4)
-    second = min(second, len(alone) // 8)
-    read = []
-    for name, steps in (("a", first), ("b", second), ("c", 1)):
-        with node(store, recipe, is_zipped, name) as train:
-            read += train(steps)
-    with node(store, recipe, is_zipped, "a") as train:
-        read += train(len(alone) - len(read))
-    if not recipe.is_plain_shuffle:
-        assert read == alone
-        return
-    per_pass = len(flat(alone)) // PASSES
-    examples = set(flat(replace(recipe, drop_last=False).alone(1)[0]))
-    for rows in itertools.batched(flat(read), per_pass):
-        assert len(set(rows) & examples) == len(rows)
+def test_three_nodes_share_the_loaders_examples_across_a_restart(sized):
+    @settings(unshrunk, max_examples=sized(10, 50))
+    @given(recipes, st.booleans(), st.integers(1, 40), st.integers(1, 7))
+    def check(recipe, is_zipped, first, second):
+        store = gm.MemoryMailbox()
+        alone = flat(recipe.alone(PASSES))
+        first = min(first, 3 * len(alone) // 4)
+        second = min(second, len(alone) // 8)
+        read = []
+        for name, steps in (("a", first), ("b", second), ("c", 1)):
+            with node(store, recipe, is_zipped, name) as train:
+                read += train(steps)
+        with node(store, recipe, is_zipped, "a") as train:
+            read += train(len(alone) - len(read))
+        if not recipe.is_plain_shuffle:
+            assert read == alone
+            return
+        per_pass = len(flat(alone)) // PASSES
+        examples = set(flat(replace(recipe, drop_last=False).alone(1)[0]))
+        for rows in itertools.batched(flat(read), per_pass):
+            assert len(set(rows) & examples) == len(rows)
+
+    check()
 
 
 @pytest.mark.parametrize("order", [*SAMPLERS, *STREAMS])
+@pytest.mark.one_case
 def test_three_nodes_at_once_read_no_example_twice(order):
     recipe = Recipe(order=order, field="path", length=4000, size=3)
     store = gm.MemoryMailbox()
@@ -224,6 +231,7 @@ def test_nodes_and_restarts_repeat_no_more_than_with_independent_seeds(
 
 @pytest.mark.parametrize("order", OWN_STREAMS)
 @pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.one_case
 def test_a_stream_that_differs_between_nodes_makes_only_what_its_node_trains_on(order, workers):
     recipe = Recipe(
         order=order, length=60, size=2, workers=workers, persistent=True, is_named=False
@@ -242,6 +250,7 @@ def test_a_stream_that_differs_between_nodes_makes_only_what_its_node_trains_on(
     st.lists(st.tuples(st.sampled_from(MIXED), st.integers(1, 4)), min_size=2, max_size=3),
     st.integers(4, 9),
 )
+@pytest.mark.full_size
 def test_each_part_of_a_mixture_goes_on_where_its_own_commits_are(parts, steps):
     recipes = [Recipe(order=order, length=24, size=2) for order, _ in parts]
     lives = live(recipes, [count for _, count in parts], shifts=[1, 1, 1], steps=steps)

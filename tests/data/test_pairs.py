@@ -37,6 +37,7 @@ def sums(session, *loaders, deal=True):
 
 @pytest.mark.parametrize("deal", [True, False])
 @pytest.mark.parametrize("kinds", list(itertools.product(IN_ORDER, repeat=2)), ids="-".join)
+@pytest.mark.each_value
 def test_loaders_of_two_kinds_stay_pairs_or_raise(kinds, deal):
     first, second = kinds
     if deal:
@@ -72,6 +73,7 @@ def test_a_stream_is_dealt_beside_a_loader_that_restores_itself():
 @pytest.mark.parametrize(
     "kinds", list(itertools.product(["stream", "loader"], repeat=2)), ids="-".join
 )
+@pytest.mark.one_case
 def test_a_restart_with_another_batch_size_mispairs_nothing(kinds):
     def restart(size, steps):
         loaders = IN_ORDER[kinds[0]](ALL, size), IN_ORDER[kinds[1]](NEGATED, size)
@@ -124,6 +126,7 @@ def in_fours(batches):
 @pytest.mark.parametrize(
     "ahead", [lambda batches: prefetched(batches, 100), in_fours], ids=["prefetched", "in fours"]
 )
+@pytest.mark.one_case
 def test_a_pair_stays_one_if_one_loader_is_read_ahead(ahead, early):
     store = gm.MemoryMailbox()
     for _ in range(2):
@@ -151,6 +154,7 @@ def in_a_thread(batches):
     [(iter, in_a_thread), (lambda batches: prefetched(batches, 3), in_fours)],
     ids=["thread", "bursts"],
 )
+@pytest.mark.full_size
 def test_a_pair_stays_one_if_its_lead_varies(wrappers):
     store = gm.MemoryMailbox()
     life(store, IN_ORDER["loader"](ALL), 7)
@@ -175,6 +179,7 @@ def mixture(store, ratio, steps=6, **options):
 
 
 @pytest.mark.parametrize("ratio", [(3, 1, 1), (1, 3, 3)])
+@pytest.mark.one_case
 def test_a_pair_that_leaves_a_mixture_stays_a_pair(ratio):
     store = gm.MemoryMailbox()
     mixture(store, ratio)
@@ -184,6 +189,7 @@ def test_a_pair_that_leaves_a_mixture_stays_a_pair(ratio):
     assert inputs == [-row for row in targets]
 
 
+@pytest.mark.full_size
 def test_what_a_loader_has_passed_over_beside_another_goes_to_a_later_node():
     store = gm.MemoryMailbox()
     life(store, IN_ORDER["stream"](ALL, 1), 20)  # as a run of version 0.6.0 has no other cursor
@@ -195,6 +201,7 @@ def rank_mixes(folder):
     return mixture(folder, (3, 1, 2), group=dist.group.WORLD)
 
 
+@pytest.mark.full_size
 def test_the_ranks_of_a_group_part_their_streams_together(tmp_path):
     first, second = (on_ranks(2, rank_mixes, tmp_path) for _ in range(2))
     assert first[0] == first[1]

@@ -58,6 +58,7 @@ def second_node(store, first, second, deals=(True, True)):
     ],
     ids=["paths", "labels", "split", "length", "noise", "labels of a stream", "another stream"],
 )
+@pytest.mark.one_case
 def test_a_node_and_status_say_what_differs(first, second, read, told, tmp_path, capsys):
     assert second_node(tmp_path, first, second) == (read, told)
     main(["status", str(tmp_path)])
@@ -91,6 +92,7 @@ def masking(rows):
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("workers", [0, 1, 2])
+@pytest.mark.one_case
 def test_a_stream_is_shared_whatever_its_collator_draws(workers):
     def read(rows):
         loader = DataLoader(Stream(rows), 4, collate_fn=masking, num_workers=workers)

@@ -154,7 +154,7 @@ class Fleet:
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
     async def story():
         fleet.loses_answers = True
@@ -196,6 +196,7 @@ def test_the_unread_examples_of_an_absent_node_are_dealt_again(fate, seed):
     assert (covered >= least, repeats < 0.04) == (True, True)
 
 
+@pytest.mark.full_size
 def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
     async def story():
         for name in "abc":
@@ -209,6 +210,7 @@ def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
     assert set(b[-4:]) <= {*a, *c}
 
 
+@pytest.mark.full_size
 def test_a_node_that_leaves_takes_no_data_with_it():
     """Its last steps are on other data, so the commits do not show the others how far it read."""
 
@@ -240,6 +242,7 @@ def test_what_a_killed_node_had_not_committed_is_read_again_and_nothing_else():
     assert not set(first[:160]) & set(second)
 
 
+@pytest.mark.full_size
 def test_nodes_train_through_an_outage_and_are_dealt_to_again():
     async def story():
         loops = [fleet.start(name) for name in "abc"]
@@ -261,6 +264,7 @@ def test_nodes_train_through_an_outage_and_are_dealt_to_again():
     assert ungranted == [loop.ungranted for loop in fleet.loops]
 
 
+@pytest.mark.full_size
 def test_examples_of_a_slow_nodes_dropped_steps_go_to_the_others():
     async def story():
         fleet.start("a")
@@ -285,7 +289,7 @@ def test_examples_of_a_slow_nodes_dropped_steps_go_to_the_others():
 
 
 @pytest.mark.parametrize("damage", [b"", b"{", b'{"end":-1}', b'{"end":5,"returned":[[4,2]]}'])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
     async def story():
         for name in "ab":
@@ -301,7 +305,7 @@ def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
 
 
 @pytest.mark.parametrize("keep_every", [None, 12])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_every, monkeypatch):
     monkeypatch.setattr("gradientmail.data.account.GRANT_ROUNDS", 2)  # a record in every period
 
@@ -337,6 +341,7 @@ def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_e
     ("nodes", "step_seconds", "steps"),
     [(1, 0.1, 1500), (4, 10.0, 50), pytest.param(32, 0.1, 600, marks=pytest.mark.full_size)],
 )
+@pytest.mark.full_size
 def test_dealing_adds_at_most_a_fifth_to_the_requests(nodes, step_seconds, steps):
     async def story():
         for number in range(nodes):

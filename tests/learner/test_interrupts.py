@@ -49,8 +49,8 @@ def in_a_group(learner):
 @pytest.mark.parametrize("step", [alone, in_a_group])
 @pytest.mark.parametrize("news", [commit, lost_snapshot, not_finite, stop_withdrawn])
 @pytest.mark.one_case
-def test_the_next_round_is_published_after_an_interrupt_at_any_line(news, step):
-    for line in count(1):
+def test_the_next_round_is_published_after_an_interrupt_at_any_line(news, step, sized):
+    for line in count(1, sized(3, 1)):
         bench = Bench(DiLoCo(sync_every=4, fragments=2, in_flight=1))
         bench.steps(6)
         bench.sent()

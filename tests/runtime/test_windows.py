@@ -25,6 +25,7 @@ from gradientmail.commands import main
 @pytest.mark.parametrize(
     "call", ["gm.Session({}, 'run')", "gm.align({}, 'run')", "sys.exit(main(['doctor', 'run']))"]
 )
+@pytest.mark.one_case
 def test_the_refusal_names_wsl2(call, tmp_path):
     command = [sys.executable, "-c", AS_ON_WINDOWS + call]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

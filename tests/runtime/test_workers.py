@@ -144,6 +144,7 @@ def test_forked_workers_run_beside_a_session_that_exchanges_at_every_step(tmp_pa
     assert session.rounds_seen >= 0
 
 
+@pytest.mark.full_size
 def test_spawned_workers_run_beside_a_session() -> None:
     model = net()
     box = gm.MemoryMailbox()

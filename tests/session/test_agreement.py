@@ -234,6 +234,7 @@ def test_a_corrupt_update_falls_back_to_theta() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+@pytest.mark.one_case
 def test_sessions_with_half_precision_models_agree(dtype: torch.dtype) -> None:
     memory = gm.MemoryMailbox()
     models, seen = run_two(lambda: memory, make=lambda seed: net(seed, dtype), rounds=6)

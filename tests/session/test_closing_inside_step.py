@@ -113,7 +113,7 @@ def test_a_state_saved_while_closing_is_correct_or_refused(saves_first):
 
 
 @pytest.mark.parametrize("flush", [False, True])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_loading_a_state_does_not_overwrite_the_last_commit(flush):
     for line in range(1, 10_000, 11):
         box = gm.MemoryMailbox()

@@ -89,6 +89,7 @@ def test_a_lone_node_without_momentum_trains_as_its_plain_script():
 
 
 @pytest.mark.parametrize("formats", [{}, {"delta_dtype": "F4", "full_every": 2}])
+@pytest.mark.one_case
 def test_two_nodes_move_only_the_rows_that_they_train(formats, monkeypatch):
     block_rows = set()
     flatten = spectral._flatten
@@ -148,6 +149,7 @@ def test_in_a_fork_a_checkpoint_restores_only_the_rows_that_began_from_it():
         (False, "cut_tensors=True", 4),
     ],
 )
+@pytest.mark.one_case
 def test_a_fork_has_the_same_model_however_it_is_cut(was_cut, change, count):
     model = trained(cut_tensors=was_cut)
     assert main(["fork", "run", "fork", "--set", change]) == 0
@@ -155,6 +157,7 @@ def test_a_fork_has_the_same_model_however_it_is_cut(was_cut, change, count):
     np.testing.assert_equal(committed("fork"), model)
 
 
+@pytest.mark.full_size
 def test_a_stored_run_keeps_its_plan():
     trained(cut_tensors=False)
     np.testing.assert_equal(trained(), committed())
@@ -198,6 +201,7 @@ def test_nan_is_repaired_in_all_slices_at_once():
 
 
 @pytest.mark.parametrize("options", [{}, {"mixing": 0.5}])
+@pytest.mark.full_size
 def test_a_backend_that_knows_no_slices_joins_but_does_not_cut(options, monkeypatch):
     expected = trained("usual", **options)
     state = interrupted(6, **options)

@@ -207,6 +207,7 @@ def test_other_options_are_refused_with_both_values() -> None:
     ],
     ids=["options", "model", "parameters"],
 )
+@pytest.mark.one_case
 def test_a_failed_join_does_not_end_a_live_session_with_the_same_id(
     changes: dict[str, Any], refused: type[Exception]
 ) -> None:
@@ -368,6 +369,7 @@ class Spoiled(WrappedMailbox):
 
 
 @pytest.mark.parametrize("how", ["flipped", "cut", "longer", "empty", "gone"])
+@pytest.mark.one_case
 def test_a_corrupt_commit_is_named_in_a_plain_error_not_an_exception_group(how: str) -> None:
     box = finished(4)
     last = max(key for key in asyncio.run(box.list("rounds/")))
@@ -391,6 +393,7 @@ def test_corrupt_initial_parameters_are_named(how: str) -> None:
 
 
 @pytest.mark.parametrize("lost", [[0], [1], [2], [3], [6], [0, 1, 2], [2, 6], list(range(7))])
+@pytest.mark.one_case
 def test_old_records_that_are_gone_are_passed_over(lost: list[int]) -> None:
     """Wherever the search for the newest one looks, or does not."""
     box = finished(9)
@@ -410,6 +413,7 @@ def test_old_records_that_are_gone_are_passed_over(lost: list[int]) -> None:
     assert [key for key in map(layout.round_key, lost) if key in there] == []
 
 
+@pytest.mark.full_size
 def test_any_two_old_records_may_be_gone() -> None:
     box = finished(16)
     newest = gm.align(net(), mailbox=box)
@@ -422,6 +426,7 @@ def test_any_two_old_records_may_be_gone() -> None:
 
 
 @pytest.mark.parametrize("how", ["gone", "empty"])
+@pytest.mark.one_case
 def test_a_missing_recent_record_is_named(how: str) -> None:
     box = finished(9)
     newest = gm.align(net(), mailbox=box)

@@ -191,6 +191,7 @@ def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
         assert closed.clean == (times == 2)
 
 
+@pytest.mark.full_size
 def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -222,6 +223,7 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     assert equal(model, newest)
 
 
+@pytest.mark.full_size
 def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -270,6 +272,7 @@ class Once:
 
 
 @pytest.mark.parametrize("mended", [False, True])
+@pytest.mark.one_case
 def test_a_commit_that_was_left_out_is_tried_again_when_closing(
     mended: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -374,6 +377,7 @@ def test_an_exception_propagates_unchanged_and_nothing_is_published(
 @pytest.mark.parametrize(
     "how", ["awaits", "in a thread", "refuses to be cancelled", "blocks the loop"]
 )
+@pytest.mark.one_case
 def test_an_exception_is_not_held_up_by_a_store_that_hangs(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -398,6 +402,7 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
 
 
 @pytest.mark.parametrize("where", ["body", "close"])
+@pytest.mark.one_case
 def test_ctrl_c_ends_the_session_though_the_store_hangs(
     where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -553,6 +558,7 @@ def test_without_flush_local_steps_are_dropped() -> None:
         (0, True, 1, False, (0, 2)),
     ],
 )
+@pytest.mark.one_case
 def test_training_that_is_in_no_round_draws_a_warning(
     steps: int, moved: bool, rounds: int, flush: bool, told: tuple[int, int] | None
 ) -> None:
@@ -673,6 +679,7 @@ SCRIPT = textwrap.dedent(
 )
 
 
+@pytest.mark.full_size
 def test_the_interpreter_exits_without_close(tmp_path: Path) -> None:
     hows = ("ends", "raises", "hangs", "waits")
     done = subprocess.run(

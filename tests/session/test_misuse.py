@@ -116,6 +116,7 @@ class Ending(gm.MemoryMailbox):
 @pytest.mark.parametrize("in_a_task", [False, True])
 @pytest.mark.parametrize("operation", ["put", "delete"])
 @pytest.mark.parametrize("end", ENDS)
+@pytest.mark.each_value
 def test_a_mailbox_that_ends_the_program_does_not_end_the_loop(
     end: type[BaseException], operation: str, in_a_task: bool
 ) -> None:

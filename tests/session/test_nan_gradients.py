@@ -25,6 +25,7 @@ def poison(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
 
 
 @pytest.mark.parametrize("kind", ["sgd", "adam"])
+@pytest.mark.one_case
 def test_a_nan_that_spreads_harms_nobody_else_and_the_run_goes_on(kind: str) -> None:
     """With a round that waits for both. Adam's state stays sick until it is reset, as is told."""
     box = gm.MemoryMailbox()

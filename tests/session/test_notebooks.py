@@ -238,7 +238,7 @@ def test_ctrl_c_at_every_line_of_step_leaves_a_session_that_trains_on(
                 joined.step(samples=1)
         except KeyboardInterrupt:
             misses = 0
-            at += sized(3, 1)
+            at += sized(7, 1)
         else:
             misses += 1  # this step was shorter: nothing was due, perhaps
         if misses in (0, 10):

@@ -150,6 +150,7 @@ def test_a_node_is_told_if_an_idle_run_replaces_its_weights():
         assert told(value=50) == ["idle"]
 
 
+@pytest.mark.full_size
 def test_training_past_a_stop_draws_one_warning(capsys):
     node(options(every=10))[0].close()
     main(["stop", "run", "--at-round", "1"])

@@ -198,6 +198,7 @@ def worker(folder, name):
     (folder / name).write_text(str(steps))
 
 
+@pytest.mark.full_size
 def test_four_nodes_finish_a_queue_through_a_sigterm_and_two_sigkills(tmp_path):
     box = gm.FilesystemMailbox(tmp_path / "run")
     with (

@@ -102,12 +102,13 @@ def violations_of_strikes(
 @pytest.mark.parametrize("how", CALL_STRIKES)
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
+@pytest.mark.each_value
 def test_invariants_hold_under_every_single_fault_of_a_short_run(
     struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
     """Each call of each node: lost before or after it acts, a crash, a node that wakes up late.
 
-    Without ``--schedules`` a sixtieth of them, or a twentieth at full size.
+    ``--full-size`` strikes a twentieth of them, and all with ``--schedules 10000``.
     """
     first = 2 * CALL_STRIKES.index(how) + node + 10 * (plan is PACKED)
     numbers = struck(first, CALLS, 20)
@@ -118,6 +119,7 @@ def test_invariants_hold_under_every_single_fault_of_a_short_run(
 @pytest.mark.parametrize("how", WORK_STRIKES)
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
+@pytest.mark.each_value
 def test_work_that_fails_once_makes_no_wrong_delta_and_no_wrong_commit(
     struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
@@ -129,6 +131,7 @@ def test_work_that_fails_once_makes_no_wrong_delta_and_no_wrong_commit(
 
 
 @short_plans
+@pytest.mark.one_case
 def test_the_short_run_has_the_calls_that_single_faults_strike(plan: Plan) -> None:
     outcome = simulate(plan)
     assert outcome.violations == ()
@@ -228,6 +231,7 @@ def test_the_first_random_plans_have_every_feature():
     assert any(plan.evaluate_every for plan in plans)
 
 
+@pytest.mark.full_size
 def test_the_features_of_a_plan_reach_the_store_and_repeat():
     plan = replace(
         with_several_rounds_a_step(SHORT),
@@ -290,6 +294,7 @@ def test_a_missing_zstandard_is_reported_with_what_to_install(
 @pytest.mark.parametrize(
     "seed", [2099, 20060, 30036, 30506, 51024, 51234, 52345, 103117, 109055, 304753, 308786, 408719]
 )
+@pytest.mark.one_case
 def test_seeds_that_once_failed_now_pass(seed: int) -> None:
     """30036: two closers made the same bytes of different snapshots, and one told of its own.
 

@@ -93,6 +93,7 @@ def train(world: World, see: Callable[[SimulatedNode], object] = id) -> tuple[Pl
 
 @pytest.mark.parametrize("mixing", [0.0, 0.25])
 @pytest.mark.parametrize("dtype", [None, "BF16", "F4"])
+@pytest.mark.one_case
 def test_payloads_are_uploaded_without_a_copy(
     monkeypatch: pytest.MonkeyPatch, dtype: str | None, mixing: float
 ) -> None:

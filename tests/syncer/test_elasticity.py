@@ -43,6 +43,7 @@ async def whole_life(node: SimulatedNode, steps: int) -> None:
 
 
 @pytest.mark.parametrize("quorum_size", [1, 2])
+@pytest.mark.one_case
 def test_a_late_learner_is_in_the_rounds_that_follow(quorum_size: int) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=8, fragments=2, quorum_size=quorum_size))
@@ -136,6 +137,7 @@ def test_a_slow_learner_is_in_the_rounds_with_the_steps_that_it_made(
     run_virtual(main, limit_seconds=6000)
 
 
+@pytest.mark.full_size
 def test_a_learner_ten_times_slower_than_many_others_is_not_left_out() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=20, fragments=2))

@@ -62,5 +62,6 @@ def join(*, differing=0, speed=1.0, dies_at=None, compressed=False):
     ],
     ids=str,
 )
+@pytest.mark.one_case
 def test_a_second_node_shortens_the_first_upload_where_it_can(case, uploads):
     assert join(**case) == uploads

@@ -143,6 +143,7 @@ def test_a_node_restarts_despite_a_beat_with_almost_the_highest_number() -> None
 
 @pytest.mark.parametrize("body", [b"", b"[" * 200_000, b"x" * 5_000_000, b"{}"])
 @pytest.mark.parametrize("steps", [15, 22])
+@pytest.mark.one_case
 def test_garbage_under_future_round_keys_does_not_hide_the_newest_round(
     steps: int, body: bytes
 ) -> None:
@@ -194,6 +195,7 @@ def test_garbage_under_the_next_records_key_is_reported_and_training_goes_on() -
     run_virtual(main, limit_seconds=900)
 
 
+@pytest.mark.full_size
 def test_a_lagging_node_catches_up_past_a_damaged_record() -> None:
     """A record P rounds later supersedes what the damaged one said of its fragment."""
 

@@ -43,7 +43,7 @@ def test_a_hanging_call_is_reported_at_growing_intervals(monkeypatch):
 
 
 @pytest.mark.parametrize(("prefix", "seconds"), [("blobs/", 300), ("snapshots/", 55)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_long_transfer_or_a_short_hang_is_not_reported(prefix, seconds, monkeypatch):
     assert overdue_after_a_hang(prefix, seconds, monkeypatch) == []
 

@@ -44,6 +44,7 @@ def join_after(seconds, first, second):
 
 @pytest.mark.parametrize("compressed", [False, True])
 @pytest.mark.parametrize("delay", [0.01, 100])
+@pytest.mark.one_case
 def test_a_node_downloads_only_the_fragments_that_differ(delay, compressed):
     world = World(WHOLE)
     a, b = (add(world, name, compressed=compressed) for name in "ab")
@@ -57,6 +58,7 @@ def test_a_node_downloads_only_the_fragments_that_differ(delay, compressed):
     ("options", "has_newest", "nbytes"),
     [(WHOLE, True, 0), (THIN, True, 0), (THIN, False, F4_BYTES)],
 )
+@pytest.mark.one_case
 def test_a_late_node_goes_on_from_the_version_that_it_has(options, has_newest, nbytes):
     world = World(options)
     a = add(world, "a")

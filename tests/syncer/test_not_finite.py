@@ -54,6 +54,7 @@ def sick_once(pull: int, at: int, value: float = math.nan) -> Callable[[object, 
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
+@pytest.mark.one_case
 def test_a_learner_with_nans_publishes_none_and_is_reset(value: float) -> None:
     async def main() -> None:
         world = World(ALGORITHM)
@@ -84,6 +85,7 @@ def test_a_learner_with_nans_publishes_none_and_is_reset(value: float) -> None:
 
 
 @pytest.mark.parametrize("learners", [1, 2])
+@pytest.mark.one_case
 def test_a_run_goes_on_when_all_learners_were_sick_at_once(learners: int) -> None:
     async def main() -> None:
         algorithm = DiLoCo(sync_every=4, fragments=2, in_flight=2)
@@ -99,6 +101,7 @@ def test_a_run_goes_on_when_all_learners_were_sick_at_once(learners: int) -> Non
     run_virtual(main, limit_seconds=5000)
 
 
+@pytest.mark.full_size
 def test_the_deltas_of_rejected_snapshots_go_with_their_round() -> None:
     def always(model: object, local_step: int) -> None:
         assert isinstance(model, torch.nn.Module)
@@ -171,6 +174,7 @@ def test_bf16_deltas_that_overflow_are_not_published() -> None:
 
 
 @pytest.mark.parametrize("dtype", [None, "F16", "F8_E4M3", "F4"])
+@pytest.mark.one_case
 def test_a_delta_too_large_for_its_format_does_not_stop_a_node_alone(dtype: str | None) -> None:
     """Finite parameters, and a difference that nobody could decode: 6e38, or 1e5 as a half."""
     far = 1e5 if dtype == "F16" else 3e38
@@ -238,6 +242,7 @@ def test_a_delta_that_its_format_can_hold_is_published_however_large(
     run_virtual(main, limit_seconds=2000)
 
 
+@pytest.mark.full_size
 def test_two_snapshots_with_the_same_nans_cause_one_repair() -> None:
     """Two rounds are published sick before the first is found so; one repair, one event."""
 
@@ -267,7 +272,7 @@ class Jittery(WrappedMailbox):
 
 @pytest.mark.parametrize("in_flight", [2, 4])
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_learner_that_was_sick_step_after_step_publishes_again(in_flight: int, seed: int) -> None:
     """Old snapshots are found sick while newer ones of earlier rounds are, too; none is lost."""
 
@@ -357,6 +362,7 @@ def test_verify_accepts_commits_that_were_clamped_to_the_finite_range(
     assert report.consistent >= 2
 
 
+@pytest.mark.full_size
 def test_updates_too_small_for_bf16_add_up_in_the_master() -> None:
     """A learner moves by a few bf16 steps a round, of which the outer step takes a fiftieth."""
     ulp = 2.0**-7  # between bf16 values from 1 to 2

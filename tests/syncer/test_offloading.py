@@ -79,6 +79,7 @@ def watch[T](
     ],
     ids=["plain", "F4", "compressed BF16"],
 )
+@pytest.mark.one_case
 def test_a_node_offloads_all_work_on_tensors_and_bytes(
     delta_dtype: str | None,
     commit_dtype: str | None,

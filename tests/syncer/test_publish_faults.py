@@ -74,6 +74,7 @@ def test_a_delta_that_cannot_be_compressed_at_once_is_not_made_again(
 
 
 @pytest.mark.parametrize("turn", range(2 * ROUNDS))
+@pytest.mark.one_case
 def test_a_delta_that_fails_halfway_is_made_of_another_snapshot(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,6 +86,7 @@ def test_a_delta_that_fails_halfway_is_made_of_another_snapshot(
 
 
 @pytest.mark.parametrize("turn", range(2 * ROUNDS))
+@pytest.mark.one_case
 def test_a_delta_that_fails_while_a_session_leaves_is_in_its_last_rounds(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -96,6 +98,7 @@ def test_a_delta_that_fails_while_a_session_leaves_is_in_its_last_rounds(
 
 
 @pytest.mark.parametrize("turn", range(2 * ROUNDS))
+@pytest.mark.one_case
 def test_a_snapshot_posted_twice_is_not_built_from_a_half_overwritten_buffer(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,9 +42,9 @@ from gradientmail.testing.world import train_together
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("strike", ["before", "after"])
 @pytest.mark.parametrize("at", [5, 12, 20, 28, 33, 37, 41, 45, 49])
+@pytest.mark.one_case
 def test_a_node_alone_that_is_killed_goes_on_when_it_restarts(
     at: int, strike: Literal["before", "after"]
 ) -> None:
@@ -104,6 +104,7 @@ def test_kills_between_commit_and_sweep_never_leave_objects_behind() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
+@pytest.mark.full_size
 def test_the_number_of_objects_stays_bounded() -> None:
     async def main() -> None:
         world = World(ALGORITHM)
@@ -218,6 +219,7 @@ def test_a_node_joins_a_run_that_commits_faster_than_it_can_fetch(seed: int) -> 
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.one_case
 def test_creators_that_race_make_one_run(seed: int) -> None:
     async def main() -> None:
         world = World(ALGORITHM, seed=seed)
@@ -391,6 +393,7 @@ def test_a_creator_whose_line_is_slow_is_not_taken_for_dead() -> None:
 @pytest.mark.parametrize(
     ("every", "outage", "seconds"), [(None, 0, 5.5), (5, 0, 10.5), (12, 0, 24.5), (5, 12, 18.5)]
 )
+@pytest.mark.one_case
 def test_a_dead_creator_of_a_large_model_is_replaced_when_its_lease_ends(every, outage, seconds):
     class Away(WrappedMailbox):
         async def around(self, call, act):
@@ -414,7 +417,7 @@ def test_a_dead_creator_of_a_large_model_is_replaced_when_its_lease_ends(every, 
 
 
 @pytest.mark.parametrize(("claims", "latency", "most"), [(1, 0.6, 60), (60, 0.05, 20)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_slow_polls_and_many_dead_creators_do_not_stop_a_takeover(claims, latency, most):
     async def main():
         world = World(DiLoCo(sync_every=8, fragments=1))
@@ -442,6 +445,7 @@ def test_a_restarted_creator_finds_its_own_claim_and_goes_on() -> None:
     run_virtual(main, limit_seconds=500)
 
 
+@pytest.mark.full_size
 def test_a_node_whose_beat_is_missing_from_a_listing_renews_at_once() -> None:
     """If it waited ten minutes for its renewal, one of two processes would work in vain."""
 

@@ -23,6 +23,7 @@ def refusing(prefix, refused, is_full=(True,)):
 
 
 @pytest.mark.parametrize("prefix", ["blobs/snapshots/", "blobs/rounds/"])
+@pytest.mark.one_case
 def test_retries_back_off_to_half_a_minute_and_the_run_goes_on_afterwards(prefix):
     refused = []
     is_full = [True]

@@ -97,6 +97,7 @@ def test_a_round_takes_few_requests_per_node(nodes: int, round_seconds: float, s
     assert total["get"] / rounds == pytest.approx(expected.gets, rel=0.25)
 
 
+@pytest.mark.full_size
 def test_a_waiting_node_makes_few_requests_and_still_lists_the_leases() -> None:
     """Its rounds in flight wait for another learner, alive, who takes no step for ten minutes."""
     world = World(DiLoCo(sync_every=20, fragments=4, quorum_size=2))
@@ -153,6 +154,7 @@ def forge_rounds(archive: Archive, count: int) -> None:
 
 @pytest.mark.parametrize("damaged", [False, True], ids=["whole", "old records damaged"])
 @pytest.mark.parametrize("joins", [True, False], ids=["joins", "was cut off"])
+@pytest.mark.one_case
 def test_a_node_a_thousand_rounds_behind_catches_up_with_few_requests(
     joins: bool, damaged: bool
 ) -> None:
@@ -227,7 +229,7 @@ class TimedEvents(list[Event]):
 
 
 @pytest.mark.parametrize("spread", [0.1, 0.5])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_commit_is_seen_half_a_poll_later_on_average(spread: float) -> None:
     """Rounds of about a minute, by one learner alone; the one who looks publishes nothing.
 

@@ -60,6 +60,7 @@ def test_the_store_is_away_and_everything_goes_on_afterwards(away: float) -> Non
     run_virtual(main, limit_seconds=20_000)
 
 
+@pytest.mark.full_size
 def test_a_node_that_is_cut_off_stops_no_other_node() -> None:
     async def main() -> None:
         world = World(ALGORITHM)
@@ -132,6 +133,7 @@ def test_a_learner_ten_times_slower_contributes() -> None:
 
 
 @pytest.mark.parametrize("mixing", [0.5, 0.9])
+@pytest.mark.one_case
 def test_records_count_steps_and_samples_correctly_with_mixing(mixing: float) -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=6, fragments=2, quorum_size=2, mixing=mixing))
@@ -148,6 +150,7 @@ def test_records_count_steps_and_samples_correctly_with_mixing(mixing: float) ->
 
 
 @pytest.mark.parametrize("in_flight", [1, 2])
+@pytest.mark.one_case
 def test_a_run_works_when_an_upload_outlasts_a_round(in_flight: int) -> None:
     """A round trip of 2 s and 40 bytes a second: an upload takes longer than a round."""
 

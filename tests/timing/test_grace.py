@@ -63,6 +63,7 @@ def test_many_slower_learners_notice_the_few_fast_ones():
     assert participants(steps, {"in_flight": 1}, gap=25) == [6] * 10
 
 
+@pytest.mark.full_size
 def test_a_slower_learner_looks_for_snapshots_before_the_round_closes():
     """Even rounds make the margin before the next commit shorter than closing takes."""
     assert participants((1.29, 1.48), {}, upload=0.9, rounds=20) == [2] * 20
@@ -86,7 +87,7 @@ def test_the_final_rounds_of_a_faster_learner_have_the_slower_one(length):
 
 
 @pytest.mark.parametrize("steps", [(3.0, 4.5, 6.0), (3.0, 4.0, 4.2, 4.5)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_final_round_waits_for_the_slowest_learner_after_another_has_answered(steps):
     async def main():
         world = World(DiLoCo(12, 2, overlap_steps=0, flush_on_close=True))
@@ -192,7 +193,7 @@ def test_an_outage_during_a_commit_does_not_become_the_grace_of_later_rounds() -
 
 @pytest.mark.parametrize("names", ["ab", "cd"])
 @pytest.mark.parametrize("overlap_steps", [0, None])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_the_first_rounds_after_a_restart_wait_like_those_of_a_new_run(names, overlap_steps):
     async def life(node, delay):
         await asyncio.sleep(delay)

@@ -92,6 +92,7 @@ def period(records):
 
 
 @pytest.mark.parametrize(("poll", "steps", "limit"), [(0.25, 16, ""), (3.0, 36, "polls")])
+@pytest.mark.one_case
 def test_a_quick_link_gets_the_shortest_period_that_polls_allow(poll, steps, limit):
     fleet = Fleet(link(), link(), poll=poll)
     found = fleet.run(300)
@@ -110,6 +111,7 @@ def test_a_quick_link_gets_the_shortest_period_that_polls_allow(poll, steps, lim
         (replace(OPEN, sync_every=6), 1.0, 6),
     ],
 )
+@pytest.mark.full_size
 def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll, steps):
     fleet = Fleet(link(0.1), link(0.1), poll=poll, steps=[10.0, 10.0], options=options)
 
@@ -131,6 +133,7 @@ def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll
 
 
 @pytest.mark.parametrize("after", [0, 60])
+@pytest.mark.full_size
 def test_a_node_whose_step_outlasts_a_short_period_contributes(after):
     fleet = Fleet(link(), link(), poll=1.0, steps=[5.0, 40.0], options=OPEN)
     slow = fleet.nodes.pop()
@@ -144,12 +147,14 @@ def test_a_node_whose_step_outlasts_a_short_period_contributes(after):
     assert all(record.part_of("n1") for record in fleet.run(600, join())[-8:])
 
 
+@pytest.mark.full_size
 def test_a_closer_whose_link_prevents_a_short_period_hands_over():
     fleet = Fleet(link(0.5, 6), link(), link(), poll=2.0, steps=[15.0] * 3, options=OPEN)
     fleet.run(300)
     assert len(fleet.heard(events.HandedOver)) == 1
 
 
+@pytest.mark.full_size
 def test_the_late_steps_of_a_short_period_draw_no_warning():
     fleet = Fleet(link(), link(), poll=1.0, steps=[10.0, 10.0], options=OPEN)
     fleet.run(400)
@@ -174,6 +179,7 @@ def test_the_shortest_period_grows_with_the_run(steps, expected):
     assert choose(traffic, nodes, (), shortest=None, steps=steps).limit.seconds == expected
 
 
+@pytest.mark.full_size
 def test_a_run_that_is_known_to_be_short_spends_more_on_copies():
     def seconds(steps):
         samples = steps and 2 * steps * Fleet(link()).nodes[0].training.samples
@@ -223,6 +229,7 @@ def test_the_period_follows_a_changing_link_without_oscillating():
     assert all(0.499 < b / a < 2.001 for a, b in zip(seconds, seconds[4:], strict=False))
 
 
+@pytest.mark.full_size
 def test_an_outage_is_not_taken_for_a_slow_link():
     fleet = Fleet(*[link(1, 0.2)] * 2, poll=1.0)
 
@@ -255,6 +262,7 @@ def test_a_late_node_with_a_slow_downlink_catches_up():
     assert all(len(record.participants) == 3 for record in fleet.run(1600, join())[-8:])
 
 
+@pytest.mark.full_size
 def test_the_period_weighs_copies_against_the_gain_of_more_periods():
     fleet = Fleet(link(), link(), poll=1.0)
     slow_down_copies(fleet, 2)
@@ -277,6 +285,7 @@ def test_a_long_run_in_a_bucket_saves_egress(steps, is_billed, expected):
 
 @pytest.mark.parametrize("odd", [1, 3, 6, 9])
 @pytest.mark.parametrize("slow_part", ["upload", "work"])
+@pytest.mark.one_case
 def test_one_odd_timing_at_the_start_sets_no_period(slow_part, odd):
     fleet = Fleet(link(), poll=1.0)
     calls = count(1)
@@ -309,6 +318,7 @@ def test_the_next_round_is_merged_while_a_commit_goes_up():
     assert period(fleet.run(400)) == pytest.approx(4 * 10 * 9 / 8, rel=0.15)  # in turn: 80
 
 
+@pytest.mark.full_size
 def test_the_closer_uploads_only_commits_and_downloads_only_deltas():
     fleet = Fleet(*[link()] * 4, poll=1.0, options=replace(THIN, full_every=4))
     rounds = len(fleet.run(200))
@@ -318,6 +328,7 @@ def test_the_closer_uploads_only_commits_and_downloads_only_deltas():
     assert closer.down.carried == pytest.approx(3 * rounds * DELTA, rel=0.1)
 
 
+@pytest.mark.full_size
 def test_steps_in_bursts_do_not_postpone_the_rounds():
     async def train(node):
         while True:
@@ -335,6 +346,7 @@ def test_a_slow_link_sets_the_period_if_the_run_gains_from_its_node(others, uplo
     assert period_limit(found[-1]) == f"n{others}'s uplink"
 
 
+@pytest.mark.full_size
 def test_rounds_include_the_slower_link_when_no_link_can_keep_a_fixed_period():
     options = DiLoCo(16, 4, delta_dtype="F4", commit_dtype="F4", full_every=16)
     found = Fleet(link(30, 1), link(40, 1), poll=2.0, options=options).run(900)
@@ -388,12 +400,14 @@ def test_a_slow_merger_gives_the_role_up_for_good():
     assert period(found) == 16
 
 
+@pytest.mark.full_size
 def test_a_merger_on_a_busy_machine_keeps_the_role_beside_quick_steps():
     fleet = Fleet(link(), steps=[0.01], options=replace(THIN, adaptive=False, overlap_steps=0))
     found = fleet.run(40, fleet.merger(link(latency=0.1), after=1))
     assert {record.merger for record in found[-10:]} == {"merge--1"}
 
 
+@pytest.mark.full_size
 def test_a_spare_merger_keeps_waiting():
     fleet = Fleet(link())
     found = fleet.run(300, fleet.merger(link(), after=5), fleet.merger(link(), after=40))

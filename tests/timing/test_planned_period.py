@@ -39,6 +39,7 @@ def test_a_round_of_a_step_and_a_half_is_not_rounded_to_two():
     assert seconds(found) == pytest.approx(4 * 3 * 0.52, rel=0.05)
 
 
+@pytest.mark.full_size
 def test_the_closer_downloads_while_it_merges():
     async def slowly(work, *args):
         await asyncio.sleep(8 if work is compute else 0)
@@ -50,12 +51,14 @@ def test_the_closer_downloads_while_it_merges():
     assert seconds(found) == pytest.approx(4 * 8 * 9 / 8, rel=0.1)  # in turn: 64
 
 
+@pytest.mark.full_size
 def test_rounds_make_up_for_the_upload_of_a_whole_version():
     options = replace(PIPELINED, full_every=16, in_flight=2)
     found = Fleet(link(3, 0.1), link(3, 0.1), poll=0.25, options=options).run(260)
     assert seconds(found) == pytest.approx(planned(found), rel=0.05)
 
 
+@pytest.mark.full_size
 def test_the_plan_counts_that_few_rounds_are_in_flight():
     options = replace(PIPELINED, in_flight=1)
     found = Fleet(link(2, 2), link(2, 2), options=options).run(240)
@@ -86,6 +89,7 @@ def test_a_leaving_closer_uploads_its_own_deltas_only_after_a_signal(signal, upl
 
 
 @pytest.mark.parametrize(("latency", "poll"), [(0.005, 0.1), (0.1, 0.4)])
+@pytest.mark.one_case
 def test_polls_in_a_bucket_follow_the_rounds_as_far_as_its_latency_allows(latency, poll):
     fleet = Fleet(*[link(latency=latency)] * 2, steps=[0.05] * 2, options=PIPELINED)
     found = with_default_polls(fleet).run(120 * poll)

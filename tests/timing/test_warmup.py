@@ -79,6 +79,7 @@ def test_one_fragment_keeps_most_of_its_steps_over_a_slow_link() -> None:
 
 
 @pytest.mark.parametrize(("step_seconds", "kept"), [(0.02, True), (1.0, False)])
+@pytest.mark.one_case
 def test_late_steps_are_kept_where_the_periods_cannot_be_short(step_seconds, kept) -> None:
     """A round takes three polls at least, which quick steps make a whole ``sync_every``."""
 

@@ -77,7 +77,7 @@ def test_ranks_match_one_process_under_other_options_and_a_scratch_folder(kind, 
 
 
 @pytest.mark.parametrize(("kind", "size"), [("fsdp tp", 4), ("fsdp", 3), ("hsdp", 4), ("ddp", 2)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_slices_may_end_inside_shards(kind, size, tmp_path):
     algorithm = lockstep(fragments=4, cut_tensors=True, mixing=0.5)
     found = on_ranks(size, trained, kind, tmp_path / "ranks", algorithm, {})
@@ -123,6 +123,7 @@ def run_of(nodes, folder):
         return [result for launch in launches for result in launch.results()]
 
 
+@pytest.mark.full_size
 def test_an_fsdp_node_a_ddp_node_and_a_plain_one_train_one_run(tmp_path):
     found = run_of([("fsdp", 2), ("ddp", 2), ("plain", 1)], tmp_path / "mixed")
     (expected, _), *_ = run_of([("plain", 1)] * 3, tmp_path / "plain")

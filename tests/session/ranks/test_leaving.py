@@ -65,6 +65,7 @@ def one_raises(folder, culprit):
 
 
 @pytest.mark.parametrize("culprit", [0, 2])
+@pytest.mark.one_case
 def test_an_exception_on_one_rank_is_named_on_the_others(culprit, tmp_path):
     said = on_ranks(3, one_raises, tmp_path, culprit)
     assert said.pop(culprit) == "'no such batch'"
@@ -79,6 +80,7 @@ def waits_for_a_quorum(folder):
 
 
 @pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.one_case
 def test_ctrl_c_ends_a_wait_for_a_commit(rank, tmp_path):
     with (
         Training("plain").session(tmp_path, lockstep(quorum_size=2), learner_id="idle"),
@@ -367,6 +369,7 @@ def destroys_its_group_after_a_session(folder, fails):
 
 
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.one_case
 def test_a_closed_session_leaves_the_stores_port_to_the_next_group(fails, tmp_path):
     assert on_ranks(2, destroys_its_group_after_a_session, tmp_path, fails)[0] == "free"
 
@@ -388,6 +391,7 @@ def keeps_only_its_session(folder, how):
 
 
 @pytest.mark.parametrize("how", ["closes", "fails"])
+@pytest.mark.one_case
 def test_a_closed_session_keeps_the_model_of_no_rank_alive(how, tmp_path):
     assert on_ranks(2, keeps_only_its_session, tmp_path, how) == [0, 0]
 
@@ -403,6 +407,7 @@ def one_dies_while_connecting(folder, culprit):
 
 
 @pytest.mark.parametrize("culprit", [*full_size(0), 1])
+@pytest.mark.full_size
 def test_a_rank_that_dies_while_connecting_does_not_cost_the_groups_timeout(culprit, tmp_path):
     with launched(2, one_dies_while_connecting, tmp_path, culprit) as launch:
         assert "could not connect to each other" in launch.outcomes()[1 - culprit]
@@ -451,6 +456,7 @@ sys.exit(3)
 """
 
 
+@pytest.mark.full_size
 def test_a_rank_that_never_closes_exits_with_its_own_status(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
     command = [sys.executable, "-c", NEVER_CLOSED, tmp_path]

@@ -73,6 +73,7 @@ def carried(carry, overlap_steps, model=None):
 
 
 @pytest.mark.parametrize("overlap_steps", [None, 3])
+@pytest.mark.one_case
 def test_with_all_steps_carried_over_no_rank_loses_one(overlap_steps):
     (found, seen, late), other = on_ranks(2, carried, 1.0, overlap_steps)
     assert late > 0
@@ -86,6 +87,7 @@ def carried_beside_a_full_gpu():
         return carried(1.0, 3, gpu.model(torch.zeros(3), torch.zeros(2, 2)))
 
 
+@pytest.mark.full_size
 def test_a_rank_whose_gpu_is_full_carries_over_like_the_others():
     (found, seen, late), other = on_ranks(2, carried_beside_a_full_gpu)
     assert late > 0
@@ -97,6 +99,7 @@ def paused_on_gpus(folder):
     return test_gpus.paused(folder, dist.group.WORLD)
 
 
+@pytest.mark.full_size
 def test_each_rank_of_a_paused_node_holds_one_commit_and_its_origin_on_its_gpu(tmp_path):
     assert on_ranks(2, paused_on_gpus, tmp_path) == [(2, 2, {4, 6, 8, 10})] * 2
 
@@ -121,6 +124,7 @@ def half_carried():
     return found, steps, sum(event.steps_replaced for event in aligned)
 
 
+@pytest.mark.full_size
 def test_by_default_the_ranks_keep_half_of_the_late_steps():
     (found, steps, late), other = on_ranks(2, half_carried)
     assert late > 0
@@ -143,6 +147,7 @@ def saving_all_the_time():
     return False
 
 
+@pytest.mark.full_size
 def test_a_state_dict_after_every_step_does_not_put_off_commits():
     assert on_ranks(2, saving_all_the_time) == [True, True]
 
@@ -159,6 +164,7 @@ def warming_up_until_stopped(folder):
     return steps, session.rounds_seen, session.algorithm, session.learner_id
 
 
+@pytest.mark.full_size
 def test_all_ranks_follow_the_warmup_and_stop_at_one_step(tmp_path):
     first, second = on_ranks(2, warming_up_until_stopped, tmp_path)
     assert first == second
@@ -200,6 +206,7 @@ def measured_in_bursts(folder):
             session.step(samples=1, loss=10.0 * dist.get_rank())
 
 
+@pytest.mark.full_size
 def test_each_round_of_one_step_has_the_loss_of_all_ranks(tmp_path):
     on_ranks(2, measured_in_bursts, tmp_path)
     parts = [record["participants"][0] for record in records(tmp_path)[:6]]
@@ -268,6 +275,7 @@ def differing(kind, seed, folder):
     return [event.parts for event in heard if isinstance(event, events.UntrainedPartsDiffer)]
 
 
+@pytest.mark.full_size
 def test_frozen_shards_are_listed_for_export_and_only_whole_tensors_are_compared(tmp_path):
     on_ranks(2, differing, "fsdp", 0, tmp_path)
     assert "2.weight" in (tmp_path / "manifest.json").read_text()
@@ -285,6 +293,7 @@ def offloaded(folder):
     return str(raised.value)
 
 
+@pytest.mark.full_size
 def test_shards_that_move_to_meta_before_close_are_named(tmp_path):
     assert all("offloaded" in message for message in on_ranks(2, offloaded, tmp_path))
 
@@ -303,6 +312,7 @@ def many_tensors(folder):
     return values(model).tolist()
 
 
+@pytest.mark.full_size
 def test_ranks_exchange_half_precision_and_messages_longer_than_a_frame(tmp_path):
     assert on_ranks(2, many_tensors, tmp_path) == [[4, 5, 6, 7, 8, 9] * 60] * 2
 
@@ -335,6 +345,7 @@ def paused(folder):
     )
 
 
+@pytest.mark.full_size
 def test_a_rank_holds_its_own_pieces_of_the_newest_commits_and_no_more(tmp_path):
     for held, own, afterwards in on_ranks(2, paused, tmp_path):
         assert held == own < len(values(net()))
@@ -348,6 +359,7 @@ def in_two_groups(folder):
         return session.learner_id, values(session._model).tolist()
 
 
+@pytest.mark.full_size
 def test_a_subgroup_of_the_ranks_can_be_a_node(tmp_path):
     names, parameters = zip(*on_ranks(4, in_two_groups, tmp_path), strict=True)
     assert names[0] == names[1] != names[2] == names[3]
@@ -379,6 +391,7 @@ def signalled(folder, rank):
 
 
 @pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.one_case
 def test_a_signal_at_any_rank_stops_all_at_the_same_step(tmp_path, rank):
     first, second = on_ranks(2, signalled, tmp_path, rank)
     assert first == second == (first[0], signal.SIGTERM)
@@ -394,6 +407,7 @@ def one_is_slow(folder):
         session.load_state_dict({})
 
 
+@pytest.mark.full_size
 def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
     with launched(3, one_is_slow, tmp_path) as launch:
         assert [type(outcome) for outcome in launch.outcomes()] == [ValueError] * 3
@@ -463,6 +477,7 @@ def refused(folder):
         steps(1, lambda: model[0].requires_grad_(rank == 0))
 
 
+@pytest.mark.full_size
 def test_refusals_reach_every_rank_with_their_messages(tmp_path):
     on_ranks(2, refused, tmp_path)
     assert not leases(tmp_path)

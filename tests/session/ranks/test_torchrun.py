@@ -95,6 +95,7 @@ def test_two_nodes_train_together_through_a_restart_and_leave_on_signals(
     assert not leases(run)
 
 
+@pytest.mark.full_size
 def test_the_ranks_of_the_pretraining_resume_after_a_signal_and_finish(tmp_path, monkeypatch):
     monkeypatch.chdir(ROOT)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")

@@ -78,6 +78,7 @@ class Behind(WrappedMailbox):
         return await act()
 
 
+@pytest.mark.full_size
 def test_swept_payloads_of_old_commits_are_not_taken_for_damage() -> None:
     """A node that takes over while it is behind finds no payloads of old commits."""
 
@@ -104,6 +105,7 @@ def test_swept_payloads_of_old_commits_are_not_taken_for_damage() -> None:
 
 @pytest.mark.parametrize("damaged", ["record", "theta"])
 @pytest.mark.parametrize("back", [0, 1])
+@pytest.mark.one_case
 def test_a_damaged_run_can_be_rolled_back_as_the_manual_says(damaged: str, back: int) -> None:
     """docs/troubleshooting.md: delete the damaged round's record and every later one.
 
@@ -167,7 +169,7 @@ class DamagedOnce(WrappedMailbox):
 
 
 @pytest.mark.parametrize("away_seconds", [2.6, 3.2])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_commits_are_loaded_in_order_despite_one_damaged_read(away_seconds: float, sized) -> None:
     """The learner would publish from the version before it, and that would be stale."""
 

@@ -82,6 +82,7 @@ def test_the_model_learns_the_classes_of_a_new_site():
     assert 0 not in scales(world, "new")
 
 
+@pytest.mark.full_size
 def test_a_late_joiner_spares_the_end_of_a_schedule_and_then_trains_on_alone():
     world = World(OPTIONS)
     wanderer(world, "first", lambda step: (1 - step / 200) ** 2)
@@ -103,6 +104,7 @@ def test_an_old_learner_is_judged_by_its_past_beside_peers_that_warm_up(factor, 
     assert bool(happened(old, events.DeltaTooLong)) == (factor > 1)
 
 
+@pytest.mark.full_size
 def test_a_few_fragments_that_persist_do_not_clear_a_learner():
     world = World(replace(OPTIONS, sync_every=24, fragments=6))
     draw = np.random.default_rng(0)

@@ -85,7 +85,7 @@ models = pytest.mark.parametrize("dense", [1, 4], ids=["nearly all table", "with
 @fleets
 @data
 @models
-@pytest.mark.pairwise
+@pytest.mark.full_size
 def test_healthy_nodes_count_in_full_and_move_as_far_as_in_an_uncut_run(nodes, own_rows, dense):
     case = {"seed": nodes, "nodes": nodes, "own_rows": own_rows, "dense": dense}
     cut = train(cut=True, **case)
@@ -100,7 +100,7 @@ def test_healthy_nodes_count_in_full_and_move_as_far_as_in_an_uncut_run(nodes, o
 @data
 @models
 @pytest.mark.parametrize("sick_from", [0, 20])
-@pytest.mark.pairwise
+@pytest.mark.full_size
 def test_a_sick_node_is_left_out_and_no_other(nodes, own_rows, dense, sick_from):
     """In its first period, nothing shows how far a node should move rows that it has alone."""
     if own_rows and dense == 1:
@@ -137,6 +137,7 @@ def test_a_clipped_slice_counts_like_a_delta_of_the_clipped_length(rms):
 
 
 @pytest.mark.parametrize("tampered", [False, True])
+@pytest.mark.one_case
 def test_verify_recomputes_cut_commits_with_the_guards_verdicts(tampered):
     store = Keeping()
     records = train(

@@ -37,11 +37,13 @@ def test_a_run_of_one_period_ends_at_the_mean_of_its_nodes(total):
     ("steps", "period", "total", "means"),
     [(35, 10, 2 * 8 * 35, [2, 3]), (35, 10, None, [3]), (160, 50, None, [0, 3])],
 )
+@pytest.mark.one_case
 def test_records_say_which_rounds_took_the_mean(steps, period, total, means):
     found = records(train(steps, period, total).archive)
     assert [record["round"] for record in found if record.get("mean")] == means
 
 
+@pytest.mark.full_size
 def test_each_fragment_takes_the_mean_when_one_node_of_two_leaves():
     world = World(gm.DiLoCo.auto(fragments=4))
     a, b = (world.node(name, poll=1.0) for name in "ab")

@@ -65,6 +65,7 @@ def statuses(world):
 
 
 @pytest.mark.parametrize(("warmup", "least", "most"), [(None, 0.96, 1.0), (0, 0.0, 0.9)])
+@pytest.mark.one_case
 def test_a_short_run_moves_as_far_as_its_learners(warmup, least, most):
     world = World(replace(FLUSHING, momentum_warmup=warmup, outer_momentum=0.0))
     for name in "ab":
@@ -145,6 +146,7 @@ def verified(world, change=lambda key, data: data):
 
 
 @pytest.mark.parametrize("healthy", [1, 3])
+@pytest.mark.one_case
 def test_a_long_delta_is_scaled_and_verify_checks_length_scale_and_momentum(healthy):
     world = World(replace(FLUSHING, momentum_warmup=1))
     for number in range(healthy):
@@ -169,6 +171,7 @@ def test_a_long_delta_is_scaled_and_verify_checks_length_scale_and_momentum(heal
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
+@pytest.mark.one_case
 def test_verify_recomputes_a_spectral_run(nodes):
     worlds = World(FLUSHING), World(replace(FLUSHING, merge=Spectral()))
     for world in worlds:
@@ -179,6 +182,7 @@ def test_verify_recomputes_a_spectral_run(nodes):
     assert not np.allclose(*(newest(world.archive)["a.weight"] for world in worlds), atol=0.01)
 
 
+@pytest.mark.full_size
 def test_learners_that_all_change_together_are_healthy():
     world = World(FLUSHING)
     for number in range(2):
@@ -251,6 +255,7 @@ def test_with_overlap_steps_nobody_waits_for_a_slow_link():
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
+@pytest.mark.full_size
 def test_one_warning_says_that_the_run_goes_on_without_a_learner(is_replaced):
     world = World(FLUSHING)
     stays = world.node("a")

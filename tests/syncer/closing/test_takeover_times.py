@@ -38,6 +38,7 @@ async def train(node, before, pause, after):
 
 
 @pytest.mark.parametrize("warmup", [0, 10])
+@pytest.mark.one_case
 def test_a_pause_does_not_lengthen_the_wait_for_an_idle_learner(warmup):
     async def main():
         world, a, b = await pair(DiLoCo(48, 4, sync_warmup=warmup))
@@ -49,6 +50,7 @@ def test_a_pause_does_not_lengthen_the_wait_for_an_idle_learner(warmup):
 
 
 @pytest.mark.parametrize(("before", "after"), [(0, 40), (1, 50), (30, 30)])
+@pytest.mark.one_case
 def test_a_pause_does_not_delay_a_takeover(before, after):
     async def main():
         _, a, b = await pair(DiLoCo(48, 4))
@@ -110,6 +112,7 @@ def test_the_patience_of_close_covers_a_first_round_on_a_slow_link() -> None:
     run_virtual(main, limit_seconds=2000)
 
 
+@pytest.mark.full_size
 def test_followers_wait_while_the_closer_downloads_all_deltas() -> None:
     class Slow(WrappedMailbox):
         """One link for a node's payloads, each of which takes 10 s."""
@@ -233,7 +236,7 @@ async def next_commit(world: World) -> None:
 
 
 @pytest.mark.parametrize("role", ["closer", "learner"])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_node_that_dies_with_a_fresh_beat_delays_a_round_by_one_lease_timeout(
     role: Literal["closer", "learner"],
 ) -> None:
@@ -270,6 +273,7 @@ def test_a_node_that_dies_with_a_fresh_beat_delays_a_round_by_one_lease_timeout(
     run_virtual(main, limit_seconds=20_000)
 
 
+@pytest.mark.full_size
 def test_a_pause_in_training_does_not_delay_noticing_a_dead_node() -> None:
     """After it a round is expected to take long; a lease that has run out is noticed all the same.
 

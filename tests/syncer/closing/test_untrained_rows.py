@@ -10,6 +10,7 @@ from gradientmail import DiLoCo, Rda, Spectral
 
 
 @pytest.mark.parametrize("merge", [Spectral(), Rda()])
+@pytest.mark.one_case
 def test_rows_that_only_decay_are_not_pulled_to_zero(merge):
     options = DiLoCo.auto(fragments=2, cut_tensors=True, merge=merge, guard=False)
     fleet = Fleet(link(), link(), options=options)

@@ -61,6 +61,7 @@ def test_thin_commits_train_the_same_bytes_and_keep_little():
 
 
 @pytest.mark.parametrize("ending", ["close", "kill"])
+@pytest.mark.one_case
 def test_the_outer_state_is_lost_with_the_closer_and_its_successor_reports_it(ending):
     async def main():
         world = World(THIN)
@@ -85,6 +86,7 @@ def test_the_outer_state_is_lost_with_the_closer_and_its_successor_reports_it(en
 
 
 @pytest.mark.parametrize(("fate", "merged"), [("killed", "b"), ("refused", "ab")])
+@pytest.mark.one_case
 def test_a_kept_delta_is_lost_only_with_its_closer(fate, merged):
     class Failing(WrappedMailbox):
         async def around(self, call, act):
@@ -163,10 +165,11 @@ def test_a_kill_at_any_write_loses_no_committed_parameter(strike, sized):
     calls = run_virtual(lambda: main(10**9))
     writes = [at for at, call in enumerate(calls, 1) if call.startswith(("put", "delete"))]
     assert len(writes) > 60
-    for at in writes[:: sized(3, 1)]:
+    for at in writes[:: sized(11, 1)]:
         run_virtual(lambda at=at: main(at))
 
 
+@pytest.mark.full_size
 def test_updates_stay_while_no_whole_version_can_be_stored():
     class Stuck(WrappedMailbox):
         async def put_if_absent(self, key, data, /):
@@ -303,6 +306,7 @@ def test_a_merger_is_preferred_never_awaited_and_replaced_when_it_dies(options):
 
 
 @pytest.mark.parametrize(("speed", "gives_up"), [(1e6, False), (1.0, True)])
+@pytest.mark.full_size
 def test_a_merger_that_closes_no_round_gives_up(speed, gives_up):
     world = linked(FAT, 1e5, 1e5)
 

@@ -133,6 +133,7 @@ def test_doctor_warns_of_a_folder_too_small_for_the_run(
 
 
 @pytest.mark.parametrize(("thin", "models"), [({}, 1), ({"full_every": 16}, 5)])
+@pytest.mark.one_case
 def test_a_thin_runs_outer_state_stays_in_memory_without_a_disk(
     tmp_path, monkeypatch, thin, models
 ):

@@ -195,6 +195,7 @@ def test_a_rejected_third_contribution_does_not_change_the_merge(
 
 @pytest.mark.parametrize("how", ["with", "exception", "close"])
 @pytest.mark.usefixtures("threads_joined")
+@pytest.mark.one_case
 def test_a_closed_session_holds_no_buffer_though_it_is_still_referenced(
     how: str, tmp_path: Path
 ) -> None:
@@ -258,6 +259,7 @@ class Lending(WrappedMailbox):
 
 @pytest.mark.parametrize("merge", [gm.Rda(), gm.WeightedMean()], ids=["rda", "mean"])
 @pytest.mark.parametrize("delta_dtype", [None, "F4", "BF16"])
+@pytest.mark.one_case
 def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
     delta_dtype: str | None, merge: gm.Rda | gm.WeightedMean, tmp_path, monkeypatch
 ) -> None:

@@ -84,7 +84,7 @@ def test_a_scratch_folder_changes_no_commit_even_after_a_restart(
 
 @linux
 @pytest.mark.parametrize(("folder", "least", "most"), [("scratch", 0, 0.3), (None, 5, 7)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_the_closer_holds_a_fraction_of_the_model(tmp_path, monkeypatch, folder, least, most):
     pool = BufferPool()
     monkeypatch.setattr(gm.backend.NumpyBackend, "pool", lambda _: pool)

@@ -13,6 +13,7 @@ from gradientmail.testing.virtual_time import run_virtual
 
 @pytest.mark.parametrize("closer", ["a", "b"])
 @pytest.mark.parametrize("gap", [10, 100, 2000])
+@pytest.mark.one_case
 def test_a_learner_that_became_slow_publishes_once_the_others_have(closer: str, gap: int) -> None:
     """Its round's due step was computed while it was fast, and the other learner now waits."""
 
@@ -40,6 +41,7 @@ def test_a_learner_that_became_slow_publishes_once_the_others_have(closer: str, 
 
 @pytest.mark.parametrize("quorum", [3, 8])
 @pytest.mark.parametrize("how", ["leaves", "is killed"])
+@pytest.mark.one_case
 def test_a_slow_learner_publishes_once_the_remaining_learners_have(how: str, quorum: int) -> None:
     """One of three learners has published. When a second leaves, that snapshot is enough."""
 
@@ -68,7 +70,7 @@ def test_a_slow_learner_publishes_once_the_remaining_learners_have(how: str, quo
 
 
 @pytest.mark.parametrize("in_flight", [1, 2])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_slow_learner_publishes_an_awaited_round_as_soon_as_it_is_next(
     in_flight: int, sized
 ) -> None:

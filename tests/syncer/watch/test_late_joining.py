@@ -58,6 +58,7 @@ def test_a_slow_listing_of_leases_does_not_hold_up_rounds():
 
 
 @pytest.mark.parametrize("trains", [True, False])
+@pytest.mark.full_size
 def test_rounds_during_the_first_download_are_neither_missed_nor_timed(trains, monkeypatch):
     monkeypatch.setattr("gradientmail.diagnostics.attendance.PAUSE_SECONDS", 0)
     delay = [20]

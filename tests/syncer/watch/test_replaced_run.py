@@ -45,6 +45,7 @@ def test_the_old_nodes_stop_and_leave_the_new_run_alone(pause, late) -> None:
     run_virtual(main, limit_seconds=5000)
 
 
+@pytest.mark.full_size
 def test_a_node_whose_run_was_deleted_but_not_replaced_warns_and_trains_on() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=2))
@@ -104,6 +105,7 @@ async def follower_sleeps_through_a_new_run(new_steps):
 
 
 @pytest.mark.parametrize("new_steps", [10, 80])
+@pytest.mark.one_case
 def test_an_old_follower_neither_sweeps_the_new_run_nor_loads_its_commits(new_steps) -> None:
     async def main() -> None:
         world, old = await follower_sleeps_through_a_new_run(new_steps)
@@ -142,6 +144,7 @@ def test_an_old_node_whose_id_the_new_run_reuses_takes_its_snapshots_back() -> N
     run_virtual(main, limit_seconds=5000)
 
 
+@pytest.mark.full_size
 def test_a_follower_that_sleeps_during_a_request_loads_no_commit_of_the_new_run() -> None:
     class Sleeps(WrappedMailbox):
         async def around(self, call, act):
@@ -197,6 +200,7 @@ def test_a_creator_does_not_adopt_the_rounds_that_an_old_node_writes_meanwhile()
 
 
 @pytest.mark.parametrize("stuck", ["blobs/rounds/0000000015/", "rounds/0000000015.json"])
+@pytest.mark.one_case
 def test_a_closer_that_sleeps_in_a_commit_does_not_sweep_the_new_run(stuck) -> None:
     class Sleeps(WrappedMailbox):
         async def around(self, call, act):
@@ -228,6 +232,7 @@ def test_a_closer_that_sleeps_in_a_commit_does_not_sweep_the_new_run(stuck) -> N
 
 
 @pytest.mark.parametrize("latency", [0, 2.1])
+@pytest.mark.one_case
 def test_the_rounds_of_a_healthy_run_do_not_read_its_manifest(latency) -> None:
     class Counts(WrappedMailbox):
         async def around(self, call, act):
@@ -271,6 +276,7 @@ async def commit_lands_in_a_new_run():
     return world, new
 
 
+@pytest.mark.full_size
 def test_no_node_loads_a_commit_of_the_old_run() -> None:
     async def main() -> None:
         world, new = await commit_lands_in_a_new_run()

@@ -26,6 +26,7 @@ async def joined(timeout, others=1):
 
 
 @pytest.mark.parametrize(("timeout", "others"), [(6, 1), (55, 1), (30, 4)])
+@pytest.mark.one_case
 def test_a_short_timeout_loses_no_learner_that_renews_less_often(timeout, others):
     async def life(node):
         await node.train(96)
