@@ -224,6 +224,7 @@ def _seeded_nodes(monkeypatch):
     st.lists(st.integers(1, 3), min_size=2, max_size=3),
     st.sampled_from([(0,), (0, 1)]),
 )
+@pytest.mark.full_size
 def test_nodes_and_restarts_repeat_no_more_than_with_independent_seeds(
     recipe, order, shifts, sizes
 ):
