@@ -105,8 +105,10 @@ LOADERS = {
 
 
 @pytest.mark.parametrize("kind", LOADERS)
-def test_nodes_with_other_batch_sizes_go_on_where_the_last_has_left(kind):
-    store, new = gm.MemoryMailbox(), LOADERS[kind]
+@pytest.mark.one_case
+def test_nodes_with_other_batch_sizes_resume_where_the_last_node_stopped(kind):
+    store = gm.MemoryMailbox()
+    new = LOADERS[kind]
     read = life(store, new(2), 9) + life(store, new(3), 4) + life(store, new(5), 6)
     assert sorted(read) == ALL
     assert (read == ALL) == (kind in ("unshuffled", "stream"))
@@ -114,8 +116,10 @@ def test_nodes_with_other_batch_sizes_go_on_where_the_last_has_left(kind):
 
 
 @pytest.mark.parametrize("kind", [list, iter])
+@pytest.mark.one_case
 def test_batches_of_any_library_are_dealt(kind):
-    store, batches = gm.MemoryMailbox(), torch.arange(60).split(2)
+    store = gm.MemoryMailbox()
+    batches = torch.arange(60).split(2)
     assert sorted(life(store, kind(batches), 11) + life(store, kind(batches), 19)) == ALL
 
 
@@ -129,6 +133,7 @@ def test_steps_that_no_commit_holds_are_dealt_again(kind):
 
 
 @pytest.mark.parametrize(("flags", "held"), [([], 40), (["--round", "4"], 20)])
+@pytest.mark.one_case
 def test_a_fork_goes_on_after_its_commits(flags, held, tmp_path):
     new = LOADERS["shuffled"]
     read = [row for _ in range(10) for row in life(tmp_path / "old", new(2), 2)]
@@ -144,8 +149,10 @@ SHARDS = {
 
 
 @pytest.mark.parametrize("kind", SHARDS)
+@pytest.mark.one_case
 def test_a_node_reads_all_of_its_own_shard_and_nothing_else_across_restarts(kind):
-    store, read = gm.MemoryMailbox(), ([], [])
+    store = gm.MemoryMailbox()
+    read = ([], [])
     for steps, part in itertools.product((6, 24), (0, 1)):
         read[part].extend(life(store, SHARDS[kind](part), steps))
     for part, own in enumerate(read):
@@ -154,7 +161,8 @@ def test_a_node_reads_all_of_its_own_shard_and_nothing_else_across_restarts(kind
 
 
 def test_a_generator_that_the_nodes_have_used_up_ends_the_loop():
-    store, batches = gm.MemoryMailbox(), torch.arange(60).split(6)
+    store = gm.MemoryMailbox()
+    batches = torch.arange(60).split(6)
     assert life(store, iter(batches), 4) + life(store, iter(batches), None) == ALL
 
 
@@ -175,13 +183,15 @@ def test_a_weighted_sampler_keeps_its_weights_in_an_order_for_each_node():
         return DataLoader(ALL, 6, sampler=data.WeightedRandomSampler([1, 0] * 30, 60, True, seeded))
 
     store = gm.MemoryMailbox()
-    first, second = life(store, weighted(), 4), life(store, weighted(), 4)
+    first = life(store, weighted(), 4)
+    second = life(store, weighted(), 4)
     assert first != second
     assert {row % 2 for row in first + second} == {0}
 
 
 @pytest.mark.parametrize("sizes", [(2, 2), (2, 4)])
 @pytest.mark.parametrize("replayed", [0, drawn.REPLAYED_LISTS])
+@pytest.mark.one_case
 def test_a_sampler_that_draws_from_the_global_seed_is_shared(sizes, replayed, monkeypatch):
     def loader(size):
         return DataLoader(ALL, size, sampler=data.WeightedRandomSampler([1] * 60, 60, False))
@@ -194,6 +204,7 @@ def test_a_sampler_that_draws_from_the_global_seed_is_shared(sizes, replayed, mo
 
 
 @pytest.mark.parametrize("kind", ["shuffled", "unshuffled", "buckets"])
+@pytest.mark.one_case
 def test_examples_that_the_data_gains_are_read_in_the_next_pass(kind):
     rows = ALL[:20]
     loader = DataLoader(rows, 4, shuffle=kind == "shuffled")
@@ -206,6 +217,7 @@ def test_examples_that_the_data_gains_are_read_in_the_next_pass(kind):
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.one_case
 def test_persistent_workers_are_dealt_to_and_left_as_they_were(has_begun):
     loader = DataLoader(ALL, 2, num_workers=1, persistent_workers=True)
     if has_begun:
@@ -233,6 +245,7 @@ class GoingOn:
 
 @pytest.mark.parametrize("kind", [Drawing, GoingOn])
 @pytest.mark.parametrize("takes_epochs", [False, True])
+@pytest.mark.one_case
 def test_a_stream_whose_passes_differ_goes_on_exactly_after_a_restart(kind, takes_epochs):
     new = type("Own", (kind,), {"set_epoch": lambda *_: None} if takes_epochs else {})
     store = gm.MemoryMailbox()
@@ -276,7 +289,7 @@ def test_a_node_that_joins_passes_over_the_present_pass_only():
     assert (stream.epochs, stream.loaded) == ([0, 20], 5)
 
 
-def test_a_stream_whose_passes_are_equal_needs_no_epochs_for_that():
+def test_a_stream_with_equal_passes_skips_earlier_ones_without_epochs():
     same = type("Same", (Counting,), {"set_epoch": None})
     life(store := gm.MemoryMailbox(), same(), 203, every=100)
     assert life(store, stream := same(), 1, every=100) == ALL[18:24]
@@ -299,7 +312,7 @@ def test_a_stream_that_only_begins_alike_is_not_replayed():
     assert [event.kind for event in events.of(DataDiffers)] == ["later"]
 
 
-def test_a_stream_that_shuffles_by_global_seeds_is_told_what_shares_it(caplog):
+def test_a_stream_that_shuffles_by_global_seeds_draws_advice_on_sharing_it(caplog):
     def read(store, deal):
         loaders = (parts.Recipe(order="stream by global seed", length=60).build()[0] for _ in "ab")
         return [row for loader in loaders for row in life(store, Tensors(loader), 7, deal)]
@@ -365,7 +378,8 @@ def test_a_store_that_refuses_the_cursor_stops_no_training(kind):
         if key.startswith("cursors/"):
             raise PermissionError(key)
 
-    store, events = FaultyMailbox(gm.MemoryMailbox(), refuse), Events()
+    store = FaultyMailbox(gm.MemoryMailbox(), refuse)
+    events = Events()
     assert set(life(store, LOADERS[kind](6), 20, callbacks=[events])) == set(ALL)
     assert events.of(TaskFailed)[0].task == "deal"
 
@@ -378,7 +392,7 @@ def test_a_node_says_that_it_is_catching_up(monkeypatch, caplog):
     assert "3 more follow" in caplog.text
 
 
-def test_nothing_is_passed_over_of_what_a_queue_has_dealt(tmp_path):
+def test_no_example_that_a_queue_has_dealt_is_passed_over(tmp_path):
     for epoch in ("first", "second"):
         with (
             node(tmp_path, learner_id="a") as session,
@@ -392,7 +406,7 @@ def test_nodes_that_read_one_stream_in_two_orders_are_told_and_dealt_ones_are_no
     def told(name, seed):
         loader = DataLoader(Stream(random.Random(seed).sample(range(4096), 4096)), 512)
         life(store, loader, 8, learner_id=name, callbacks=[events := Events()])
-        return [(one.other, "one seed" in str(one)) for one in events.of(SameBatches)]
+        return [(event.other, "one seed" in str(event)) for event in events.of(SameBatches)]
 
     store = gm.MemoryMailbox()
     assert [told("a", 0), told("b", 0), told("c", 1)] == [[], [], [("a", True)]]
@@ -427,6 +441,7 @@ def test_a_group_shares_an_epoch_with_a_single_process(tmp_path):
     assert sorted(ours + theirs + life(tmp_path, LOADERS["shuffled"](3), 8)) == ALL
 
 
+@pytest.mark.full_size
 def test_a_group_goes_on_in_a_sampler_that_is_run(tmp_path):
     lives = [on_ranks(2, rank_reads, tmp_path, "buckets", steps) for steps in (6, 9)]
     assert sorted(row for ranks in lives for read in ranks for row in read) == ALL
@@ -439,11 +454,13 @@ def seeded_rank_reads(distance):
 
 
 @pytest.mark.parametrize("distance", [0, 1])
+@pytest.mark.one_case
 def test_ranks_draw_alike_only_if_their_seeds_were_equal(distance):
     ours, theirs = on_ranks(2, seeded_rank_reads, distance)
     assert (ours == theirs) == (distance == 0)
 
 
+@pytest.mark.full_size
 def test_the_ranks_of_a_group_pass_over_the_same_batches_of_their_streams(tmp_path):
     on_ranks(2, rank_reads, tmp_path, "stream", 6)
     assert list(on_ranks(2, rank_reads, tmp_path, "stream", 9)) == [ALL[24::2], ALL[25::2]]

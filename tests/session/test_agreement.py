@@ -101,8 +101,8 @@ def run_two(
             for i in range(2)
         )
     )
-    for one in seen:
-        assert may_fail or one.of(events.TaskFailed) == []
+    for heard in seen:
+        assert may_fail or heard.of(events.TaskFailed) == []
     return models, seen
 
 
@@ -114,7 +114,7 @@ def newest(box: gm.Mailbox, like: torch.nn.Module) -> torch.nn.Module:
 
 def check_agreement(box: gm.Mailbox, models: Sequence[torch.nn.Module], seen: list[Events]) -> None:
     """Each node that saw the last round holds the newest commit, bit for bit."""
-    last = [one.of(events.Closed)[0].rounds_seen for one in seen]
+    last = [heard.of(events.Closed)[0].rounds_seen for heard in seen]
     spare = net(9, next(models[0].parameters()).dtype)
     assert gm.align(spare, mailbox=box) == max(last)
     for number, model in zip(last, models, strict=True):
@@ -176,7 +176,7 @@ PRECISIONS = [
 @pytest.mark.parametrize("compression", ["off", "zstd"])
 @pytest.mark.parametrize(("delta", "commit"), PRECISIONS)
 @pytest.mark.one_case
-def test_precisions_and_compression(
+def test_sessions_agree_with_every_precision_and_compression(
     delta: str | None, commit: str | None, compression: str
 ) -> None:
     algorithm = gm.DiLoCo(
@@ -203,7 +203,7 @@ def test_precisions_and_compression(
     if commit is not None:
         # One that holds the version before fetches updates and no theta, but for what it joined
         # with and what came two at a time.
-        closers = [len(one.of(events.RoundCommitted)) for one in seen]
+        closers = [len(heard.of(events.RoundCommitted)) for heard in seen]
         follower = boxes[closers.index(min(closers))]
         fetched = [key for key in follower.gets if key in follower.updates]
         thetas = [key for key in follower.gets if key in follower.thetas]
@@ -223,7 +223,7 @@ def test_a_corrupt_update_falls_back_to_theta() -> None:
 
     models, seen = run_two(box, algorithm=algorithm, rounds=6, may_fail=True)
     check_agreement(memory, models, seen)
-    closers = [len(one.of(events.RoundCommitted)) for one in seen]
+    closers = [len(heard.of(events.RoundCommitted)) for heard in seen]
     follower = closers.index(min(closers))
     failed = seen[follower].of(events.TaskFailed)
     assert failed
@@ -234,14 +234,15 @@ def test_a_corrupt_update_falls_back_to_theta() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
-def test_half_precision_models(dtype: torch.dtype) -> None:
+@pytest.mark.one_case
+def test_sessions_with_half_precision_models_agree(dtype: torch.dtype) -> None:
     memory = gm.MemoryMailbox()
     models, seen = run_two(lambda: memory, make=lambda seed: net(seed, dtype), rounds=6)
     check_agreement(memory, models, seen)
     assert {p.dtype for model in models for p in model.parameters()} == {dtype}
 
 
-def test_alignment_writes_in_place_and_leaves_everything_else() -> None:
+def test_alignment_writes_parameters_in_place_and_changes_nothing_else() -> None:
     """Storage, ``requires_grad``, gradients, optimizer state, tied and frozen parameters."""
 
     class Tied(torch.nn.Module):
@@ -259,7 +260,9 @@ def test_alignment_writes_in_place_and_leaves_everything_else() -> None:
             return self.head(self.frozen(self.body(self.embed(x))))
 
     torch.manual_seed(0)
-    model, seen, memory = Tied(), Events(), gm.MemoryMailbox()
+    model = Tied()
+    seen = Events()
+    memory = gm.MemoryMailbox()
     frozen = model.frozen.weight.detach().clone()
     pointers = {name: p.data_ptr() for name, p in model.named_parameters()}
     ids = {name: id(p) for name, p in model.named_parameters()}
@@ -309,7 +312,8 @@ def test_alignment_writes_in_place_and_leaves_everything_else() -> None:
 
 
 def test_a_backward_pass_over_an_alignment_is_not_refused() -> None:
-    model, memory = net(), gm.MemoryMailbox()
+    model = net()
+    memory = gm.MemoryMailbox()
     algorithm = gm.DiLoCo(sync_every=1, fragments=1, in_flight=1, overlap_steps=0)
     with gm.Session(model, algorithm=algorithm, mailbox=memory, **QUICK) as session:
         for _ in range(3):
@@ -356,7 +360,9 @@ def mapped(view: memoryview) -> Buffer:
 
 @pytest.mark.parametrize("as_type", [bytes, bytearray, memoryview, mapped])
 @pytest.mark.one_case
-def test_a_mailbox_that_keeps_the_very_buffers(as_type: Callable[[memoryview], Buffer]) -> None:
+def test_a_mailbox_may_keep_the_buffers_that_it_is_given(
+    as_type: Callable[[memoryview], Buffer],
+) -> None:
     box = Keeping(as_type)
     models, seen = run_two(lambda: box, rounds=12)
     check_agreement(box, models, seen)

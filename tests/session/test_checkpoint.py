@@ -34,7 +34,7 @@ def sgd(model: torch.nn.Module) -> torch.optim.Optimizer:
 
 
 def loaded(state: dict[str, Any]) -> dict[str, Any]:
-    """As it comes back from a file."""
+    """The state after it was saved to a file and loaded again."""
     file = io.BytesIO()
     torch.save(state, file)
     file.seek(0)
@@ -72,7 +72,7 @@ class Late(Keeper):
         self.commits = threading.Event()
 
     async def put_if_absent(self, key: str, data: Any, /) -> bool:
-        """As the store's, in time."""
+        """Stores the object, but holds commits back until they are let through."""
         if key.startswith("rounds/"):
             await asyncio.to_thread(self.commits.wait, 60.0)
         return await super().put_if_absent(key, data)
@@ -96,7 +96,8 @@ def life(
     It ends when there are so many ``snapshots`` and it has seen so many ``rounds``, for which it
     trains on. ``leaving`` is called when all is saved.
     """
-    model, seen = net(0), Events()
+    model = net(0)
+    seen = Events()
     optimizer = sgd(model)
     saved: dict[str, Any] = {}
 
@@ -137,11 +138,12 @@ def life(
 
 
 @pytest.mark.parametrize("model_first", [True, False])
-def test_a_node_that_comes_back_publishes_what_an_uninterrupted_one_does(
+def test_a_restored_node_publishes_what_an_uninterrupted_one_does(
     model_first: bool,
 ) -> None:
     """No step is lost: the same delta, of the same steps, bit for bit."""
-    whole, parts = Keeper(), Keeper()
+    whole = Keeper()
+    parts = Keeper()
     whole_end, _ = life(whole, range(10), snapshots=1)
     state, _ = life(parts, range(4))
     state, _ = life(parts, range(4, 7), state, model_first=model_first)
@@ -158,7 +160,7 @@ def test_a_node_that_comes_back_publishes_what_an_uninterrupted_one_does(
     assert whole_end["session"]["fragments"] == state["session"]["fragments"]
 
 
-def test_a_state_is_plain() -> None:
+def test_a_state_holds_only_plain_values_and_tensors() -> None:
     state, _ = life(gm.MemoryMailbox(), range(3))
 
     def check(value: object) -> None:
@@ -166,8 +168,8 @@ def test_a_state_is_plain() -> None:
             assert all(type(key) is str for key in value)
             value = list(value.values())
         if isinstance(value, list):
-            for item in value:
-                check(item)
+            for element in value:
+                check(element)
         else:
             assert type(value) in (int, float, str, torch.Tensor)
 
@@ -178,12 +180,10 @@ def test_a_state_is_plain() -> None:
 
 
 @pytest.mark.parametrize("mixing", [0.0, 0.25])
-def test_what_the_run_committed_meanwhile_is_aligned_with(mixing: float) -> None:
+def test_a_restored_node_aligns_with_the_commits_that_it_missed(mixing: float) -> None:
     """As a live learner does: Θ, or the mix, and the counters that mixing leaves."""
-    box, algorithm = (
-        Keeper(),
-        gm.DiLoCo(sync_every=20, fragments=2, in_flight=2, mixing=mixing, sync_warmup=0),
-    )
+    box = Keeper()
+    algorithm = gm.DiLoCo(sync_every=20, fragments=2, in_flight=2, mixing=mixing, sync_warmup=0)
     state, _ = life(box, range(7), algorithm=algorithm)
     # Another node commits round 0 alone.
     other = net(1)
@@ -198,7 +198,9 @@ def test_what_the_run_committed_meanwhile_is_aligned_with(mixing: float) -> None
         pass
     (record,) = records(box, "rounds/")
     plan = json.loads(bytes(asyncio.run(box.get("manifest.json")) or b""))["plan"]
-    newest, seen, model = net(5), Events(), net(0)
+    newest = net(5)
+    seen = Events()
+    model = net(0)
     assert gm.align(newest, mailbox=box) == record["round"] == 0
     model.load_state_dict(state["model"])
     try:
@@ -206,7 +208,8 @@ def test_what_the_run_committed_meanwhile_is_aligned_with(mixing: float) -> None
             model, algorithm=algorithm, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
         ) as session:
             session.load_state_dict(state["session"])
-            found, committed = parameters(model), parameters(newest)
+            found = parameters(model)
+            committed = parameters(newest)
             for name in plan[0]:
                 expected = mixing * state["model"][name] + (1 - mixing) * committed[name]
                 torch.testing.assert_close(found[name], expected)
@@ -260,13 +263,13 @@ class Mute(gm.MemoryMailbox):
     mute = True
 
     async def put_if_absent(self, key: str, data: Any, /) -> bool:
-        """As the store's, but for snapshots."""
+        """Stores everything except snapshots."""
         if self.mute and "snapshots/" in key:
             raise gm.MailboxUnavailable("away")
         return await super().put_if_absent(key, data)
 
 
-def test_a_snapshot_that_never_left_is_published_again() -> None:
+def test_a_snapshot_that_was_never_uploaded_is_published_again() -> None:
     """Else the node would wait for ever for the commit of a round that nobody contributes to."""
     box = Mute()
     algorithm = gm.DiLoCo(sync_every=10, fragments=1, in_flight=1)
@@ -278,7 +281,7 @@ def test_a_snapshot_that_never_left_is_published_again() -> None:
     assert seen.of(events.Closed)[0].rounds_seen >= 0
 
 
-def test_under_another_name_what_was_in_flight_is_left_to_the_old_one() -> None:
+def test_a_node_restored_under_another_id_does_not_republish_rounds_in_flight() -> None:
     box = Mute()
     state, _ = life(box, range(12))
     assert state["session"]["in_flight"] == [0]
@@ -315,8 +318,9 @@ def broken(state: dict[str, Any], **changes: Any) -> dict[str, Any]:
     return {**copy.deepcopy(state), **changes}
 
 
-def test_what_is_no_state_of_this_run_is_refused_and_changes_nothing() -> None:
-    box, model = gm.MemoryMailbox(), net(0)
+def test_a_state_that_is_not_of_this_run_is_refused_and_changes_nothing() -> None:
+    box = gm.MemoryMailbox()
+    model = net(0)
     with gm.Session(model, algorithm=SLOW, mailbox=box, learner_id="a", **QUICK) as session:
         train(session, model, sgd(model), range(3))
         state = session.state_dict()
@@ -388,7 +392,8 @@ def test_two_nodes_stop_and_come_back_and_agree() -> None:
 
     for turn in range(3):
         together(lambda turn=turn: run("a", turn), lambda turn=turn: run("bb", turn))
-    one, other = net(3), net(4)
-    assert gm.align(one, mailbox=box) == gm.align(other, mailbox=box) >= 4
-    assert equal(one, other)
-    assert all(p.isfinite().all() for p in one.parameters())
+    model = net(3)
+    other = net(4)
+    assert gm.align(model, mailbox=box) == gm.align(other, mailbox=box) >= 4
+    assert equal(model, other)
+    assert all(p.isfinite().all() for p in model.parameters())

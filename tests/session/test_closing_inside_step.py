@@ -40,7 +40,8 @@ def close_unless_allocating(session):
 def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
     algorithm = gm.DiLoCo(1, 1, overlap_steps=overlap_steps, flush_on_close=True)
     for line in range(10, 10_000, stride):
-        model, box = {"w": np.zeros(2, np.float32)}, gm.MemoryMailbox()
+        model = {"w": np.zeros(2, np.float32)}
+        box = gm.MemoryMailbox()
         with (
             gm.Session(model, box, algorithm=algorithm, poll_interval=0.002) as session,
             Handles(line, partial(close_unless_allocating, session)) as signal,
@@ -58,8 +59,9 @@ def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
 
 
 @pytest.mark.parametrize("line", [*range(1, 6), 20, *range(58, 400, 57)])
-def test_closing_inside_close(line):
-    model, heard = {"w": np.zeros(2, np.float32)}, []
+def test_closing_inside_close_ends_the_session_once_and_cleanly(line):
+    model = {"w": np.zeros(2, np.float32)}
+    heard = []
     options = {"algorithm": gm.DiLoCo(1, 1, outer_lr=1), "callbacks": [heard.append]}
     session = gm.Session(model, gm.MemoryMailbox(), poll_interval=0.002, **options)
     model["w"] += 1
@@ -67,7 +69,7 @@ def test_closing_inside_close(line):
     with Handles(line, session.close):
         session.close()
     assert model["w"].tolist() == [1, 1]
-    assert [one.clean for one in heard if isinstance(one, gm.events.Closed)] == [True]
+    assert [event.clean for event in heard if isinstance(event, gm.events.Closed)] == [True]
 
 
 def test_closing_while_the_pool_is_locked_is_refused(monkeypatch):
@@ -93,13 +95,14 @@ def after_three_steps(box, **options):
 
 @pytest.mark.parametrize("saves_first", [False, True])
 @pytest.mark.one_case
-def test_a_state_is_true_or_refused(saves_first):
+def test_a_state_saved_while_closing_is_correct_or_refused(saves_first):
     def handle():
         states.extend([session.state_dict()] if saves_first else [])
         close_unless_allocating(session)
 
     for line in range(1, 10_000, 5):
-        states, (_, session) = [], after_three_steps(gm.MemoryMailbox())
+        states = []
+        (_, session) = after_three_steps(gm.MemoryMailbox())
         with session, Handles(line, handle) as signal, suppress(gm.SessionClosed):
             states.append(session.state_dict())
         for state in states:
@@ -110,7 +113,7 @@ def test_a_state_is_true_or_refused(saves_first):
 
 
 @pytest.mark.parametrize("flush", [False, True])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_loading_a_state_does_not_overwrite_the_last_commit(flush):
     for line in range(1, 10_000, 11):
         box = gm.MemoryMailbox()
@@ -124,7 +127,9 @@ def test_loading_a_state_does_not_overwrite_the_last_commit(flush):
             session.load_state_dict(state)
         newest = {name: np.zeros(2, np.float32) for name in model}
         gm.align(newest, box)
-        assert [one[0] for one in model.values()] == [one[0] for one in newest.values()], line
+        assert [array[0] for array in model.values()] == [array[0] for array in newest.values()], (
+            line
+        )
         if signal.left > 0:
             assert line > 50
             return

@@ -1,4 +1,4 @@
-"""Arguments, mismatches, ``align``, corrupt runs: what a user gets told."""
+"""Joining: the errors for bad arguments, mismatches and corrupt runs, and ``align``."""
 
 import asyncio
 import itertools
@@ -41,8 +41,8 @@ def finished(rounds: int = 3) -> MemoryMailbox:
     """A run that has ended."""
     box = MemoryMailbox()
     model = net()
-    with session(box, model) as one:
-        train_until(one, model, rounds)
+    with session(box, model) as joined:
+        train_until(joined, model, rounds)
     return box
 
 
@@ -92,7 +92,7 @@ def test_a_mailbox_may_be_given_by_its_address(tmp_path: Path) -> None:
         gm.Session(net(), "ftp://somewhere")
 
 
-def test_who_has_no_options_takes_the_runs(tmp_path: Path) -> None:
+def test_a_session_without_options_takes_those_of_the_run(tmp_path: Path) -> None:
     """Also those of a run that version 0.1.0 made, which has none of the later ones."""
     algorithm = gm.DiLoCo(6, 2, in_flight=1, outer_lr=0.5, momentum_warmup=0, sync_warmup=0)
     with gm.Session(net(), tmp_path, algorithm=algorithm, callbacks=(), **QUICK) as first:
@@ -104,7 +104,7 @@ def test_who_has_no_options_takes_the_runs(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("box", [None, {}, object()])
-def test_a_mailbox_that_is_none(box: Any) -> None:
+def test_an_object_that_is_no_mailbox_is_refused(box: Any) -> None:
     with pytest.raises(TypeError, match="put_if_absent"):
         session(box)
     with pytest.raises(TypeError, match="put_if_absent"):
@@ -144,25 +144,25 @@ def test_a_bad_option_is_named_with_its_value(option: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("samples", [0, -1, -(2**70)])
-def test_samples_that_are_not_positive(samples: int) -> None:
-    with session(MemoryMailbox()) as one, pytest.raises(ValueError, match="samples"):
-        one.step(samples=samples)
+def test_samples_that_are_not_positive_are_refused(samples: int) -> None:
+    with session(MemoryMailbox()) as joined, pytest.raises(ValueError, match="samples"):
+        joined.step(samples=samples)
 
 
 @pytest.mark.parametrize("samples", [1.0, "8", None, True, [1], 2.5, torch.tensor(1.5)])
-def test_samples_that_are_no_integer(samples: Any) -> None:
-    with session(MemoryMailbox()) as one, pytest.raises(TypeError, match="samples"):
-        one.step(samples=samples)
+def test_samples_that_are_no_integer_are_refused(samples: Any) -> None:
+    with session(MemoryMailbox()) as joined, pytest.raises(TypeError, match="samples"):
+        joined.step(samples=samples)
 
 
 def test_samples_may_be_any_integer_type_and_are_keyword_only() -> None:
     import numpy as np
 
-    with session(MemoryMailbox()) as one:
-        one.step(samples=np.int64(3))  # type: ignore[arg-type]
-        one.step(samples=torch.tensor(3))  # type: ignore[arg-type]
+    with session(MemoryMailbox()) as joined:
+        joined.step(samples=np.int64(3))  # type: ignore[arg-type]
+        joined.step(samples=torch.tensor(3))  # type: ignore[arg-type]
         with pytest.raises(TypeError):
-            one.step(3)  # type: ignore[misc]
+            joined.step(3)  # type: ignore[misc]
 
 
 def test_another_model_is_refused_with_names_shapes_and_dtypes() -> None:
@@ -207,11 +207,14 @@ def test_other_options_are_refused_with_both_values() -> None:
     ],
     ids=["options", "model", "parameters"],
 )
-def test_who_cannot_join_ends_no_session_with_its_id(
+@pytest.mark.one_case
+def test_a_failed_join_does_not_end_a_live_session_with_the_same_id(
     changes: dict[str, Any], refused: type[Exception]
 ) -> None:
-    """Neither by a beat, which would end one in another process, nor in this one."""
-    box, model, heard = MemoryMailbox(), net(), list[Call]()
+    """It writes no beat, which would end a session in another process, and ends none here."""
+    box = MemoryMailbox()
+    model = net()
+    heard = list[Call]()
 
     class Listening(WrappedMailbox):
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
@@ -225,7 +228,8 @@ def test_who_cannot_join_ends_no_session_with_its_id(
             last = layout.round_key(live._member.learner._last_published)
             until(lambda: asyncio.run(box.get(last)))  # and no later commit can replace it
             key = json.loads(asyncio.run(box.get(last)) or b"")["theta"]["key"]
-            changes, mailbox = {"model": model}, Spoiled(mailbox, key, "cut")
+            changes = {"model": model}
+            mailbox = Spoiled(mailbox, key, "cut")
         with pytest.raises(refused):
             session(mailbox, **{"model": model, **changes})
         assert heard
@@ -234,7 +238,7 @@ def test_who_cannot_join_ends_no_session_with_its_id(
     assert live.rounds_seen >= 3
 
 
-def test_who_fails_while_it_takes_the_lease_leaves_no_beat() -> None:
+def test_a_join_that_fails_while_taking_the_lease_leaves_no_beat() -> None:
     class Failing(WrappedMailbox):
         failed = False
 
@@ -253,7 +257,7 @@ def test_who_fails_while_it_takes_the_lease_leaves_no_beat() -> None:
 
 @pytest.mark.parametrize("how", ["same", "other"])
 def test_a_run_that_has_lost_its_manifest_is_not_created_again(how: str) -> None:
-    """With other options, perhaps, while nodes that still live go on with the old ones."""
+    """The new run might have other options, while live nodes go on with the old ones."""
     box = finished(3)
     asyncio.run(box.delete(["manifest.json"]))
     before = list(asyncio.run(box.list("")))
@@ -268,7 +272,7 @@ def test_a_run_that_has_lost_its_manifest_is_not_created_again(how: str) -> None
     assert list(asyncio.run(box.list(""))) == before
 
 
-def test_what_creators_left_that_died_goes_when_the_run_is_created() -> None:
+def test_creating_a_run_deletes_the_leftovers_of_dead_creators() -> None:
     class Dying(WrappedMailbox):
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
             if call.operation == "put_if_absent" and call.key == "manifest.json":
@@ -292,7 +296,8 @@ def test_what_creators_left_that_died_goes_when_the_run_is_created() -> None:
 
 
 def test_align_on_an_empty_mailbox_leaves_the_model() -> None:
-    model, box = net(), MemoryMailbox()
+    model = net()
+    box = MemoryMailbox()
     before = parameters(model)
     assert gm.align(model, mailbox=box) == -1
     assert all(torch.equal(before[n], p) for n, p in parameters(model).items())
@@ -300,7 +305,9 @@ def test_align_on_an_empty_mailbox_leaves_the_model() -> None:
 
 
 def test_align_on_a_fresh_run_gives_its_initial_parameters() -> None:
-    box, first, other = MemoryMailbox(), net(1), net(2)
+    box = MemoryMailbox()
+    first = net(1)
+    other = net(2)
     with session(box, first, lease_every=60.0, lease_timeout=120.0):  # no beat comes meanwhile
         before = asyncio.run(box.list(""))
         assert gm.align(other, mailbox=box) == -1
@@ -318,12 +325,12 @@ def test_align_on_a_finished_run_publishes_nothing() -> None:
     assert newest >= 5
     assert asyncio.run(box.list("")) == before
     again = net(4)
-    with session(box, again) as one:
-        assert one.rounds_seen == newest
+    with session(box, again) as joined:
+        assert joined.rounds_seen == newest
         assert equal(again, model)
 
 
-def test_align_on_a_foreign_mailbox() -> None:
+def test_a_foreign_manifest_is_refused_and_other_foreign_files_are_ignored() -> None:
     box = MemoryMailbox()
     asyncio.run(box.put_if_absent("manifest.json", b'{"hello": 1}'))
     with pytest.raises(gm.ProtocolError, match="manifest has no"):
@@ -362,7 +369,8 @@ class Spoiled(WrappedMailbox):
 
 
 @pytest.mark.parametrize("how", ["flipped", "cut", "longer", "empty", "gone"])
-def test_a_corrupt_commit_is_named_and_never_a_group(how: str) -> None:
+@pytest.mark.one_case
+def test_a_corrupt_commit_is_named_in_a_plain_error_not_an_exception_group(how: str) -> None:
     box = finished(4)
     last = max(key for key in asyncio.run(box.list("rounds/")))
     key = json.loads(asyncio.run(box.get(last)) or b"")["theta"]["key"]
@@ -376,7 +384,7 @@ def test_a_corrupt_commit_is_named_and_never_a_group(how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["flipped", "cut", "gone"])
-def test_a_corrupt_beginning_is_named_too(how: str) -> None:
+def test_corrupt_initial_parameters_are_named(how: str) -> None:
     box = MemoryMailbox()
     session(box).close()
     key = asyncio.run(box.list("blobs/init/"))[1]
@@ -385,23 +393,27 @@ def test_a_corrupt_beginning_is_named_too(how: str) -> None:
 
 
 @pytest.mark.parametrize("lost", [[0], [1], [2], [3], [6], [0, 1, 2], [2, 6], list(range(7))])
+@pytest.mark.one_case
 def test_old_records_that_are_gone_are_passed_over(lost: list[int]) -> None:
     """Wherever the search for the newest one looks, or does not."""
-    box, expected = finished(9), net()
+    box = finished(9)
+    expected = net()
     newest = gm.align(expected, mailbox=box)
     assert newest >= 9
     asyncio.run(box.delete([layout.round_key(number) for number in lost]))
-    found, model = net(1), net(1)
+    found = net(1)
+    model = net(1)
     assert gm.align(found, mailbox=box) == newest
     assert equal(found, expected)
-    with session(box, model) as one:
-        assert one.rounds_seen == newest
+    with session(box, model) as joined:
+        assert joined.rounds_seen == newest
         assert equal(model, expected)
-        train_until(one, model, newest + 2)
+        train_until(joined, model, newest + 2)
     there = asyncio.run(box.list("rounds/"))
     assert [key for key in map(layout.round_key, lost) if key in there] == []
 
 
+@pytest.mark.full_size
 def test_any_two_old_records_may_be_gone() -> None:
     box = finished(16)
     newest = gm.align(net(), mailbox=box)
@@ -414,7 +426,8 @@ def test_any_two_old_records_may_be_gone() -> None:
 
 
 @pytest.mark.parametrize("how", ["gone", "empty"])
-def test_one_of_the_last_records_that_is_gone_is_named(how: str) -> None:
+@pytest.mark.one_case
+def test_a_missing_recent_record_is_named(how: str) -> None:
     box = finished(9)
     newest = gm.align(net(), mailbox=box)
     key = layout.round_key(newest - 1)
@@ -424,18 +437,18 @@ def test_one_of_the_last_records_that_is_gone_is_named(how: str) -> None:
             call()
 
 
-def test_what_lies_under_a_later_rounds_key_and_is_no_record_holds_nobody_up() -> None:
+def test_garbage_under_a_later_rounds_key_does_not_delay_joining() -> None:
     box = finished(3)
     newest = gm.align(net(), mailbox=box)
     for number in (newest + 5, newest + 6, 10**10 - 1):
         asyncio.run(box.put_if_absent(layout.round_key(number), b"{}"))
     assert gm.align(net(), mailbox=box) == newest
-    with session(box) as one:
-        assert one.rounds_seen == newest
+    with session(box) as joined:
+        assert joined.rounds_seen == newest
     empty = MemoryMailbox()
     asyncio.run(empty.put_if_absent(layout.round_key(7), b"{}"))
-    with session(empty) as one:
-        assert one.rounds_seen == -1
+    with session(empty) as joined:
+        assert joined.rounds_seen == -1
 
 
 def test_a_run_that_lost_its_manifest_and_first_rounds_is_not_created_again() -> None:
@@ -459,38 +472,40 @@ def test_a_session_that_cannot_join_leaves_the_model_alone() -> None:
                 raise OSError("the disk is gone")
             return await act()
 
-    box, before = finished(3), net(1)
+    box = finished(3)
+    before = net(1)
     for at in range(1, 100):
         model = net(1)
         try:
-            one = session(FailsAt(box), model)
+            joined = session(FailsAt(box), model)
         except OSError:
             assert equal(model, before), at
         else:
-            one.close()
+            joined.close()
             break
     assert 5 < at < 50
 
 
-def test_a_corrupt_record_stops_no_node_and_is_told() -> None:
+def test_a_corrupt_record_stops_no_node_and_is_reported() -> None:
     """Training goes on; that no round can be committed is an error event which names the object."""
-    box, heard = finished(4), Events()
+    box = finished(4)
+    heard = Events()
     last = max(key for key in asyncio.run(box.list("rounds/")))
     asyncio.run(box.delete([last]))
     asyncio.run(box.put_if_absent(last, b"{}"))
     with no_threads_left():
-        one = session(box, callbacks=[heard])
+        joined = session(box, callbacks=[heard])
         ends = time.monotonic() + 90
         while not heard.of(gm.events.TaskFailed):
             time.sleep(0.005)
             assert time.monotonic() < ends
-        one.step(samples=1)  # nothing is due yet, so that closing waits for no round
+        joined.step(samples=1)  # nothing is due yet, so that closing waits for no round
         with pytest.raises(gm.ProtocolError, match=last):
-            one.close()
+            joined.close()
     assert last in heard.of(gm.events.TaskFailed)[0].error
 
 
-def test_a_store_that_refuses_is_told_at_once_and_once() -> None:
+def test_a_store_that_refuses_is_reported_immediately_and_only_once() -> None:
     class Denied(WrappedMailbox):
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
             raise PermissionError("access denied to this prefix; ask its owner")
@@ -504,7 +519,7 @@ def test_a_store_that_refuses_is_told_at_once_and_once() -> None:
 
 
 def test_a_wrong_address_is_suspected_until_the_store_has_answered() -> None:
-    """It is waited for, as a store that is away; who interrupts that is told of nothing else."""
+    """The node waits as for an outage, and a user who interrupts it gets no other hint."""
 
     class Nowhere(WrappedMailbox):
         calls = 0
@@ -515,7 +530,8 @@ def test_a_wrong_address_is_suspected_until_the_store_has_answered() -> None:
             self.calls += 1
             raise gm.MailboxUnavailable("listing in bucket 'b' at https://mistyped: no such host")
 
-    box, heard = Nowhere(MemoryMailbox()), Events()
+    box = Nowhere(MemoryMailbox())
+    heard = Events()
 
     def interrupt(event: gm.events.Event) -> None:
         heard(event)
@@ -532,7 +548,7 @@ def test_a_wrong_address_is_suspected_until_the_store_has_answered() -> None:
     assert "https://mistyped" in str(told[0])
 
 
-def test_align_tells_of_a_store_that_does_not_answer(caplog: pytest.LogCaptureFixture) -> None:
+def test_align_reports_a_store_that_does_not_answer(caplog: pytest.LogCaptureFixture) -> None:
     class Late(WrappedMailbox):
         calls = 0
 
@@ -549,7 +565,7 @@ def test_align_tells_of_a_store_that_does_not_answer(caplog: pytest.LogCaptureFi
     assert told.endswith("https://mistyped: no such host")
 
 
-def test_a_store_that_has_answered_is_away() -> None:
+def test_a_store_that_fails_after_an_answer_is_reported_as_unavailable() -> None:
     class Stumbling(WrappedMailbox):
         calls = 0
 
@@ -566,8 +582,9 @@ def test_a_store_that_has_answered_is_away() -> None:
     assert str(told).startswith("mailbox ")
 
 
-def test_the_same_id_twice_in_one_process() -> None:
-    box, model = MemoryMailbox(), net()
+def test_a_second_session_with_the_same_id_replaces_the_first() -> None:
+    box = MemoryMailbox()
+    model = net()
     first = session(box, model)
     # It renews nothing meanwhile: for a moment there would be two beats of one learner.
     with session(box, net(1), lease_every=60.0, lease_timeout=120.0):
@@ -582,11 +599,11 @@ def test_the_default_id_is_host_and_process() -> None:
     import os
     import re
 
-    with session(MemoryMailbox(), learner_id=None) as one:
-        assert re.fullmatch(r"[a-z0-9-]{1,64}", one.learner_id)
-        assert one.learner_id.endswith(f"-{os.getpid()}")
+    with session(MemoryMailbox(), learner_id=None) as joined:
+        assert re.fullmatch(r"[a-z0-9-]{1,64}", joined.learner_id)
+        assert joined.learner_id.endswith(f"-{os.getpid()}")
 
 
 def test_beats_come_at_half_the_lease_timeout_at_least() -> None:
-    with session(MemoryMailbox(), lease_every=60.0, lease_timeout=4.0) as one:
-        assert one._member.node.settings.lease_every == 2.0
+    with session(MemoryMailbox(), lease_every=60.0, lease_timeout=4.0) as joined:
+        assert joined._member.node.settings.lease_every == 2.0

@@ -105,11 +105,12 @@ async def started(world: World, steps: int = 9) -> SimulatedNode:
 @pytest.mark.parametrize("number", [2, 57, 10**10 - 1])
 @pytest.mark.one_case
 def test_garbage_under_a_lease_replaces_nobody(number: int, body: bytes) -> None:
-    """It names no process; a node that took it for one would stop training."""
+    """The garbage names no process. A node that took it for a successor would stop training."""
 
     async def main() -> None:
         world = World(ALGORITHM)
-        node, other = world.node("a", lease_every=3.0), world.node("b", lease_every=3.0)
+        node = world.node("a", lease_every=3.0)
+        other = world.node("b", lease_every=3.0)
         await node.join()
         await other.join()
         world.archive.plant(f"leases/a/{number:010d}.json", body)
@@ -125,7 +126,7 @@ def test_garbage_under_a_lease_replaces_nobody(number: int, body: bytes) -> None
     run_virtual(main, limit_seconds=900)
 
 
-def test_a_beat_just_before_the_last_leaves_room_for_a_restart() -> None:
+def test_a_node_restarts_despite_a_beat_with_almost_the_highest_number() -> None:
     async def main() -> None:
         world = World(ALGORITHM)
         await (await started(world)).close()
@@ -142,7 +143,10 @@ def test_a_beat_just_before_the_last_leaves_room_for_a_restart() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"[" * 200_000, b"x" * 5_000_000, b"{}"])
 @pytest.mark.parametrize("steps", [15, 22])
-def test_garbage_ahead_of_the_run_does_not_hide_its_end(steps: int, body: bytes) -> None:
+@pytest.mark.one_case
+def test_garbage_under_future_round_keys_does_not_hide_the_newest_round(
+    steps: int, body: bytes
+) -> None:
     """Under every key where a joining node looks for the last record."""
 
     async def main() -> None:
@@ -161,22 +165,23 @@ def test_garbage_ahead_of_the_run_does_not_hide_its_end(steps: int, body: bytes)
     run_virtual(main, limit_seconds=900)
 
 
-def test_an_object_in_the_place_of_the_next_record_is_told_and_the_training_goes_on() -> None:
+def test_garbage_under_the_next_records_key_is_reported_and_training_goes_on() -> None:
     """No round can be committed, nothing is merged again and again; removing it is enough."""
 
     async def main() -> None:
         world = World(ALGORITHM)
-        node, other = await started(world), world.node("b")
+        node = await started(world)
+        other = world.node("b")
         await other.join()
         count = world.archive.rounds()
         key = f"rounds/{count:010d}.json"
         world.archive.plant(key, b"not a record")
         await asyncio.gather(node.train(60), other.train(60))
-        for one in (node, other):
-            told = {event.task: event.error for event in failures(one)}
+        for member in (node, other):
+            told = {event.task: event.error for event in failures(member)}
             assert key in told["poll"]
             assert "until it is removed" in told["poll"]
-            assert happened(one, LearnerLost) == []
+            assert happened(member, LearnerLost) == []
         assert (
             len([k for k in world.archive.ever if k.startswith(f"blobs/rounds/{count:010d}")]) <= 4
         )
@@ -190,12 +195,14 @@ def test_an_object_in_the_place_of_the_next_record_is_told_and_the_training_goes
     run_virtual(main, limit_seconds=900)
 
 
-def test_a_node_that_was_behind_a_record_since_damaged_catches_up_by_the_later_ones() -> None:
-    """The record was one; what it said of its fragment is superseded P rounds later."""
+@pytest.mark.full_size
+def test_a_lagging_node_catches_up_past_a_damaged_record() -> None:
+    """A record P rounds later supersedes what the damaged one said of its fragment."""
 
     async def main() -> None:
         world = World(ALGORITHM)
-        node, other = await started(world), world.node("b")
+        node = await started(world)
+        other = world.node("b")
         await other.join()
         cut_off = world.store.views[1]
         await asyncio.gather(node.train(4), other.train(4))
@@ -217,7 +224,7 @@ def test_a_node_that_was_behind_a_record_since_damaged_catches_up_by_the_later_o
     run_virtual(main, limit_seconds=900)
 
 
-def test_what_comes_and_goes_under_init_is_no_creator_at_work() -> None:
+def test_garbage_under_init_is_not_taken_for_a_live_creator() -> None:
     """A creator died; whoever waits takes over though strangers keep writing beside it."""
 
     async def main() -> None:
@@ -243,11 +250,12 @@ def test_what_comes_and_goes_under_init_is_no_creator_at_work() -> None:
 @pytest.mark.parametrize("seconds", [1e300, 2.0**62, 2**62])
 @pytest.mark.full_size
 def test_an_absurd_time_in_one_record_does_not_make_later_rounds_wait(seconds: float) -> None:
-    """The grace is a multiple of it; a learner that lives and does not step never ends it early."""
+    """The grace is a multiple of that time, and a live but idle learner never ends it early."""
 
     async def main() -> None:
         world = World(ALGORITHM)
-        node, idle = await started(world), world.node("b")
+        node = await started(world)
+        idle = world.node("b")
         await idle.join()
         count = world.archive.rounds()
         for number in range(count, count + 3):

@@ -20,7 +20,8 @@ def overdue_after_a_hang(prefix, seconds, monkeypatch):
         node = world.node("a", step_seconds=1.0, poll=1.0)
         await node.join()
         await node.train(10)
-        put, ends = MemoryMailbox.put_if_absent, asyncio.get_running_loop().time() + seconds
+        put = MemoryMailbox.put_if_absent
+        ends = asyncio.get_running_loop().time() + seconds
 
         async def hanging(self, key, data):
             if key.startswith(prefix):
@@ -42,7 +43,7 @@ def test_a_hanging_call_is_reported_at_growing_intervals(monkeypatch):
 
 
 @pytest.mark.parametrize(("prefix", "seconds"), [("blobs/", 300), ("snapshots/", 55)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_long_transfer_or_a_short_hang_is_not_reported(prefix, seconds, monkeypatch):
     assert overdue_after_a_hang(prefix, seconds, monkeypatch) == []
 
@@ -62,7 +63,8 @@ def test_align_reports_a_hanging_call_too(monkeypatch, caplog):
 
 @pytest.mark.parametrize("use", [lambda *both: gm.Session(*both).close(), gm.align])
 def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeypatch, caplog):
-    said, stat = "the mailbox has not answered the call that opens it", os.stat
+    said = "the mailbox has not answered the call that opens it"
+    stat = os.stat
     waits = iter(range(500))
 
     def hanging(path, **options):
@@ -76,7 +78,7 @@ def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeyp
     assert said in caplog.text
 
 
-def test_an_outage_of_a_sessions_mailbox_casts_no_doubt_on_its_address(caplog):
+def test_an_outage_of_a_sessions_mailbox_is_not_blamed_on_its_address(caplog):
     failures = []
 
     class Flaky(MemoryMailbox):
@@ -97,7 +99,8 @@ def resumption_after(outage, monkeypatch):
     resumed = []
 
     def failing(name, ends):
-        operation, failed = getattr(MemoryMailbox, name), set()
+        operation = getattr(MemoryMailbox, name)
+        failed = set()
 
         async def call(self, key, *arguments, **options):
             now = asyncio.get_running_loop().time()

@@ -79,6 +79,7 @@ def watch[T](
     ],
     ids=["plain", "F4", "compressed BF16"],
 )
+@pytest.mark.one_case
 def test_a_node_offloads_all_work_on_tensors_and_bytes(
     delta_dtype: str | None,
     commit_dtype: str | None,
@@ -96,7 +97,8 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
         commit_dtype=commit_dtype,
         merge=merge,
     )
-    world, away = World(algorithm), Away()
+    world = World(algorithm)
+    away = Away()
 
     async def main() -> dict[str, Counter[bool]]:
         team = [world.node(name, compressed=compressed) for name in "abc"]

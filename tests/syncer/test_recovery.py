@@ -42,9 +42,9 @@ from gradientmail.testing.world import train_together
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("strike", ["before", "after"])
 @pytest.mark.parametrize("at", [5, 12, 20, 28, 33, 37, 41, 45, 49])
+@pytest.mark.one_case
 def test_a_node_alone_that_is_killed_goes_on_when_it_restarts(
     at: int, strike: Literal["before", "after"]
 ) -> None:
@@ -104,6 +104,7 @@ def test_kills_between_commit_and_sweep_never_leave_objects_behind() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
+@pytest.mark.full_size
 def test_the_number_of_objects_stays_bounded() -> None:
     async def main() -> None:
         world = World(ALGORITHM)
@@ -128,7 +129,7 @@ def test_the_number_of_objects_stays_bounded() -> None:
     run_virtual(main, limit_seconds=1000)
 
 
-def test_what_is_kept_is_exactly_what_the_spec_says() -> None:
+def test_sweeping_keeps_exactly_the_objects_that_the_spec_lists() -> None:
     async def main() -> None:
         world = World(replace(ALGORITHM, keep_every=0))
         node = world.node("a")
@@ -218,6 +219,7 @@ def test_a_node_joins_a_run_that_commits_faster_than_it_can_fetch(seed: int) -> 
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.one_case
 def test_creators_that_race_make_one_run(seed: int) -> None:
     async def main() -> None:
         world = World(ALGORITHM, seed=seed)
@@ -239,8 +241,10 @@ def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up(name) -
 
     async def main() -> None:
         world = World(ALGORITHM)
-        held, reached = asyncio.Event(), asyncio.Event()
-        slow, quick = world.node(name), world.node("quick")
+        held = asyncio.Event()
+        reached = asyncio.Event()
+        slow = world.node(name)
+        quick = world.node("quick")
         put = slow.mailbox.put_if_absent
 
         async def late(key: str, data: bytes) -> bool:
@@ -276,9 +280,12 @@ def test_two_creators_at_once_adopt_one_manifest_and_the_loser_cleans_up(name) -
 def test_a_creator_that_has_lost_the_race_stops_uploading_a_large_model() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=4, fragments=4))
-        held, reached, uploads = asyncio.Event(), asyncio.Event(), []
+        held = asyncio.Event()
+        reached = asyncio.Event()
+        uploads = []
         models = [{name: np.full(2**18, seed, "float32") for name in "abcd"} for seed in (1, 2)]
-        slow, quick = world.node("slow", model=models[0]), world.node("quick", model=models[1])
+        slow = world.node("slow", model=models[0])
+        quick = world.node("quick", model=models[1])
         put = slow.mailbox.put_if_absent
 
         async def late(key: str, data: bytes) -> bool:
@@ -303,7 +310,7 @@ def test_a_creator_that_has_lost_the_race_stops_uploading_a_large_model() -> Non
     run_virtual(main, limit_seconds=500)
 
 
-def test_a_creator_uploads_again_what_was_deleted_meanwhile() -> None:
+def test_a_creator_uploads_deleted_payloads_again() -> None:
     """A launch script on another machine clears the address."""
 
     class Cleared(WrappedMailbox):
@@ -368,7 +375,7 @@ def test_a_creator_whose_line_is_slow_is_not_taken_for_dead() -> None:
     async def main() -> None:
         world = World(DiLoCo(sync_every=8, fragments=8))
         large = {f"w{i}": np.zeros(2**22, np.float32) for i in range(8)}  # 16 MiB, 8 seconds each
-        models = {"a": large, "b": {name: one + 1 for name, one in large.items()}}
+        models = {"a": large, "b": {name: array + 1 for name, array in large.items()}}
         nodes = [world.node(name, wrap=SlowLine, model=models[name]) for name in "ab"]
         joining = asyncio.ensure_future(nodes[0].join())
         await asyncio.sleep(1)
@@ -386,6 +393,7 @@ def test_a_creator_whose_line_is_slow_is_not_taken_for_dead() -> None:
 @pytest.mark.parametrize(
     ("every", "outage", "seconds"), [(None, 0, 5.5), (5, 0, 10.5), (12, 0, 24.5), (5, 12, 18.5)]
 )
+@pytest.mark.one_case
 def test_a_dead_creator_of_a_large_model_is_replaced_when_its_lease_ends(every, outage, seconds):
     class Away(WrappedMailbox):
         async def around(self, call, act):
@@ -409,7 +417,7 @@ def test_a_dead_creator_of_a_large_model_is_replaced_when_its_lease_ends(every, 
 
 
 @pytest.mark.parametrize(("claims", "latency", "most"), [(1, 0.6, 60), (60, 0.05, 20)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_slow_polls_and_many_dead_creators_do_not_stop_a_takeover(claims, latency, most):
     async def main():
         world = World(DiLoCo(sync_every=8, fragments=1))
@@ -437,8 +445,9 @@ def test_a_restarted_creator_finds_its_own_claim_and_goes_on() -> None:
     run_virtual(main, limit_seconds=500)
 
 
-def test_who_no_longer_finds_its_beat_in_a_listing_renews_at_once() -> None:
-    """Not only when it renews, ten minutes later: until then one of both works in vain."""
+@pytest.mark.full_size
+def test_a_node_whose_beat_is_missing_from_a_listing_renews_at_once() -> None:
+    """If it waited ten minutes for its renewal, one of two processes would work in vain."""
 
     async def main() -> None:
         world = World(ALGORITHM)

@@ -42,7 +42,8 @@ def _main(folder, rank, size, timeout, work, arguments):
 
 class Launch:
     def __init__(self, folder, processes):
-        self.folder, self.processes = folder, processes
+        self.folder = folder
+        self.processes = processes
 
     def outcomes(self):
         """By rank: what it returned or raised, or its exit code if that is not 0."""
@@ -58,7 +59,7 @@ class Launch:
     def results(self):
         """By rank, what it returned."""
         outcomes = self.outcomes()
-        errors = [one for one in outcomes if isinstance(one, BaseException)]
+        errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         assert not errors, errors
         assert not any(process.exitcode for process in self.processes)
         return outcomes
