@@ -22,6 +22,7 @@ from gradientmail import backend as backends
 from gradientmail.clock import inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Beat, SnapshotRecord
 from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.run import arrays_over, read_run
@@ -52,7 +53,8 @@ def new_run(width: int, deltas: int) -> tuple[gm.MemoryMailbox, int]:
 
 async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
     """Put random deltas into all rounds."""
-    exchange = Exchange(mailbox, offload=inline, take=HOST.take)
+    exchange = Exchange(mailbox)
+    payloads = PayloadCache(mailbox, offload=inline, take=HOST.take)
     random = np.random.default_rng(0)
     run = read_run(await exchange.manifest())
     await exchange.delete([layout.claim_key(0, 1)])
@@ -63,7 +65,7 @@ async def publish(mailbox: gm.MemoryMailbox, deltas: int) -> None:
             low, high = (115, 118) if name.endswith(".scale") else (0, 256)
             array[:] = random.integers(low, high, array.size, np.uint8)
         key_of = partial(layout.snapshot_blob_key, number, learner)
-        stored = await exchange.store(await exchange.seal(PayloadBuffer(buffer, form), key_of))
+        stored = await payloads.store(await payloads.seal(PayloadBuffer(buffer, form), key_of))
         counts = 10 * (number + 1), 10, 80, number // FRAGMENTS, number - 1, 0.1
         record = SnapshotRecord(learner, number, *counts, run.digest, False, stored.ref)
         await exchange.put_snapshot(record)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradientmail.algorithm.commit_storage import ThinCommits
+from gradientmail.algorithm.commit_storage import ThinStorage
 from gradientmail.algorithm.history import older_versions
 
 
@@ -38,6 +38,6 @@ def test_fragments_take_turns_at_being_stored_whole():
         (version, fragment)
         for version in range(1, 17)
         for fragment in range(4)
-        if ThinCommits(16, 4).last_due(version, fragment) == version
+        if ThinStorage(16, 4).last_due(version, fragment) == version
     ]
     assert due == [(4, 3), (8, 2), (12, 1), (16, 0)]

@@ -14,8 +14,8 @@ from gradientmail.commands.base import find_run
 from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.verification.reading import reading_exchange
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def test_status_reads_the_records_and_leases_of_real_nodes():
         await asyncio.gather(a.train(20), b.train(20), c.train(20))
         await c.kill()
         await asyncio.gather(a.train(300), b.train(300))
-        exchange = reading_exchange(world.archive)
+        exchange = Exchange(world.archive)
         now = a.clock.wall()
         status = await read_status(exchange, await find_run(exchange, ""), now)
         await asyncio.gather(a.kill(), b.kill())

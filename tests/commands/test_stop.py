@@ -13,9 +13,9 @@ import gradientmail as gm
 from gradientmail.commands.base import find_run
 from gradientmail.commands.stop import TOO_NEAR, stop
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.verification.reading import reading_exchange
 
 
 def requests():
@@ -43,7 +43,7 @@ def test_all_learners_end_at_the_same_round(when, latency):
         await asyncio.gather(*(node.join() for node in nodes))
         lives = asyncio.gather(*map(life, nodes))
         await asyncio.sleep(40)
-        exchange = reading_exchange(world.store.view())
+        exchange = Exchange(world.store.view())
         said = await stop(exchange, await find_run(exchange, ""), **when)
         await lives
         return said, [node.learner for node in nodes]

@@ -20,9 +20,9 @@ from gradientmail.commands.stop import stop_node
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss
 from gradientmail.exchange.evaluations import EvaluationLog
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.verification.reading import reading_exchange
 
 RUNS = {
     "plain": gm.DiLoCo(8, 2),
@@ -48,7 +48,7 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
             watch = own.node.watch
             observe = own.node.watch.observe_leases
             watch.observe_leases = lambda keys: observe([x for x in keys if layout.OUT not in x])
-        exchange = reading_exchange(world.store.view())
+        exchange = Exchange(world.store.view())
         name = own.settings.learner
         for cancel, expected in ((False, set("abc") - {name}), (True, set("abc"))):
             before = len(records(world.archive))
@@ -122,7 +122,7 @@ def test_a_node_that_the_guard_leaves_out_uses_up_no_samples_and_stays_a_problem
     assert last["samples"] - first["samples"] == 8 * steps
 
     async def look():
-        exchange = reading_exchange(world.archive)
+        exchange = Exchange(world.archive)
         return await read_status(exchange, await find_run(exchange, ""), 0.0)
 
     status = asyncio.run(look())

@@ -1,6 +1,5 @@
 """The plain script is the oracle: nodes read what the same loader gives without the library."""
 
-import gc
 import itertools
 import random
 from collections import Counter
@@ -34,14 +33,11 @@ recipes = st.builds(
     workers=st.sampled_from([0] * 8 + [1, 2]),
     persistent=st.booleans(),
 )
-quick_recipes = recipes.map(lambda recipe: replace(recipe, persistent=False))
-"""Collecting a loader that a session has read takes five seconds for each persistent worker."""
 
 
 @contextmanager
 def node(store, recipe, is_zipped, name, flushes=True):
     """Gives a function that trains so many steps, and returns their batches."""
-    gc.collect()  # or the session's thread may collect an earlier loader, and wait for its workers
     run = gm.DiLoCo(1000, 1, sync_warmup=0, flush_on_close=flushes)
     with gm.Session(net(), store, algorithm=run, learner_id=name, **QUICK) as session:
         loops = [session.batches(recipe.build(name)[0], deal=recipe.deal())]
@@ -70,7 +66,7 @@ def flat(lists):
 @pytest.mark.timeout(900)
 def test_one_node_reads_what_the_loader_gives_alone(sized):
     @settings(unshrunk, max_examples=sized(10, 50))
-    @given(sized(quick_recipes, recipes), st.booleans())
+    @given(recipes, st.booleans())
     def check(recipe, is_zipped):
         with node(gm.MemoryMailbox(), recipe, is_zipped, "a") as train:
             for alone in recipe.alone(PASSES):
@@ -89,7 +85,7 @@ def test_one_node_reads_what_the_loader_gives_alone(sized):
 @pytest.mark.timeout(900)
 def test_three_nodes_share_the_loaders_examples_across_a_restart(sized):
     @settings(unshrunk, max_examples=sized(10, 50))
-    @given(sized(quick_recipes, recipes), st.booleans(), st.integers(1, 40), st.integers(1, 7))
+    @given(recipes, st.booleans(), st.integers(1, 40), st.integers(1, 7))
     def check(recipe, is_zipped, first, second):
         store = gm.MemoryMailbox()
         alone = flat(recipe.alone(PASSES))

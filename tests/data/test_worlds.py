@@ -16,10 +16,10 @@ from gradientmail.data.order import shuffled
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
 from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import RETAINED, read_cursor
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.testing.faults import FaultyMailbox
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.verification.reading import reading_exchange
 
 NAME = "0" * 32
 LINK = Connection(latency_seconds=0.02, jitter_seconds=0.02)
@@ -316,7 +316,7 @@ def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_e
         await sleeper.pause(40)
 
     async def cursors_of_forks():
-        exchange = reading_exchange(archive)
+        exchange = Exchange(archive)
         return [await cursors_at(exchange, 2, number, pytest.fail) for number in fork_rounds]
 
     fleet = Fleet(1600, sync_every=4, fragments=2, keep_every=keep_every)

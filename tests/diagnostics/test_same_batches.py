@@ -9,8 +9,8 @@ import gradientmail as gm
 from gradientmail.diagnostics.same_batches import SLOTS, are_alike, compare
 from gradientmail.events import SameBatches
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import FIRST_LOSSES, Start
-from gradientmail.verification.reading import reading_exchange
 
 
 def start(curve, noise, seed):
@@ -29,7 +29,7 @@ def test_a_common_curve_is_no_sign_of_common_batches():
 
 def test_the_mailbox_keeps_few_starts_and_a_damaged_one_is_passed_over():
     async def main():
-        exchange = reading_exchange(store := gm.MemoryMailbox())
+        exchange = Exchange(store := gm.MemoryMailbox())
         await store.put_if_absent(layout.start_key(0), b"{")
         for n in (*range(2 * SLOTS), 3):
             assert await compare(exchange, Start(f"n{n}", str(n))) is None

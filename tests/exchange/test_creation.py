@@ -7,7 +7,6 @@ from typing import override
 
 import pytest
 
-from gradientmail.clock import inline
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import CREATE_ATTEMPTS, Exchange
@@ -95,7 +94,7 @@ def test_a_buffer_that_a_failed_put_still_holds_is_not_exclusive(*, keeps: bool)
 
 
 def exchange(mailbox: MemoryMailbox) -> Exchange:
-    return Exchange(mailbox, offload=inline, take=lambda nbytes: memoryview(bytearray(nbytes)))
+    return Exchange(mailbox)
 
 
 def test_a_put_is_repeated_if_it_lost_to_a_record_that_does_not_exist() -> None:

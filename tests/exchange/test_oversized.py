@@ -13,6 +13,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease import Lease
 from gradientmail.exchange.payload import PayloadLayout
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Ref
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
@@ -43,18 +44,19 @@ def exchange_over(folder: Path) -> Exchange:
         with path.open("wb") as file:
             os.truncate(file.fileno(), HUGE)
     box = CountingMailbox(FilesystemMailbox(folder))
-    return Exchange(box, offload=inline, take=take)
+    return Exchange(box)
 
 
 def test_an_oversized_manifest_record_or_payload_is_an_error(tmp_path: Path) -> None:
     exchange = exchange_over(tmp_path)
+    payloads = PayloadCache(exchange.mailbox, offload=inline, take=take)
     said = "{} has " + f"{HUGE} bytes, more than the"
     with pytest.raises(ProtocolError, match=said.format(layout.MANIFEST)):
         asyncio.run(exchange.manifest())
     with pytest.raises(ProtocolError, match=said.format(layout.round_key(3))):
         asyncio.run(exchange.round(3))
     with pytest.raises(PayloadCorrupt, match=said.format(BLOB)):
-        asyncio.run(exchange.fetch(Ref(BLOB, SHA, LAYOUT.nbytes), LAYOUT))
+        asyncio.run(payloads.fetch(Ref(BLOB, SHA, LAYOUT.nbytes), LAYOUT))
 
 
 def test_oversized_snapshots_claims_and_beats_count_as_junk(tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from gradientmail.exchange.records import Manifest, Participant, Ref
 from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.handoff import Arrival, Handoff, SnapshotBuffer, Version
 from gradientmail.learner.learner import Learner
+from gradientmail.learner.length import Length
 from gradientmail.run import arrays_over, planned, read_run
 from gradientmail.runtime.buffers import BufferPool
 
@@ -31,7 +32,8 @@ class Bench:
         self.woken = 0
         self.handoff = Handoff(wake=self._wake)
         self.now = 0.0
-        self.handoff.anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
+        anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
+        self.handoff.begin(anchors, Length(algorithm.total_samples, committed=0))
         manifest = Manifest(
             schema=self.parameters.schema,
             plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in self.fragments),
@@ -39,9 +41,10 @@ class Bench:
             init=tuple(anchor.payload.ref for anchor in self.handoff.anchors),
             created_by="me",
         )
+        self.run = read_run(manifest)
         self.learner = Learner(
             self.parameters,
-            read_run(manifest),
+            self.run,
             self.handoff,
             name="me",
             make_buffer=lambda fragment: self.blank(fragment.index),

@@ -11,6 +11,7 @@ from tests.syncer.worlds import values
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.events import Aligned
+from gradientmail.learner.flushing import Flush
 from gradientmail.learner.handoff import Repair
 from gradientmail.timing.due import NEVER, PublishCounters, due_at, enough_others, next_round
 
@@ -229,12 +230,13 @@ def test_every_round_that_is_asked_for_again_is_published_again() -> None:
 
 def test_leaving_with_nothing_in_flight_is_immediate() -> None:
     bench = Bench(DiLoCo(sync_every=10, fragments=2, in_flight=2))
+    flush = Flush(bench.learner, bench.run, bench.handoff)
     bench.steps(3)
-    assert bench.learner.in_flight() == ()
-    assert bench.learner.publish_last() == ()
+    assert bench.learner.snapshots.in_flight() == ()
+    assert flush.publish_last() == ()
     bench.steps(2)
-    assert bench.learner.in_flight() == (0,)
-    assert bench.learner.publish_last() == (0,)
+    assert bench.learner.snapshots.in_flight() == (0,)
+    assert flush.publish_last() == (0,)
     bench.learner.settle()
     for value in values(bench.model).values():
         assert torch.equal(value, torch.zeros_like(value))

@@ -19,13 +19,6 @@ def _seeded_nodes(monkeypatch):
     monkeypatch.setattr("secrets.randbits", random.Random(0).getrandbits)
 
 
-@pytest.fixture(autouse=True)
-def _no_outage(monkeypatch):
-    """A node takes a disk that stalls for an outage, and then repeats some examples by design."""
-    monkeypatch.setattr("gradientmail.data.reader.PATIENCE_SECONDS", 300.0)
-    monkeypatch.setattr("gradientmail.data.dealer.CATALOG_SECONDS", 300.0)
-
-
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.one_case
 def test_a_program_reads_no_worse_than_with_any_release(name):

@@ -15,7 +15,7 @@ import gradientmail as gm
 from gradientmail.backend import TorchBackend
 from gradientmail.runtime.pool import PIECE, SMALL, Pool, each_tensor, spread
 from gradientmail.schema import TensorSpec
-from gradientmail.syncer.scratch.machine import cores, spare_cores
+from gradientmail.syncer.memory.scratch.machine import cores, spare_cores
 
 
 @pytest.fixture

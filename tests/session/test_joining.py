@@ -225,7 +225,7 @@ def test_a_failed_join_does_not_end_a_live_session_with_the_same_id(
         train_until(live, model, 2)
         mailbox: gm.Mailbox = Listening(box)
         if changes.get("model") == "spoiled":
-            last = layout.round_key(live._member.learner._last_published)
+            last = layout.round_key(live._member.learner.snapshots.last_round)
             until(lambda: asyncio.run(box.get(last)))  # and no later commit can replace it
             key = json.loads(asyncio.run(box.get(last)) or b"")["theta"]["key"]
             changes = {"model": model}

@@ -157,7 +157,7 @@ def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
 
         def train(rounds: int) -> None:
             train_until(session, ours, rounds)
-            sent = session._member.learner._last_published  # which an event tells later
+            sent = session._member.learner.snapshots.last_round  # which an event tells later
             until(lambda: heard.of(events.RoundCommitted)[-1].round >= sent)
 
         train(2)
@@ -206,7 +206,7 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
     ) as session:
         train_until(session, model, 4)
-        sent = session._member.learner._last_published  # perhaps not in the mailbox yet
+        sent = session._member.learner.snapshots.last_round  # perhaps not in the mailbox yet
         until(lambda: seen.of(events.RoundCommitted)[-1].round >= sent)
         until(lambda: session._member.learner.take_news() or session.rounds_seen >= sent)
         box.hang = True
@@ -308,7 +308,7 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
 
         monkeypatch.setattr(learner, "settle", settling)
         train_until(session, ours, 5)
-        sent = session._member.learner._last_published  # which an event tells later
+        sent = session._member.learner.snapshots.last_round  # which an event tells later
         until(lambda: max((e.round for e in seen.of(events.RoundSeen)), default=-1) >= sent)
         until(lambda: other._member.node.fetcher._left_out)
         damaged = not mended
@@ -903,7 +903,7 @@ def paused_for(rounds, steps):
         for _ in range(steps):
             pausing.step(samples=1)
         with pytest.raises(KeyError), gm.Session(net(), box, learner_id="b", **QUICK) as other:  # noqa: PT012
-            while other._member.learner._last_published < rounds - 1:  # and no later one
+            while other._member.learner.snapshots.last_round < rounds - 1:  # and no later one
                 other.step(samples=1)
                 time.sleep(0.02)
             posted = pausing._member.handoff.arrivals
@@ -926,7 +926,7 @@ def closed_in_flight(**options):
     class Held(WrappedMailbox):
         async def around(self, call, act):
             while call.key.startswith("blobs/rounds/0"):
-                if session._member.learner._is_flushing:
+                if session._member.learner.snapshots.is_flushing:
                     break
                 await asyncio.sleep(0.01)
             return await act()

@@ -73,7 +73,7 @@ def test_a_node_that_resumes_is_told_of_the_same_batches_if_the_other_lives():
         session, _, events = node(name=name)
         if resumes:
             session.load_state_dict(state)
-        member_of(session).first_batches.add_digest("the same")
+        member_of(session).companions.first_batches.add_digest("the same")
         return session, events
 
     first, _ = repeat("a", resumes=False)

@@ -92,7 +92,7 @@ def test_a_learner_goes_on_alone_after_the_other_has_gone(how: str, quorum_size:
         assert len(alone) >= 12
         if how == "leaves":
             # Its last rounds in flight are in the run, with their steps.
-            assert goes.learner.in_flight() == ()
+            assert goes.learner.snapshots.in_flight() == ()
             assert told_of(stays, LearnerLeft, "goes") == 1
         else:
             assert told_of(stays, LearnerLost, "goes") == 1

@@ -20,7 +20,7 @@ from tests.syncer.worlds import (
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerLost, LeaseLost, TaskFailed
 from gradientmail.exchange.records import ROUND_LIMIT
-from gradientmail.syncer.closing.committing import MOST_REJECTED
+from gradientmail.syncer.closing.recording import MOST_REJECTED
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode
 
@@ -36,7 +36,7 @@ def test_a_record_that_lists_much_garbage_can_be_read(monkeypatch: pytest.Monkey
     longest = [f"{number:064d}" for number in range(MOST_REJECTED)]
     row = json.dumps([longest[0], max(("corrupt", "zero_steps", "missing"), key=len)])
     assert MOST_REJECTED * (len(row) + 1) < ROUND_LIMIT / 4
-    monkeypatch.setattr("gradientmail.syncer.closing.committing.MOST_REJECTED", 3)
+    monkeypatch.setattr("gradientmail.syncer.closing.recording.MOST_REJECTED", 3)
 
     async def main() -> None:
         world = World(ALGORITHM)

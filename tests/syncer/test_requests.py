@@ -110,7 +110,7 @@ def test_a_waiting_node_makes_few_requests_and_still_lists_the_leases() -> None:
             await node.join()
         await all_at_once(team, 60)
         await team[0].train(40)
-        assert len(team[0].learner.in_flight()) == 2
+        assert len(team[0].learner.snapshots.in_flight()) == 2
         for node in team:
             counted(node)
         await asyncio.sleep(600.0)

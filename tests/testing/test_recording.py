@@ -14,6 +14,7 @@ from gradientmail.clock import inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Manifest, SnapshotRecord
 from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.run import arrays_over, planned
@@ -28,22 +29,23 @@ NAN = {"F32": b"\0\0\xc0\x7f", "F16": b"\0\x7e", "BF16": b"\xc0\x7f", "F8_E4M3":
 
 
 async def _store(
-    exchange: Exchange,
+    payloads: PayloadCache,
     key_of: Callable[[str, str], str],
     payload_layout: PayloadLayout,
     buffer: memoryview,
 ) -> Payload:
-    return await exchange.store(await exchange.seal(PayloadBuffer(buffer, payload_layout), key_of))
+    return await payloads.store(await payloads.seal(PayloadBuffer(buffer, payload_layout), key_of))
 
 
 async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool) -> list[str]:
     """What the store tells of a run's first snapshot."""
     store = RecordingMailbox(backend=BACKEND, now=lambda: 0.0)
-    exchange = Exchange(store, offload=inline, take=memory, compressed=compressed)
+    exchange = Exchange(store)
+    payloads = PayloadCache(store, offload=inline, take=memory, compressed=compressed)
     algorithm = DiLoCo(sync_every=1, fragments=1, in_flight=1, delta_dtype=dtype)
     fragment = planned(SCHEMA, algorithm)[0]
     theta = fragment.theta.blank(memory)
-    first = await _store(exchange, partial(layout.init_blob_key, 0), fragment.theta, theta)
+    first = await _store(payloads, partial(layout.init_blob_key, 0), fragment.theta, theta)
     manifest = Manifest(
         schema=SCHEMA,
         plan=(("w",),),
@@ -60,7 +62,7 @@ async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool)
         start = fragment.delta.slots[name].start
         delta[start : start + len(damage)] = damage
     key_of = partial(layout.snapshot_blob_key, 0, "a")
-    payload = await _store(exchange, key_of, fragment.delta, delta)
+    payload = await _store(payloads, key_of, fragment.delta, delta)
     record = SnapshotRecord(
         learner="a",
         round=0,

@@ -36,7 +36,7 @@ def participants(steps, options, *, gap=6, upload=0.0, rounds=10):
         ]
         await asyncio.gather(*(node.join() for node in nodes))
         for node in nodes:
-            node.node.exchange.store = slowed(node.node.exchange.store, upload)
+            node.node.context.payloads.store = slowed(node.node.context.payloads.store, upload)
         await asyncio.gather(*(node.train(gap * (rounds + 3)) for node in nodes))
         await asyncio.gather(*(node.close() for node in nodes))
         return [len(record["participants"]) for record in check_history(world.archive)][:rounds]
@@ -112,13 +112,13 @@ def test_ten_rounds_all_have_the_learner_with_the_slower_upload(start, upload):
         world = World(DiLoCo(100, 2))
         nodes = [world.node(name, step_seconds=0.1, poll=1.0) for name in "ab"]
         await asyncio.gather(*(node.join() for node in nodes))
-        store = nodes[1].node.exchange.store
+        store = nodes[1].node.context.payloads.store
 
         async def slowly(sealed):
             await asyncio.sleep(upload * (sealed.ref.blob.learner == "b"))
             return await store(sealed)
 
-        nodes[1].node.exchange.store = slowly
+        nodes[1].node.context.payloads.store = slowly
         await asyncio.sleep(start)
         await asyncio.gather(*(node.train(510) for node in nodes))
         await asyncio.gather(*(node.close() for node in nodes))

@@ -19,7 +19,7 @@ from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, pe
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.session.lifecycle import Machine
 from gradientmail.session.merger import Merger
-from gradientmail.syncer.closing.committing import compute
+from gradientmail.syncer.closing.merging import compute
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
@@ -119,7 +119,7 @@ def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll
         while True:
             node.learner.note({"loss": 3.0})
             await node.train(1)
-            assert len(node.learner.in_flight()) <= options.in_flight
+            assert len(node.learner.snapshots.in_flight()) <= options.in_flight
 
     found = fleet.run(400, train=train)
     made = found[-1].participants[0].local_step
@@ -300,7 +300,7 @@ def test_one_odd_timing_at_the_start_sets_no_period(slow_part, odd):
 
     async def train(node):
         if slow_part == "upload":
-            node.node.exchange.store = once_slow(node.node.exchange.store)
+            node.node.context.payloads.store = once_slow(node.node.context.payloads.store)
         await node.train(10**9)
 
     node.offload = once_slow(inline) if slow_part == "work" else inline

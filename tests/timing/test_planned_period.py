@@ -9,7 +9,7 @@ from tests.timing.test_period import OPEN, Fleet, link
 from gradientmail.events import SnapshotPublished
 from gradientmail.exchange.curves import period_limit
 from gradientmail.session.arguments import for_store
-from gradientmail.syncer.closing.committing import compute
+from gradientmail.syncer.closing.merging import compute
 from gradientmail.syncer.settings import QUICK_POLL, Settings
 from gradientmail.timing.period import Capacity, Traffic, choose, limits
 

@@ -69,7 +69,11 @@ class Feed:
             self._bookmark.advance()
 
     def close(self) -> None:
-        """Give the unread positions back, and leave the loader as it was."""
+        """Give the unread positions back, leave the loader as it was, and let go of it.
+
+        Otherwise the garbage collector would end a loader's persistent workers. That blocks its
+        thread for seconds, which may be the session's.
+        """
         self._close_bookmark()
         self._undo.close()
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 from random import Random
 from typing import Any
+from weakref import proxy
 
 from gradientmail.data import legacy, samplers
 from gradientmail.data.assignments import Assignment, Bookmark, numbered
@@ -110,7 +111,8 @@ class SamplerFeed(Feed):
             return iter(())
         if self._order is None or self._order.is_outdated():
             self._close_bookmark()
-            self._order = _order_of(self._inner, self._reader, self._options)
+            # A loader holds its persistent workers, and they hold the order.
+            self._order = _order_of(proxy(self._inner), self._reader, self._options)
             self._bookmark = self._order.bookmark
         return self._order.keys()
 

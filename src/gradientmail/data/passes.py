@@ -88,6 +88,11 @@ class Passes:
         self._batches = None
         self._peeked.clear()
 
+    def release(self) -> None:
+        """Close for good, and let go of whatever ``begin`` refers to."""
+        self.close()
+        self._begin = lambda _: ()
+
     def _fetch(self) -> Any:
         if self._batches is None:
             self._batches = iter(self._begin(self.number))

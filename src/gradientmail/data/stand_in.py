@@ -6,7 +6,7 @@ is written into its ``__dict__``, only until the pass has begun.
 
 from collections.abc import Callable, Iterator
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, proxy
 
 from gradientmail.data.samplers import sampler_attribute
 
@@ -15,7 +15,8 @@ class StandIn:
     """Behaves as the loader's sampler, except in the one pass for which it is installed."""
 
     def __init__(self, loader: Any) -> None:
-        self._loader = loader
+        self._loader = proxy(loader)
+        """Weak, since the loader holds its persistent workers, and they hold this object."""
         self._attribute = sampler_attribute(loader)
         self._sampler = getattr(loader, self._attribute)
         self._keys: Callable[[], Iterator[Any]] | None = None
@@ -50,7 +51,9 @@ class StandIn:
     def __iter__(self) -> Iterator[Any]:
         keys = self._keys
         self.withdraw()
-        yield from self._sampler if keys is None else keys()
+        lists = self._sampler if keys is None else keys()
+        del keys  # it refers to the loader
+        yield from lists
 
     def __len__(self) -> int:
         return len(self._sampler)

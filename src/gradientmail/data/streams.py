@@ -69,7 +69,7 @@ class StreamFeed(Feed):
         self._scope = RandomScope([])
         self._passes = Passes(self._begin_pass)
         self._batches = self._own_batches()
-        self._undo.callback(self._passes.close)
+        self._undo.callback(self._passes.release)
         self._undo.callback(self._batches.close)
 
     def epoch(self) -> Iterator[Any]:
@@ -168,7 +168,7 @@ class StreamFeed(Feed):
         if is_single and is_far and not isinstance(self.loader, Iterator):
             self._passes.close()
             self._passes = Passes(self._begin_pass)
-            self._undo.callback(self._passes.close)
+            self._undo.callback(self._passes.release)
 
     def _arrive(self, bookmark: Bookmark) -> None:
         """The node has come to a batch of its own. What it finds from here on holds for the run."""

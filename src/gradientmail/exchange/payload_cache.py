@@ -28,7 +28,7 @@ def _untimed(download: _Downloading, _nbytes: int) -> _Downloading:
     return download
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(eq=False)
 class PayloadCache:
     """The payloads of one mailbox. Used on the loop's thread, except for ``forget``."""
 

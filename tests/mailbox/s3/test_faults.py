@@ -9,12 +9,11 @@ from tests.mailbox.s3.boxes import always, delete, first, get, keys, mailbox, pu
 from tests.mailbox.s3.fault_proxy import TRANSIENT, Fault
 
 from gradientmail import MailboxRefused, MailboxUnavailable
-from gradientmail.clock import MonotonicClock, inline
+from gradientmail.clock import MonotonicClock
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.s3 import probe
-from gradientmail.runtime.buffers import HOST
 
 APART_SECONDS = probe.APART_SECONDS
 CALLS = (
@@ -76,7 +75,7 @@ def test_an_object_that_the_store_fails_to_read_may_be_damaged(box, proxy, fault
 
 def test_a_write_whose_answer_was_lost_is_recognized(box, proxy):
     store = RetryingMailbox(box, clock=MonotonicClock(), random=Random(1))
-    exchange = Exchange(store, offload=inline, take=HOST.take)
+    exchange = Exchange(store)
     for learner, wins in ("a", True), ("b", False):
         proxy.decide = first(1, Fault("drop after"), "PUT")
         assert asyncio.run(exchange.claim(3, 1, learner)) is wins

@@ -19,29 +19,9 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import SnapshotRejected
 from gradientmail.exchange.records import SnapshotRecord
 from gradientmail.syncer.closing.collecting import judge
-from gradientmail.syncer.closing.waiting import may_close
 from gradientmail.testing.simulated import Connection, SimulatedMailbox
 from gradientmail.testing.virtual_time import run_virtual
 from gradientmail.testing.world import SimulatedNode, train_together
-
-
-@pytest.mark.parametrize(
-    ("accepted", "quorum", "everyone", "expected"),
-    [
-        (0, 1, False, False),
-        (0, 1, True, False),
-        (1, 1, False, True),
-        (1, 2, False, False),
-        (1, 2, True, True),
-        (2, 2, False, True),
-        (3, 2, False, True),
-    ],
-)
-def test_may_close_decides_as_the_table_says(
-    accepted: int, quorum: int, everyone: bool, expected: bool
-) -> None:
-    assert may_close(accepted, quorum, everyone=everyone) is expected
-
 
 # In a world
 

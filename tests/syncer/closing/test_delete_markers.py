@@ -8,8 +8,8 @@ from tests.syncer.worlds import Archive, World
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.verification.reading import reading_exchange
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=2)
 
@@ -85,7 +85,7 @@ def test_looking_for_damage_lists_no_old_delete_markers():
         await train_to(archive, node, 50)
         await node.kill()
         before = archive.walked
-        assert not await reading_exchange(archive).damage_of(archive.rounds())
+        assert not await Exchange(archive).damage_of(archive.rounds())
         assert archive.walked == before
 
     run_virtual(main, limit_seconds=5000)

@@ -8,7 +8,7 @@ from tests.syncer.worlds import World, happened, train_until
 from gradientmail import DiLoCo, events
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.syncer.closing.waiting import SnapshotWaiter
+from gradientmail.syncer.closing.quorum import SnapshotWaiter
 from gradientmail.testing.virtual_time import run_virtual
 
 SLOW = 10

@@ -16,7 +16,7 @@ from gradientmail.backend.numpy.model import NumpyParameters
 from gradientmail.exchange import layout
 from gradientmail.runtime.buffers import BufferPool
 from gradientmail.runtime.pages import touch
-from gradientmail.syncer.scratch import budget, mapped_files
+from gradientmail.syncer.memory.scratch import budget, mapped_files
 
 
 def test_a_merged_snapshot_is_released_while_the_next_one_uploads():
@@ -51,7 +51,7 @@ def test_work_in_the_scratch_folder_pauses_only_while_step_copies(tmp_path, monk
     monkeypatch.setattr(mapped_files, "sleep", lambda _: slept.append(threading.get_ident()))
 
     def pauses():
-        files = session._member.node.context.scratch._files
+        files = session._member.node.context.memory._files
         slept.clear()
         files.page_in(files.copy(memoryview(bytes(3 * 2**16))), write=False)
         return slept.count(threading.get_ident())

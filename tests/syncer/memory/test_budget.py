@@ -16,8 +16,8 @@ from gradientmail.run import costs_of, planned
 from gradientmail.runtime.buffers import BufferPool
 from gradientmail.schema import TensorSpec
 from gradientmail.syncer import joining
-from gradientmail.syncer.scratch import budget
-from gradientmail.syncer.scratch.machine import available_memory
+from gradientmail.syncer.memory.scratch import budget
+from gradientmail.syncer.memory.scratch.machine import available_memory
 
 GIB = 2**30
 

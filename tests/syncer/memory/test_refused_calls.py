@@ -18,8 +18,7 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.mailbox.transfers import side_by_side
 from gradientmail.runtime.buffers import HOST
-from gradientmail.runtime.daemon_calls import uncancelled
-from gradientmail.syncer.closing.committing import all_ended
+from gradientmail.runtime.daemon_calls import all_ended, uncancelled
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 

@@ -13,6 +13,7 @@ from typing import Any, override
 import numpy as np
 import pytest
 import torch
+from gradientmail.payloads.sealing import Payload, PayloadBuffer
 from tests.patterns.waiting import until
 from tests.session.models import QUICK, net
 
@@ -23,15 +24,16 @@ from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.clock import MonotonicClock, inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Manifest, Ref, SnapshotRecord
-from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import arrays_over, planned, read_run
 from gradientmail.runtime.buffers import HOST, BufferPool
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.context import Context
-from gradientmail.syncer.scratch.folder import Scratch
-from gradientmail.syncer.scratch.mapped_files import MappedFiles
+from gradientmail.syncer.memory.base import Memory
+from gradientmail.syncer.memory.scratch.folder import Scratch
+from gradientmail.syncer.memory.scratch.mapped_files import MappedFiles
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.watch.progress import Progress
 
@@ -67,7 +69,8 @@ class Round:
         take: Callable[[int], memoryview] = HOST.take,
         overflow: Scratch | None = None,
     ) -> None:
-        self.exchange = Exchange(mailbox or Viewing(), offload=inline, take=take)
+        self.exchange = Exchange(mailbox or Viewing())
+        self.payloads = PayloadCache(self.exchange.mailbox, offload=inline, take=take)
         algorithm = gm.DiLoCo(
             sync_every=2,
             fragments=1,
@@ -95,8 +98,9 @@ class Round:
             # A collector looks at what it is given.
             watch=SimpleNamespace(progress=Progress(self.exchange, 1)),
             **dict.fromkeys(("measurements", "versions", "observe", "failures")),
-            scratch=None,
-            overflow=overflow,
+            payloads=self.payloads,
+            memory=Memory(take),
+            overflow=overflow or Memory(take),
             backend=BACKEND,
             arithmetic=BACKEND,
             clock=MonotonicClock(),
@@ -114,8 +118,8 @@ class Round:
         dtype = self.run.algorithm.delta_dtype
         encode_tensors(BACKEND, values, self.fragment.specs, dtype, arrays)
         key_of = partial(layout.snapshot_blob_key, 0, learner)
-        sealed = await self.exchange.seal(PayloadBuffer(buffer, layout_of), key_of)
-        return await self.exchange.store(sealed)
+        sealed = await self.payloads.seal(PayloadBuffer(buffer, layout_of), key_of)
+        return await self.payloads.store(sealed)
 
     async def take(self, learner: str, payload: Payload, *, accepted: bool = True) -> None:
         """Have the collector take it in."""
@@ -162,7 +166,7 @@ def test_a_delta_swept_with_its_round_is_not_reported_as_missing(
 
         monkeypatch.setattr(round_.exchange, "round", round_of)
         await round_.exchange.delete((payload.ref.key,))
-        round_.exchange.forget(payload)
+        round_.payloads.forget(payload)
         await round_.take("b", payload, accepted=False)
         assert round_.collector.rejected == ({} if committed else {"b": "missing"})
         assert round_.collector.accepted == {}
@@ -185,7 +189,7 @@ def test_a_rejected_third_contribution_does_not_change_the_merge(
         payload = await round_.stored("c", 2.0 if reason == "missing" else np.nan)
         if reason == "missing":
             await round_.exchange.delete((payload.ref.key,))
-            round_.exchange.forget(payload)
+            round_.payloads.forget(payload)
         await round_.take("c", payload, accepted=False)
         assert round_.collector.rejected == {"c": reason}
         assert round_.merged() == 0.75
@@ -264,7 +268,7 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
     delta_dtype: str | None, merge: gm.Rda | gm.WeightedMean, tmp_path, monkeypatch
 ) -> None:
     """The garbage collector is off, so reference cycles would count too."""
-    monkeypatch.setattr("gradientmail.syncer.scratch.budget.HELD_BYTES", 0)
+    monkeypatch.setattr("gradientmail.syncer.memory.base.HELD_BYTES", 0)
 
     async def peak(contributions: int) -> int:
         pool = BufferPool()
@@ -276,7 +280,7 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
         )
         for number, value in enumerate(values):
             payload = await round_.stored(f"n{number}", value)
-            round_.exchange.forget(payload)  # another node has stored it
+            round_.payloads.forget(payload)  # another node has stored it
             await round_.take(f"n{number}", payload)
         await round_.collector.settle()
         assert round_.merged() == pytest.approx(sum(values) / contributions)

@@ -18,9 +18,9 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.runtime.buffers import BufferPool
 from gradientmail.session.joiner import Joiner
-from gradientmail.syncer.scratch import budget, mapped_files
-from gradientmail.syncer.scratch import folder as scratch
-from gradientmail.syncer.scratch.mapped_files import MappedFiles, is_mapped
+from gradientmail.syncer.memory.scratch import budget, mapped_files
+from gradientmail.syncer.memory.scratch import folder as scratch
+from gradientmail.syncer.memory.scratch.mapped_files import MappedFiles, is_mapped
 from gradientmail.testing.plans import random_plan
 from gradientmail.testing.schedules import simulate
 
@@ -169,9 +169,7 @@ def test_invariants_hold_when_scratch_folders_fail(tmp_path, monkeypatch, reques
     monkeypatch.setattr(Joiner, "_download", enter_with_scratch)
     monkeypatch.setattr(scratch, "PATIENCE_SECONDS", 0.3)
     monkeypatch.setattr(scratch, "SMALL", 1)
-    monkeypatch.setattr(
-        "gradientmail.syncer.closing.collecting.deltas_in_memory", lambda *_: (1, 1)
-    )
+    monkeypatch.setattr("gradientmail.syncer.context.deltas_in_memory", lambda *_: (1, 1))
     for seed in range(max((request.config.getoption("--schedules") or 0) // 4, sized(2, 8))):
         random.seed(seed)
         assert simulate(random_plan(seed)).violations == (), f"seed {seed}"
@@ -194,7 +192,7 @@ def test_a_forked_child_holds_no_file(tmp_path):
 def test_a_folder_that_hangs_does_not_keep_a_node_from_joining(tmp_path, monkeypatch):
     thawed = threading.Event()
     monkeypatch.setattr(budget, "_prepare", lambda _: thawed.wait(100) and "")
-    monkeypatch.setattr("gradientmail.syncer.scratch.folder.PATIENCE_SECONDS", 0.5)
+    monkeypatch.setattr("gradientmail.syncer.memory.scratch.folder.PATIENCE_SECONDS", 0.5)
     _, heard = train(tmp_path / "run", tmp_path, after_step=lambda _: thawed.set())
     assert [event.error for event in faults(heard)] == ["it does not answer"]
 

@@ -1,13 +1,12 @@
-"""Hashing overlaps with writing and examining a payload, but never with changing it."""
+"""Payloads are checked before they are cached, and released after a failure."""
 
 import asyncio
-import contextlib
 import gc
 import hashlib
 import itertools
 import weakref
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import pytest
@@ -22,14 +21,12 @@ from gradientmail.clock import inline
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.events import Event, TaskFailed
 from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
+from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Ref
 from gradientmail.exchange.sealing import Payload
-from gradientmail.runtime.daemon_calls import PendingCall
-from gradientmail.runtime.loop_thread import LoopThread
+from gradientmail.runtime.daemon_calls import PendingCall, all_ended
 from gradientmail.schema import TensorSpec
-from gradientmail.syncer.closing.committing import all_ended
 from gradientmail.verification import verify
 
 LAYOUT = PayloadLayout([TensorSpec("w", "F32", (8,)), TensorSpec("a", "BF16", (4,))])
@@ -41,83 +38,37 @@ def blob(data: memoryview, claimed: bytes | None = None) -> Ref:
     return Ref(layout.round_blob_key(1, sha, ".safetensors"), sha, data.nbytes)
 
 
-@pytest.mark.parametrize("corrupt", [False, True])
-def test_a_payload_is_examined_while_its_hash_is_checked(corrupt: bool) -> None:
+def test_a_fetched_payload_is_cached_only_if_it_is_sound() -> None:
     async def run() -> None:
-        began = asyncio.Event()
-        looked = asyncio.Event()
         mailbox = gm.MemoryMailbox()
-
-        async def offload(work: Any, *args: Any) -> object:
-            began.set()
-            await asyncio.wait_for(looked.wait(), 60)
-            return work(*args)
-
-        async def look(payload: Payload) -> bytes:
-            await asyncio.wait_for(began.wait(), 60)
-            looked.set()
-            return bytes(payload.data("w"))
-
-        exchange = Exchange(mailbox, offload=cast(Any, offload), take=take)
+        payloads = PayloadCache(mailbox, offload=inline, take=take)
         data = LAYOUT.blank(take)
-        ref = blob(data, b"another" if corrupt else None)
-        await mailbox.put_if_absent(ref.key, data)
-        if corrupt:
-            with pytest.raises(PayloadCorrupt, match="do not hash"):
-                await exchange.examine(ref, LAYOUT, look)
-            assert exchange.held(ref) is None
-            return
-        found = await exchange.examine(ref, LAYOUT, look)
-        assert found is not None
-        assert found[1] == b"\xa5" * 32
-        assert exchange.held(ref) is found[0]
-        assert await exchange.examine(ref, LAYOUT, look) == found
+        sound = blob(data)
+        corrupt = blob(data, b"another")
+        assert await payloads.fetch(sound, LAYOUT) is None
+        for ref in (sound, corrupt):
+            await mailbox.put_if_absent(ref.key, data)
+        with pytest.raises(PayloadCorrupt, match="do not hash"):
+            await payloads.fetch(corrupt, LAYOUT)
+        assert payloads.held(corrupt) is None
+        found = await payloads.fetch(sound, LAYOUT)
+        assert bytes(found.data("w")) == b"\xa5" * 32
+        assert await payloads.fetch(sound, LAYOUT) is found
 
     asyncio.run(run())
 
 
-def test_an_unexpected_payload_is_examined_only_after_its_check() -> None:
-    """Another header may move the tensors anywhere: only a whole payload is taken apart."""
-
+def test_a_payload_with_another_header_is_read_by_that_header() -> None:
     async def run() -> None:
-        seen: list[str] = []
-
-        async def offload(work: Any, *args: Any) -> object:
-            await asyncio.sleep(0)
-            seen.append("checked")
-            return work(*args)
-
-        async def look(payload: Payload) -> bytes:
-            seen.append("looked")
-            return bytes(payload.data("w"))
-
         mailbox = gm.MemoryMailbox()
-        exchange = Exchange(mailbox, offload=cast(Any, offload), take=take)
+        payloads = PayloadCache(mailbox, offload=inline, take=take)
         plain = LAYOUT.blank(take)
         spaced = bytearray(plain[: len(LAYOUT.header)]) + b" " * 8 + bytearray(b"\x11" * 40)
         spaced[:8] = (len(LAYOUT.header)).to_bytes(8, "little")
         ref = blob(memoryview(spaced))
         await mailbox.put_if_absent(ref.key, spaced)
-        found = await exchange.examine(ref, LAYOUT, look)
-        assert found is not None
-        assert found[1] == b"\x11" * 32
-        assert seen == ["checked", "looked"]
-        assert await exchange.examine(blob(plain), LAYOUT, look) is None
-
-    asyncio.run(run())
-
-
-def test_an_error_while_examining_is_raised_and_no_memory_is_held() -> None:
-    async def run() -> None:
-        async def look(payload: Payload) -> None:
-            raise ZeroDivisionError(payload.ref.key)
-
-        mailbox = gm.MemoryMailbox()
-        exchange = Exchange(mailbox, offload=inline, take=take)
-        data = LAYOUT.blank(take)
-        await mailbox.put_if_absent(blob(data).key, data)
-        with pytest.raises(ZeroDivisionError, match=blob(data).key):
-            await exchange.examine(blob(data), LAYOUT, look)
+        found = await payloads.fetch(ref, LAYOUT)
+        assert bytes(found.data("w")) == b"\x11" * 32
 
     asyncio.run(run())
 
@@ -173,49 +124,16 @@ def test_the_key_of_a_payload_names_its_encoding() -> None:
     """Plain bytes under a key for compressed ones count as damage, even for their writer."""
 
     async def run() -> None:
-        async def look(payload: Payload) -> None:
-            raise AssertionError(payload.ref.key)
-
         mailbox = gm.MemoryMailbox()
-        exchange = Exchange(mailbox, offload=inline, take=take)
+        payloads = PayloadCache(mailbox, offload=inline, take=take)
         data = LAYOUT.blank(take)
         sha = hashlib.sha256(data).hexdigest()
         ref = Ref(layout.round_blob_key(1, sha, ".safetensors.zst"), sha, data.nbytes)
         await mailbox.put_if_absent(ref.key, data)
         with pytest.raises(PayloadCorrupt):
-            await exchange.fetch(ref, LAYOUT)
-        with pytest.raises(PayloadCorrupt):
-            await exchange.examine(ref, LAYOUT, look)
+            await payloads.fetch(ref, LAYOUT)
 
     asyncio.run(run())
-
-
-@pytest.mark.parametrize("where", ["check", "look"])
-def test_no_payload_waits_for_the_garbage_collector_after_an_error(where: str) -> None:
-    thread = LoopThread("errors")
-
-    async def look(payload: Payload) -> None:
-        seen.append(weakref.ref(payload))
-        if where == "look":
-            await thread.offload(ZeroDivisionError().with_traceback, cast(Any, payload))
-
-    async def examine() -> None:
-        with contextlib.suppress(PayloadCorrupt, TypeError):
-            await exchange.examine(ref, LAYOUT, look)
-
-    seen: list[weakref.ref[Payload]] = []
-    mailbox = gm.MemoryMailbox()
-    exchange = Exchange(mailbox, offload=thread.hash, take=take)
-    data = LAYOUT.blank(take)
-    ref = blob(data, b"another" if where == "check" else None)
-    thread.call(mailbox.put_if_absent(ref.key, data))
-    gc.disable()
-    try:
-        thread.call(examine())
-        thread.stop(60.0)
-        assert [reference() for reference in seen] == [None]
-    finally:
-        gc.enable()
 
 
 def test_a_failed_call_releases_its_arguments() -> None:
