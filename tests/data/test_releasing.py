@@ -42,3 +42,12 @@ def test_a_loader_does_not_wait_for_the_garbage_collector(kind, deal):
             assert alive() is None
     finally:
         gc.enable()
+
+
+def test_each_epoch_may_have_a_new_loader():
+    with gm.Session(net(), gm.MemoryMailbox(), callbacks=(), **QUICK) as session:
+        for _ in range(30):
+            batches = session.batches(LOADERS["shuffled"]())
+            assert len(next(batches)) == 2
+            session.step(samples=2)
+            batches.close()

@@ -28,8 +28,8 @@ from tests.exchange.wire import GOLDEN, RUNS, own_bytes, random_data
 
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
-from gradientmail.exchange.exchange import _open
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
+from gradientmail.exchange.payload_cache import _open
 from gradientmail.exchange.records import (
     Beat,
     Claim,

@@ -15,6 +15,7 @@ from gradientmail.exchange.records import Estimates, Manifest, Ref, RoundRecord
 from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.schema import TensorSpec
+from gradientmail.verification.reading import payloads_in
 
 SHA256 = "a" * 64
 REF = Ref(layout.round_blob_key(0, SHA256, layout.RAW_EXT), SHA256, 1)
@@ -50,7 +51,7 @@ def test_an_existing_damaged_payload_is_replaced(there: str) -> None:
 
     async def main() -> tuple[bytes, bool]:
         mailbox = MemoryMailbox()
-        writer = exchange(mailbox)
+        writer = payloads_in(mailbox)
 
         def key_of(digest: str, extension: str) -> str:
             return layout.round_blob_key(0, digest, extension)
@@ -79,7 +80,7 @@ def test_a_buffer_that_a_failed_put_still_holds_is_not_exclusive(*, keeps: bool)
             return False
 
     async def main() -> tuple[bool, bool]:
-        writer = exchange(Losing())
+        writer = payloads_in(Losing())
         payload_layout = PayloadLayout([TensorSpec("w", "F32", (4,))])
         buffer = payload_layout.blank(lambda nbytes: memoryview(bytearray(nbytes)))
         sealed = await writer.seal(
@@ -93,25 +94,21 @@ def test_a_buffer_that_a_failed_put_still_holds_is_not_exclusive(*, keeps: bool)
     assert asyncio.run(main()) == (not keeps, keeps)
 
 
-def exchange(mailbox: MemoryMailbox) -> Exchange:
-    return Exchange(mailbox)
-
-
 def test_a_put_is_repeated_if_it_lost_to_a_record_that_does_not_exist() -> None:
     mailbox = Denying(CREATE_ATTEMPTS - 1)
-    assert asyncio.run(exchange(mailbox).commit(RECORD)) is RECORD
+    assert asyncio.run(Exchange(mailbox).commit(RECORD)) is RECORD
     assert asyncio.run(mailbox.list("")) == (RECORD.key,)
 
 
 def test_a_record_that_can_neither_be_created_nor_read_is_reported() -> None:
     with pytest.raises(ProtocolError, match=f"{RECORD.key} can neither be created nor read"):
-        asyncio.run(exchange(Denying(10**6)).commit(RECORD))
+        asyncio.run(Exchange(Denying(10**6)).commit(RECORD))
 
 
 def test_a_record_that_nobody_could_read_is_not_written() -> None:
     mailbox = MemoryMailbox()
     with pytest.raises(ProtocolError, match=r"round\.step is -1"):
-        asyncio.run(exchange(mailbox).commit(replace(RECORD, step=-1)))
+        asyncio.run(Exchange(mailbox).commit(replace(RECORD, step=-1)))
     assert asyncio.run(mailbox.list("")) == ()
 
 
@@ -123,5 +120,5 @@ def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     plan = (tuple(spec.name for spec in many),)
     manifest = Manifest(many, plan, {}, (Ref(init, SHA256, 1),), "a", ())
     with pytest.raises(ValueError, match="70000 parameters are too many for a manifest"):
-        asyncio.run(exchange(mailbox).create_manifest(manifest))
+        asyncio.run(Exchange(mailbox).create_manifest(manifest))
     assert asyncio.run(mailbox.list("")) == ()

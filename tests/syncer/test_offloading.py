@@ -14,7 +14,7 @@ from tests.syncer.worlds import World, train_until
 import gradientmail as gm
 from gradientmail.backend.base import Backend
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.exchange import compression, exchange
+from gradientmail.exchange import compression, payload_cache
 from gradientmail.testing.virtual_time import run_virtual
 
 ARITHMETIC = [
@@ -25,7 +25,7 @@ ARITHMETIC = [
     and name not in ("bind", "bind_with_buffers", "pool", "array", "part", "background", "on_host")
 ]
 HASHING = {
-    "sha256_hex": exchange,
+    "sha256_hex": payload_cache,
     "compress": compression,
     "decompress": compression,
 }

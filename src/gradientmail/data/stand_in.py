@@ -6,7 +6,7 @@ is written into its ``__dict__``, only until the pass has begun.
 
 from collections.abc import Callable, Iterator
 from typing import Any
-from weakref import WeakValueDictionary, proxy
+from weakref import WeakValueDictionary, ref
 
 from gradientmail.data.samplers import sampler_attribute
 
@@ -15,21 +15,21 @@ class StandIn:
     """Behaves as the loader's sampler, except in the one pass for which it is installed."""
 
     def __init__(self, loader: Any) -> None:
-        self._loader = proxy(loader)
+        self.loader = ref(loader)
         """Weak, since the loader holds its persistent workers, and they hold this object."""
         self._attribute = sampler_attribute(loader)
         self._sampler = getattr(loader, self._attribute)
         self._keys: Callable[[], Iterator[Any]] | None = None
         self._overrides: dict[str, object] = {self._attribute: self}
         self._replaced: dict[str, object] = {}
-        if loader.persistent_workers and not self._reaches_workers():
+        if loader.persistent_workers and not self._reaches_workers(loader):
             self._overrides["persistent_workers"] = False
 
-    def _reaches_workers(self) -> bool:
+    def _reaches_workers(self, loader: Any) -> bool:
         """Start the persistent workers. If they run already, they keep their own sampler."""
         self.install(lambda: iter(()))
         try:
-            next(iter(self._loader), None)
+            next(iter(loader), None)
             return self._keys is None
         finally:
             self.withdraw()
@@ -37,14 +37,15 @@ class StandIn:
     def install(self, keys: Callable[[], Iterator[Any]]) -> None:
         """Let the loader's next pass make one batch from each item of ``keys()``."""
         self.withdraw()
-        attributes = vars(self._loader)
+        attributes = vars(self.loader())
         self._keys = keys
         self._replaced = {name: attributes[name] for name in self._overrides}
         attributes.update(self._overrides)
 
     def withdraw(self) -> None:
         """Put the loader's own sampler back."""
-        vars(self._loader).update(self._replaced)
+        if (loader := self.loader()) is not None:
+            vars(loader).update(self._replaced)
         self._replaced = {}
         self._keys = None
 
@@ -77,7 +78,7 @@ _by_loader = WeakValueDictionary[int, StandIn]()
 def stand_in_for(loader: Any) -> StandIn:
     """The loader's one stand-in. Persistent workers keep theirs from one loop to the next."""
     stand_in = _by_loader.get(id(loader))
-    if stand_in is None:
+    if stand_in is None or stand_in.loader() is not loader:  # a former loader had this id
         stand_in = StandIn(loader)
         _by_loader[id(loader)] = stand_in
     return stand_in

@@ -57,13 +57,13 @@ class Aligner:
         arrival.origin = None
         if origin is not None and origin.anchor is handoff.anchors[fragment]:
             taken = origin.steps, origin.tokens
-            kept_share = self._write_with_carry(arrival, origin)
+            local_share = self._write_with_carry(arrival, origin)
         else:
-            kept_share = self._run.algorithm.mixing
-            self._parameters.apply(arrival.staged, mixing=kept_share)
+            local_share = self._run.algorithm.mixing
+            self._parameters.apply(arrival.staged, mixing=local_share)
         handoff.anchors[fragment] = arrival.version
 
-        replaced = counts.restart(fragment, taken=taken, kept=kept_share)
+        replaced = counts.restart(fragment, taken=taken, kept=local_share)
         # A commit that was retried arrives after newer ones.
         handoff.rounds_seen = max(handoff.rounds_seen, record.round)
         counts.commit(fragment, merged, replaced)

@@ -1,6 +1,6 @@
 """The only state that a node's training thread and its loop's thread share.
 
-No task of the loop refers to the ``Learner``, and training never reads the syncer's state.
+The loop's thread never uses the ``Learner``, and training never reads the syncer's state.
 
 The training thread posts snapshots and takes arrivals (fetched commits); the loop does the reverse.
 Most fields have one writer. The rest change only by atomic operations. The loop adds to

@@ -49,11 +49,9 @@ class PendingUnits:
         """By reader, the steps at which its last unit was begun, and read to its end."""
         self._notes: list[Note] = []
         self._lock = asyncio.Lock()
-        self._has_queue = False
 
     def _note_queue(self) -> None:
         """A queue feeds this node. Its units stay unfinished unless commits hold their steps."""
-        self._has_queue = True
         self._handoff.needs_all_steps = True
         self._handoff.shares_data = True
 
@@ -99,7 +97,9 @@ class PendingUnits:
         listed_step = counts.step
         due = 0.0
         while True:
-            await clock.sleep(max(settings.steady_poll, 0 if self._has_queue else 0.1))
+            await clock.sleep(
+                max(settings.steady_poll, 0 if self._handoff.needs_all_steps else 0.1)
+            )
             if self._handoff.failure is not None:  # the mailbox may hold another run
                 return
             with suppress(Exception):  # the next turn retries, and other tasks report the store
@@ -107,7 +107,7 @@ class PendingUnits:
                 if counts.step != listed_step and now >= due:
                     began = began or now
                     listed_step = counts.step
-                    pause = (now - began) * (LISTING_SHARE if self._has_queue else 1)
+                    pause = (now - began) * (LISTING_SHARE if self._handoff.needs_all_steps else 1)
                     due = now + min(pause, settings.lease_every)
                     await self._list()
                 await self._settle()

@@ -166,7 +166,7 @@ class Publisher:
             await context.exchange.delete((payload.ref.key,))
             return
         stored_record = await self._put_record(record)
-        self._tell_own_closer(outgoing.round, stored_record, payload)
+        self._note_published(outgoing.round, stored_record, payload)
         context.announce(_published(outgoing, record))
 
     async def _upload(
@@ -182,7 +182,7 @@ class Publisher:
         context.observe(DeltaSent(record, seconds, delta.length))
         return record, sent.payload
 
-    def _tell_own_closer(self, round_number: int, record: bytes | None, payload: Payload) -> None:
+    def _note_published(self, round_number: int, record: bytes | None, payload: Payload) -> None:
         """Spare this node the downloads of its own snapshot, and expect the commit."""
         context = self._context
         # All deltas of a flush would take as much memory as the model, unless they are quantized.

@@ -22,6 +22,10 @@ Every node polls for that record, downloads the new version (``fetching.py``), a
 its model at the next step (``learner/aligning.py``). Meanwhile the closer claims round r + 1, and
 deletes what the run no longer needs (``closing/term.py``).
 
+A learner has trained on since its snapshot, and keeps a share of those steps: the *carry*. One that
+leaves *flushes*: it sends a *final* snapshot of each fragment, without waiting until they are due.
+In step 1, a *guard* scales down a delta that is far longer than the others.
+
 A closer may die after any write. Until the record exists the snapshots stay in the mailbox, so the
 node that takes over closes the round again from step 1.
 """
@@ -63,6 +67,7 @@ class Stage(Enum):
     COLLECT = auto()
     MERGE = auto()
     STORE = auto()
+    """It stores and records."""
 
 
 class Commit(NamedTuple):
@@ -84,13 +89,13 @@ async def close_round(
     number = claim.round
     progress = context.watch.progress
 
-    # 1. Collect
+    # 1. Collect. Meanwhile, load the fragment's last version and its momentum.
     collector = Collector(context, number)
     async with parts.outer_state.loading(number):
         yield Stage.COLLECT
         waited = await parts.waiter.collect(collector)
         if waited is None or not await parts.outer_state.is_loaded():
-            return
+            return  # another node has committed the round, or this one stops
 
     # 2. Merge. It consumes the old outer state, even if it fails.
     yield Stage.MERGE
@@ -103,7 +108,7 @@ async def close_round(
 
     # 3. Store
     yield Stage.STORE
-    began = context.clock.now() - merge_seconds
+    began = context.clock.now() - merge_seconds  # leaves out the wait for the round before
     plan = plan_next(context, parts.controller, collector)
     collected = CollectedRound(collector, claim.attempt, waited, plan)
     stored = await parts.commits.store(number, step)
@@ -115,7 +120,7 @@ async def close_round(
     record = await context.exchange.commit(ours)
     if progress.next_round == number:
         progress.advance(record)
-    if unused := _payload_keys(ours) - _payload_keys(record):
+    if unused := _payload_keys(ours) - _payload_keys(record):  # another closer was first
         context.announce(RoundSuperseded(round=number))
         await context.exchange.delete(sorted(unused))
         return

@@ -13,7 +13,6 @@ from typing import Any, override
 import numpy as np
 import pytest
 import torch
-from gradientmail.payloads.sealing import Payload, PayloadBuffer
 from tests.patterns.waiting import until
 from tests.session.models import QUICK, net
 
@@ -26,6 +25,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Manifest, Ref, SnapshotRecord
+from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import arrays_over, planned, read_run
 from gradientmail.runtime.buffers import HOST, BufferPool

@@ -163,7 +163,8 @@ def test_invariants_hold_when_scratch_folders_fail(tmp_path, monkeypatch, reques
         files.writable &= random.random() < 0.7
         parts = {"memory": joiner._pool.take, "clock": joiner._clock, "announce": joiner._announce}
         folder = scratch.Scratch(files, offload=disk, **parts)
-        joiner._scratch = joiner._overflow = folder
+        joiner._memory = folder
+        joiner._overflow = folder
         return enter(joiner, *arguments)
 
     monkeypatch.setattr(Joiner, "_download", enter_with_scratch)

@@ -92,7 +92,8 @@ class SnapshotWaiter:
         watch = self._watch
         clock = self._context.clock
         began = clock.now()
-        quorum_at = None
+        quorum_at = began
+        is_in_grace = False
         while (
             not (self._stopping.is_set() or watch.roster.is_out)
             and watch.next_round <= collector.round
@@ -104,29 +105,29 @@ class SnapshotWaiter:
             if own is not None and own.final:
                 self._commits.yield_uplink()  # to the last commits
             now = clock.now()
-            facts = self._facts(collector, quorum_at, now)
+            facts = self._facts(collector, quorum_at if is_in_grace else None, now)
             match decide(facts):
                 case State.AWAIT_COMMIT:  # no time counts against a learner that waits for it
                     await wait_any(changed, self._stopping)
                     began = clock.now()
-                    quorum_at = None
+                    is_in_grace = False
                 case State.LACK_QUORUM:
                     if facts.have_all_reported:
                         watch.snapshots.forget_others(collector.round)
                     self._tell_what_lacks(collector)
-                    quorum_at = None
+                    is_in_grace = False
                     await wait_or_sleep(clock, watch.poll, changed, self._stopping)
                 case State.AWAIT_FINALS:
                     self._commits.yield_uplink()
                     await wait_any(changed, self._finals_sent, self._stopping)
                 case State.BEGIN_GRACE:
                     quorum_at = now
+                    is_in_grace = True
                     await self._look_around(collector)
                 case State.GRACE:
                     await wait_or_sleep(clock, facts.grace_left or 0.0, changed, self._stopping)
                 case State.CLOSE:
                     await self._finish(collector, everyone=facts.have_all_reported)
-                    quorum_at = now if quorum_at is None else quorum_at
                     return Waited(quorum_at - began, now - quorum_at)
         return None
 
