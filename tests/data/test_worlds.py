@@ -16,10 +16,10 @@ from gradientmail.data.order import shuffled
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
 from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import RETAINED, read_cursor
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.testing.faults import FaultyMailbox
 from gradientmail.testing.simulated import Connection
 from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.verification.reading import reading_exchange
 
 NAME = "0" * 32
 LINK = Connection(latency_seconds=0.02, jitter_seconds=0.02)
@@ -57,10 +57,13 @@ class Loop:
         self.task = asyncio.ensure_future(self.live())
 
     async def live(self):
-        node, batch = self.node, self.source.per_batch
+        node = self.node
+        batch = self.source.per_batch
         await node.join()
         grant_queue = node.deal(self.source)
-        pieces, ready, is_granted = grant_queue.pieces(patience=0), deque(), True
+        pieces = grant_queue.pieces(patience=0)
+        ready = deque()
+        is_granted = True
         while not node.learner.outlook().stopping:
             await self.awake.wait()
             if not self.is_reading:
@@ -74,7 +77,7 @@ class Loop:
             positions, granted = zip(*(ready.popleft() for _ in range(batch)), strict=True)
             grant_queue.train_on(sum(granted), 0)
             await node.train(1)
-            self.read += [shuffled(one, self.source.length) for one in positions]
+            self.read += [shuffled(position, self.source.length) for position in positions]
             self.ungranted += batch - sum(granted)
         await node.close()
 
@@ -105,7 +108,9 @@ class Loop:
 class Fleet:
     def __init__(self, length, seed=0, **options):
         self.world = World(DiLoCo.auto(**{"total_samples": length} | options), seed)
-        self.length, self.loops, self.requests = length, [], Counter()
+        self.length = length
+        self.loops = []
+        self.requests = Counter()
         self.loses_answers = False
         self.written = set()
 
@@ -137,19 +142,19 @@ class Fleet:
 
         async def main():
             await story()
-            done, _ = await asyncio.wait([one.task for one in self.loops])
-            assert [one.result() for one in done if not one.cancelled()]
+            done, _ = await asyncio.wait([loop.task for loop in self.loops])
+            assert [task.result() for task in done if not task.cancelled()]
 
         run_virtual(main)
-        failed = [x for one in self.loops for x in happened(one.node, TaskFailed)]
-        assert not [one for one in failed if one.task == "deal"]
-        read = [index for one in self.loops for index in one.read]
+        failed = [x for loop in self.loops for x in happened(loop.node, TaskFailed)]
+        assert not [event for event in failed if event.task == "deal"]
+        read = [index for loop in self.loops for index in loop.read]
         print(figures := (len(set(read)) / self.length, 1 - len(set(read)) / len(read)))
         return figures
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
     async def story():
         fleet.loses_answers = True
@@ -166,7 +171,7 @@ def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
     ("fate", "seed"), [("killed", 0), ("killed", 1), ("restarted", 1), ("paused", 0), ("leaves", 2)]
 )
 @pytest.mark.one_case
-def test_the_rest_of_a_node_is_dealt_again(fate, seed):
+def test_the_unread_examples_of_an_absent_node_are_dealt_again(fate, seed):
     async def story():
         victim = [fleet.start(name) for name in "abc"][seed]
         await asyncio.sleep(Random(seed).uniform(40, 120))
@@ -191,6 +196,7 @@ def test_the_rest_of_a_node_is_dealt_again(fate, seed):
     assert (covered >= least, repeats < 0.04) == (True, True)
 
 
+@pytest.mark.full_size
 def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
     async def story():
         for name in "abc":
@@ -200,15 +206,17 @@ def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
 
     covered, _ = (fleet := Fleet(2000)).run(story)
     assert covered >= 0.99
-    a, b, c = (one.read for one in fleet.loops)
+    a, b, c = (loop.read for loop in fleet.loops)
     assert set(b[-4:]) <= {*a, *c}
 
 
+@pytest.mark.full_size
 def test_a_node_that_leaves_takes_no_data_with_it():
     """Its last steps are on other data, so the commits do not show the others how far it read."""
 
     async def story():
-        leaving, _ = fleet.start("a"), fleet.start("b")
+        leaving = fleet.start("a")
+        _ = fleet.start("b")
         await asyncio.sleep(30)
         leaving.is_reading = False
         await asyncio.sleep(5)
@@ -229,33 +237,35 @@ def test_what_a_killed_node_had_not_committed_is_read_again_and_nothing_else():
 
     fleet = Fleet(1000, total_samples=400, sync_every=10, sync_warmup=0, fragments=1)
     fleet.run(story)
-    first, second = (one.read for one in fleet.loops)
+    first, second = (loop.read for loop in fleet.loops)
     assert second[:28] == first[160:]
     assert not set(first[:160]) & set(second)
 
 
+@pytest.mark.full_size
 def test_nodes_train_through_an_outage_and_are_dealt_to_again():
     async def story():
         loops = [fleet.start(name) for name in "abc"]
         await asyncio.sleep(40)
-        before = [len(one.read) for one in loops]
-        for one in loops:
-            one.view.connected = False
+        before = [len(loop.read) for loop in loops]
+        for loop in loops:
+            loop.view.connected = False
         await asyncio.sleep(60)
-        for one, read in zip(loops, before, strict=True):
-            one.view.connected = True
-            assert len(one.read) - read >= 8 * (60 - PATIENCE_SECONDS - 1)
+        for loop, read in zip(loops, before, strict=True):
+            loop.view.connected = True
+            assert len(loop.read) - read >= 8 * (60 - PATIENCE_SECONDS - 1)
         await asyncio.sleep(45)
-        ungranted.extend(one.ungranted for one in loops)
+        ungranted.extend(loop.ungranted for loop in loops)
 
     ungranted = []
     _, repeats = (fleet := Fleet(10**6, total_samples=5000)).run(story)
     assert repeats < 0.01
     assert min(ungranted) > 0
-    assert ungranted == [one.ungranted for one in fleet.loops]
+    assert ungranted == [loop.ungranted for loop in fleet.loops]
 
 
-def test_what_the_commits_drop_of_a_slow_node_goes_to_the_others():
+@pytest.mark.full_size
+def test_examples_of_a_slow_nodes_dropped_steps_go_to_the_others():
     async def story():
         fleet.start("a")
         fleet.start("b")
@@ -273,13 +283,13 @@ def test_what_the_commits_drop_of_a_slow_node_goes_to_the_others():
         await slow.kill()
 
     (fleet := Fleet(10**6, total_samples=3000)).run(story)
-    a, b, slow = (one.read for one in fleet.loops)
+    a, b, slow = (loop.read for loop in fleet.loops)
     assert len(slow) > 300
     assert set(slow[40:]) <= {*a, *b}
 
 
 @pytest.mark.parametrize("damage", [b"", b"{", b'{"end":-1}', b'{"end":5,"returned":[[4,2]]}'])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
     async def story():
         for name in "ab":
@@ -291,11 +301,11 @@ def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
 
     covered, repeats = (fleet := Fleet(2000, total_samples=2200)).run(story)
     assert (covered, repeats < 0.12) == (1, True)
-    assert any(happened(one.node, CursorDamaged) for one in fleet.loops)
+    assert any(happened(loop.node, CursorDamaged) for loop in fleet.loops)
 
 
 @pytest.mark.parametrize("keep_every", [None, 12])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_every, monkeypatch):
     monkeypatch.setattr("gradientmail.data.account.GRANT_ROUNDS", 2)  # a record in every period
 
@@ -306,7 +316,7 @@ def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_e
         await sleeper.pause(40)
 
     async def cursors_of_forks():
-        exchange = reading_exchange(archive)
+        exchange = Exchange(archive)
         return [await cursors_at(exchange, 2, number, pytest.fail) for number in fork_rounds]
 
     fleet = Fleet(1600, sync_every=4, fragments=2, keep_every=keep_every)
@@ -331,6 +341,7 @@ def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_e
     ("nodes", "step_seconds", "steps"),
     [(1, 0.1, 1500), (4, 10.0, 50), pytest.param(32, 0.1, 600, marks=pytest.mark.full_size)],
 )
+@pytest.mark.full_size
 def test_dealing_adds_at_most_a_fifth_to_the_requests(nodes, step_seconds, steps):
     async def story():
         for number in range(nodes):
@@ -339,4 +350,4 @@ def test_dealing_adds_at_most_a_fifth_to_the_requests(nodes, step_seconds, steps
     covered, _ = (fleet := Fleet(4 * steps * nodes)).run(story)
     print(share := fleet.requests[True] / fleet.requests[False])
     assert (share <= 0.2, covered >= 0.98) == (True, True)
-    assert not any(one.ungranted for one in fleet.loops)
+    assert not any(loop.ungranted for loop in fleet.loops)

@@ -49,8 +49,8 @@ def in_a_group(learner):
 @pytest.mark.parametrize("step", [alone, in_a_group])
 @pytest.mark.parametrize("news", [commit, lost_snapshot, not_finite, stop_withdrawn])
 @pytest.mark.one_case
-def test_the_next_round_is_published(news, step):
-    for line in count(1):
+def test_the_next_round_is_published_after_an_interrupt_at_any_line(news, step, sized):
+    for line in count(1, sized(3, 1)):
         bench = Bench(DiLoCo(sync_every=4, fragments=2, in_flight=1))
         bench.steps(6)
         bench.sent()
@@ -71,7 +71,8 @@ def test_the_next_round_is_published(news, step):
 @pytest.mark.parametrize("size", [3, 100_000])
 def test_a_signal_handler_finds_usable_weights_while_steps_are_carried_over(size):
     weight, new, origin = (torch.full((size,), value) for value in (10.0, 20.0, 8.0))
-    model, seen = torch.nn.ParameterList([weight]), set()
+    model = torch.nn.ParameterList([weight])
+    seen = set()
     parameters = backend_for(model).bind(model)
     sys.setprofile(lambda *_: seen.add(float(weight[0])))  # around calls, as handlers run
     try:

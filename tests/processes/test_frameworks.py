@@ -15,7 +15,7 @@ PATIENCE = 250.0
 
 
 @pytest.mark.full_size
-def test_both_take_part_both_close_rounds_and_end_equal(tmp_path: Path) -> None:
+def test_torch_and_mlx_processes_contribute_close_rounds_and_end_equal(tmp_path: Path) -> None:
     folders = [str(tmp_path / name) for name in RUNS]
     # MLX gets a new interpreter, which has not imported PyTorch.
     with script(NODE, "torch", *folders) as twin:
@@ -25,14 +25,15 @@ def test_both_take_part_both_close_rounds_and_end_equal(tmp_path: Path) -> None:
         by_torch, by_mlx = ([*map(json.loads, text.splitlines())] for text in (twin.stdout, shown))
     assert [line["run"] for line in by_mlx] == list(RUNS)
     for number, name in enumerate(RUNS):
-        before, again, other = *by_torch[2 * number : 2 * number + 2], by_mlx[number]
+        before, again = by_torch[2 * number : 2 * number + 2]
+        other = by_mlx[number]
         assert [line["failed"] for line in (before, again, other)] == [[], [], []]
         records = check_folder(tmp_path / name)
         assert before["closed"] == list(range(len(before["closed"])))
         assert other["closed"] == list(range(len(before["closed"]), len(records)))
         assert min(len(before["closed"]), len(other["closed"])) >= 8
-        who = [{part["learner"] for part in record["participants"]} for record in records]
-        assert who[:8] == [{"torch", "mlx"}] * 8
-        assert who[-6:] == [{"torch-again", "mlx"}] * 6
+        participants = [{part["learner"] for part in record["participants"]} for record in records]
+        assert participants[:8] == [{"torch", "mlx"}] * 8
+        assert participants[-6:] == [{"torch-again", "mlx"}] * 6
         assert again["seen"] == other["seen"] == len(records) - 1
         assert again["digest"] == other["digest"]

@@ -91,7 +91,9 @@ def keys(box: gm.MemoryMailbox, prefix: str = "") -> list[str]:
 
 
 def test_a_clean_exit_waits_for_its_rounds_and_holds_the_newest_commit() -> None:
-    box, model, seen = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    seen = Events()
     with no_threads_left():
         with gm.Session(
             model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
@@ -116,7 +118,8 @@ class Failing(WrappedMailbox):
 
     def __init__(self, inner: gm.Mailbox, how: str) -> None:
         super().__init__(inner)
-        self.how, self.left = how, 0
+        self.how = how
+        self.left = 0
 
     async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
         if call.operation != "get" or not call.key.startswith("blobs/rounds/") or not self.left:
@@ -142,15 +145,19 @@ ERRORS = {
 def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
     how: str, times: int
 ) -> None:
-    box, ours, model = gm.MemoryMailbox(), net(), net()
-    store, heard, seen = Failing(box, how), Events(), Events()
+    box = gm.MemoryMailbox()
+    ours = net()
+    model = net()
+    store = Failing(box, how)
+    heard = Events()
+    seen = Events()
     with gm.Session(
         ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[heard], **QUICK
     ) as session:
 
         def train(rounds: int) -> None:
             train_until(session, ours, rounds)
-            sent = session._member.learner._last_published  # which an event tells later
+            sent = session._member.learner.snapshots.last_round  # which an event tells later
             until(lambda: heard.of(events.RoundCommitted)[-1].round >= sent)
 
         train(2)
@@ -184,6 +191,7 @@ def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
         assert closed.clean == (times == 2)
 
 
+@pytest.mark.full_size
 def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -191,12 +199,14 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     monkeypatch.setattr(gradientmail.session.host, "BLOCKED_SECONDS", 90.0)
     monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
     monkeypatch.setattr(waits, "leave", lambda *_: SOON)
-    box, model, seen = Hanging(gm.MemoryMailbox(), "awaits"), net(), Events()
+    box = Hanging(gm.MemoryMailbox(), "awaits")
+    model = net()
+    seen = Events()
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
     ) as session:
         train_until(session, model, 4)
-        sent = session._member.learner._last_published  # perhaps not in the mailbox yet
+        sent = session._member.learner.snapshots.last_round  # perhaps not in the mailbox yet
         until(lambda: seen.of(events.RoundCommitted)[-1].round >= sent)
         until(lambda: session._member.learner.take_news() or session.rounds_seen >= sent)
         box.hang = True
@@ -213,10 +223,11 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     assert equal(model, newest)
 
 
+@pytest.mark.full_size
 def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Longer than the last words may, which are small."""
+    """The fetch outlasts the time limit for a session's last, small writes."""
     slow = False
 
     class Slow(WrappedMailbox):
@@ -225,7 +236,10 @@ def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
                 await asyncio.sleep(3 * SOON)
             return await act()
 
-    box, ours, model, seen = gm.MemoryMailbox(), net(), net(), Events()
+    box = gm.MemoryMailbox()
+    ours = net()
+    model = net()
+    seen = Events()
     with gm.Session(ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", **QUICK) as session:
         seldom = QUICK | {"poll_interval": 0.5}  # so that it takes no round over
         other = gm.Session(
@@ -247,7 +261,8 @@ class Once:
     """A function that is interrupted by Ctrl-C the first time that it is called."""
 
     def __init__(self, inner: Callable[..., Any]) -> None:
-        self.inner, self.left = inner, 1
+        self.inner = inner
+        self.left = 1
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if self.left:
@@ -257,6 +272,7 @@ class Once:
 
 
 @pytest.mark.parametrize("mended", [False, True])
+@pytest.mark.one_case
 def test_a_commit_that_was_left_out_is_tried_again_when_closing(
     mended: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -269,7 +285,11 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
             bad = damaged and blob is not None and blob.kind == "round" and blob.index % 2 == 0
             return bytes(100) if bad and call.operation == "get" else await act()
 
-    box, ours, model, heard, seen = gm.MemoryMailbox(), net(), net(), Events(), Events()
+    box = gm.MemoryMailbox()
+    ours = net()
+    model = net()
+    heard = Events()
+    seen = Events()
     with gm.Session(
         ours, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[heard], **QUICK
     ) as session:
@@ -279,7 +299,8 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
             model, algorithm=ALGORITHM, mailbox=Damaged(box), callbacks=[seen], **seldom
         )
         learner = other._member.learner
-        numbers, settle = list[int](), learner.settle
+        numbers = list[int]()
+        settle = learner.settle
 
         def settling() -> None:
             numbers.extend(version.number for version in other._member.handoff.anchors)
@@ -287,7 +308,7 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
 
         monkeypatch.setattr(learner, "settle", settling)
         train_until(session, ours, 5)
-        sent = session._member.learner._last_published  # which an event tells later
+        sent = session._member.learner.snapshots.last_round  # which an event tells later
         until(lambda: max((e.round for e in seen.of(events.RoundSeen)), default=-1) >= sent)
         until(lambda: other._member.node.fetcher._left_out)
         damaged = not mended
@@ -303,8 +324,9 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
         assert other.rounds_seen == sent
 
 
-def test_closing_twice_is_no_error_and_going_on_afterwards_is_one() -> None:
-    model, seen = net(), Events()
+def test_closing_twice_is_allowed_but_using_a_closed_session_is_not() -> None:
+    model = net()
+    seen = Events()
     session = gm.Session(
         model, algorithm=ALGORITHM, mailbox=gm.MemoryMailbox(), callbacks=[seen], **QUICK
     )
@@ -321,10 +343,12 @@ def test_closing_twice_is_no_error_and_going_on_afterwards_is_one() -> None:
 
 
 @pytest.mark.parametrize("kind", [Boom, KeyboardInterrupt, SystemExit])
-def test_an_exception_goes_on_unchanged_and_nothing_is_published(
+def test_an_exception_propagates_unchanged_and_nothing_is_published(
     kind: type[BaseException],
 ) -> None:
-    box, model, seen = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    seen = Events()
     error = kind("stop")
     with no_threads_left():
         with (  # noqa: PT012 - the body of the session is what raises
@@ -353,13 +377,16 @@ def test_an_exception_goes_on_unchanged_and_nothing_is_published(
 @pytest.mark.parametrize(
     "how", ["awaits", "in a thread", "refuses to be cancelled", "blocks the loop"]
 )
+@pytest.mark.one_case
 def test_an_exception_is_not_held_up_by_a_store_that_hangs(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever waited for the store, or as long as a clean exit may, would wait for ever here."""
+    """Waiting for the store, or for as long as a clean exit may, would never end here."""
     monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
     monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", 1000.0)
-    box, model, seen = Hanging(gm.MemoryMailbox(), how), net(), Events()
+    box = Hanging(gm.MemoryMailbox(), how)
+    model = net()
+    seen = Events()
     with (  # noqa: PT012
         pytest.raises(Boom),
         gm.Session(model, algorithm=ALGORITHM, mailbox=box, callbacks=[seen], **QUICK) as session,
@@ -375,11 +402,15 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
 
 
 @pytest.mark.parametrize("where", ["body", "close"])
-def test_ctrl_c(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.one_case
+def test_ctrl_c_ends_the_session_though_the_store_hangs(
+    where: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """In the body, and in ``close`` while it waits for a round that does not commit."""
     monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
-    model, seen = net(), Events()
+    model = net()
+    seen = Events()
     settings: dict[str, Any] = {**QUICK, "lease_timeout": 500.0}
     with no_threads_left(), pytest.raises(KeyboardInterrupt):  # noqa: PT012
         with gm.Session(
@@ -418,7 +449,9 @@ def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPat
         "gradientmail.clock.MonotonicClock.now",
         lambda _: next(ticks) if is_main_thread() else time.monotonic(),
     )
-    box, model, seen = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    seen = Events()
     algorithm = gm.DiLoCo(sync_every=2, fragments=1, in_flight=1, quorum_size=2)
     idle = gm.Session(net(1), algorithm=algorithm, mailbox=box, learner_id="idle", **QUICK)
     with gm.Session(
@@ -429,7 +462,8 @@ def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPat
         for step in range(3):
             train_step(model, optimizer, step)
             session.step(samples=6)
-    (gave_up,), (waits,) = seen.of(events.GaveUp), seen.of(events.ClosingWaits)
+    (gave_up,) = seen.of(events.GaveUp)
+    (waits,) = seen.of(events.ClosingWaits)
     assert gave_up.rounds == waits.rounds == (0,)
     assert gave_up.waited_seconds == pytest.approx(waits.at_most_seconds)
     assert seen.of(events.Closed)[0].clean
@@ -439,7 +473,9 @@ def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPat
 
 
 def test_flush_on_close_publishes_final_rounds() -> None:
-    box, model, seen = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    seen = Events()
     algorithm = gm.DiLoCo(sync_every=100, fragments=2, in_flight=1, flush_on_close=True)
     with gm.Session(
         model, algorithm=algorithm, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
@@ -462,7 +498,9 @@ def test_flush_on_close_publishes_final_rounds() -> None:
 
 def test_final_rounds_of_two_learners_close_together() -> None:
     """Both flush at once: their final snapshots meet, or follow one another; both agree."""
-    box, models, seen = gm.MemoryMailbox(), [net(0), net(1)], [Events(), Events()]
+    box = gm.MemoryMailbox()
+    models = [net(0), net(1)]
+    seen = [Events(), Events()]
     algorithm = gm.DiLoCo(sync_every=50, fragments=2, in_flight=2, flush_on_close=True)
     ready = threading.Barrier(2, timeout=90)
 
@@ -483,11 +521,11 @@ def test_final_rounds_of_two_learners_close_together() -> None:
             ready.wait()
 
     together(lambda: life(0), lambda: life(1))
-    for one in seen:
-        published = one.of(events.SnapshotPublished)
+    for heard in seen:
+        published = heard.of(events.SnapshotPublished)
         assert {e.final for e in published} == {True}
-        assert one.of(events.GaveUp) == []
-    last = [one.of(events.Closed)[0].rounds_seen for one in seen]
+        assert heard.of(events.GaveUp) == []
+    last = [heard.of(events.Closed)[0].rounds_seen for heard in seen]
     spare = net(7)
     assert gm.align(spare, mailbox=box) == max(last)
     for number, model in zip(last, models, strict=True):
@@ -495,7 +533,8 @@ def test_final_rounds_of_two_learners_close_together() -> None:
 
 
 def test_without_flush_local_steps_are_dropped() -> None:
-    box, model = gm.MemoryMailbox(), net()
+    box = gm.MemoryMailbox()
+    model = net()
     initial = parameters(model)
     algorithm = gm.DiLoCo(sync_every=100, fragments=2)
     with gm.Session(model, algorithm=algorithm, mailbox=box, **QUICK) as session:
@@ -519,14 +558,16 @@ def test_without_flush_local_steps_are_dropped() -> None:
         (0, True, 1, False, (0, 2)),
     ],
 )
-def test_training_that_is_in_no_round_is_told(
+@pytest.mark.one_case
+def test_training_that_is_in_no_round_draws_a_warning(
     steps: int, moved: bool, rounds: int, flush: bool, told: tuple[int, int] | None
 ) -> None:
     """``step`` was forgotten, or came too seldom; not when there was nothing to lose.
 
     Steps, and the fragments of two that have none of them in a round.
     """
-    box, heard = gm.MemoryMailbox(), Events()
+    box = gm.MemoryMailbox()
+    heard = Events()
     algorithm = gm.DiLoCo(sync_every=100, fragments=2, flush_on_close=flush, sync_warmup=0)
     if rounds:  # of an earlier session
         model = net()
@@ -547,8 +588,9 @@ def test_training_that_is_in_no_round_is_told(
         assert all(torch.equal(committed[name], now) for name, now in parameters(model).items())
 
 
-def test_what_an_earlier_session_has_shared_is_not_called_lost() -> None:
-    box, model = gm.MemoryMailbox(), net()
+def test_steps_that_an_earlier_session_shared_are_not_reported_as_lost() -> None:
+    box = gm.MemoryMailbox()
+    model = net()
     with gm.Session(model, algorithm=ALGORITHM, mailbox=box, **QUICK) as session:
         train_until(session, model, 3)
         state = session.state_dict()
@@ -559,7 +601,9 @@ def test_what_an_earlier_session_has_shared_is_not_called_lost() -> None:
 
 
 def test_a_model_that_was_never_finite_has_shared_nothing() -> None:
-    box, model, heard = gm.MemoryMailbox(), net(), Events()
+    box = gm.MemoryMailbox()
+    model = net()
+    heard = Events()
     other = gm.Session(net(), algorithm=ALGORITHM, mailbox=box, learner_id="well", **QUICK)
     sick = gm.Session(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="sick", callbacks=[heard], **QUICK
@@ -635,6 +679,7 @@ SCRIPT = textwrap.dedent(
 )
 
 
+@pytest.mark.full_size
 def test_the_interpreter_exits_without_close(tmp_path: Path) -> None:
     hows = ("ends", "raises", "hangs", "waits")
     done = subprocess.run(
@@ -658,7 +703,7 @@ def test_the_interpreter_exits_without_close(tmp_path: Path) -> None:
         assert [p for p in (tmp_path / how / "leases").rglob("*") if p.is_file()] == []
 
 
-def test_an_interpreter_that_exits_right_after_joining_tells_of_no_failure(tmp_path: Path) -> None:
+def test_an_interpreter_that_exits_right_after_joining_reports_no_failure(tmp_path: Path) -> None:
     script = """
     import atexit, sys, time
     import numpy
@@ -688,9 +733,10 @@ def test_an_interpreter_that_exits_right_after_joining_tells_of_no_failure(tmp_p
     assert "TaskFailed" not in done.stdout
 
 
-def test_works_inside_a_running_event_loop() -> None:
+def test_a_session_works_inside_a_running_event_loop() -> None:
     async def main() -> bool:
-        model, box = net(), gm.MemoryMailbox()
+        model = net()
+        box = gm.MemoryMailbox()
         with gm.Session(model, algorithm=ALGORITHM, mailbox=box, **QUICK) as session:
             train_until(session, model, 3)
         other = net(1)
@@ -734,9 +780,10 @@ def test_events_are_logged_by_default(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.usefixtures("threads_joined")
 def test_no_thread_is_left_when_the_block_has_ended(*, fails: bool) -> None:
-    """Not for a moment: who looks at once finds none."""
+    """The threads are gone as soon as the block ends, not a moment later."""
     for name in ("a", "b", "c"):
-        model, mailbox = net(), gm.MemoryMailbox()
+        model = net()
+        mailbox = gm.MemoryMailbox()
         with (
             pytest.raises(RuntimeError) if fails else contextlib.nullcontext(),
             gm.Session(
@@ -754,7 +801,9 @@ def test_no_thread_is_left_when_the_block_has_ended(*, fails: bool) -> None:
             if fails:
                 raise RuntimeError
         left = [thread.name for thread in threading.enumerate()]
-        assert [one for one in left if one.startswith(f"gradientmail-{name}")] == []
+        assert [
+            thread_name for thread_name in left if thread_name.startswith(f"gradientmail-{name}")
+        ] == []
 
 
 def test_a_process_that_exits_on_sigterm_leaves_no_lease(tmp_path: Path) -> None:
@@ -824,7 +873,9 @@ def test_an_exit_just_after_a_snapshot_still_drops_the_other_fragments_steps(cap
 
 
 def test_a_generator_that_is_collected_on_the_background_thread_ends_its_session() -> None:
-    box, held, before = gm.MemoryMailbox(), [], set(threading.enumerate())
+    box = gm.MemoryMailbox()
+    held = []
+    before = set(threading.enumerate())
 
     def release(event):
         if isinstance(event, events.SnapshotPublished):
@@ -845,35 +896,37 @@ def test_a_generator_that_is_collected_on_the_background_thread_ends_its_session
 
 def paused_for(rounds, steps):
     """A session that makes ``steps`` steps, and closes after others have made ``rounds`` rounds."""
-    box, heard = gm.MemoryMailbox(), Events()
+    box = gm.MemoryMailbox()
+    heard = Events()
     algorithm = gm.DiLoCo(8, fragments=2, flush_on_close=True, sync_warmup=0)
     with gm.Session(net(), box, algorithm=algorithm, callbacks=[heard], **QUICK) as pausing:
         for _ in range(steps):
             pausing.step(samples=1)
         with pytest.raises(KeyError), gm.Session(net(), box, learner_id="b", **QUICK) as other:  # noqa: PT012
-            while other._member.learner._last_published < rounds - 1:  # and no later one
+            while other._member.learner.snapshots.last_round < rounds - 1:  # and no later one
                 other.step(samples=1)
                 time.sleep(0.02)
             posted = pausing._member.handoff.arrivals
-            until(lambda: any(one.record.round == rounds - 1 for one in tuple(posted)))
+            until(lambda: any(arrival.record.round == rounds - 1 for arrival in tuple(posted)))
             raise KeyError  # so that it does not flush
     return heard
 
 
 def test_the_flush_after_a_pause_covers_every_fragment() -> None:
     heard = paused_for(rounds=4, steps=3)
-    finals = [one.fragment for one in heard.of(events.SnapshotPublished) if one.steps == 3]
+    finals = [event.fragment for event in heard.of(events.SnapshotPublished) if event.steps == 3]
     assert sorted(finals) == [0, 1]
 
 
 def closed_in_flight(**options):
     """Close after 60 steps, during which no round could be committed."""
-    model, heard = {name: np.zeros(2, np.float32) for name in "ab"}, Events()
+    model = {name: np.zeros(2, np.float32) for name in "ab"}
+    heard = Events()
 
     class Held(WrappedMailbox):
         async def around(self, call, act):
             while call.key.startswith("blobs/rounds/0"):
-                if session._member.learner._is_flushing:
+                if session._member.learner.snapshots.is_flushing:
                     break
                 await asyncio.sleep(0.01)
             return await act()
@@ -898,13 +951,13 @@ def test_a_closed_session_does_not_keep_the_model_alive(buffers) -> None:
     model = torch.nn.Sequential(
         torch.nn.Linear(2, 2).requires_grad_(False), torch.nn.BatchNorm1d(2)
     )
-    held = [weakref.ref(one) for one in (model, *model.parameters(), *model.buffers())]
+    held = [weakref.ref(target) for target in (model, *model.parameters(), *model.buffers())]
     options = {"algorithm": gm.DiLoCo(1, overlap_steps=0), "buffers": buffers, **QUICK}
     with gm.Session(model, gm.MemoryMailbox(), **options) as session:
         session.step(samples=1)
     del model
     gc.collect()
-    assert [one() for one in held] == [None] * 8
+    assert [reference() for reference in held] == [None] * 8
     assert session.rounds_seen == 0
 
 
@@ -931,7 +984,9 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
                 await asyncio.sleep(0.005)
             return await act()
 
-    released, heard, model = threading.Event(), Events(), {"w": np.zeros(2, np.float32)}
+    released = threading.Event()
+    heard = Events()
+    model = {"w": np.zeros(2, np.float32)}
     options = {"algorithm": gm.DiLoCo(8, 1), "carry": 0, "callbacks": [heard], **QUICK}
     with gm.Session(model, Held(gm.MemoryMailbox()), **options) as session:
         for _ in range(8 + meanwhile + 1):
@@ -939,7 +994,7 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
         released.set()
         until(lambda: session._member.handoff.arrivals)
         session.step(samples=1)
-    assert [(one.steps, one.of) for one in heard.of(events.StepsDropped)] == dropped
+    assert [(event.steps, event.of) for event in heard.of(events.StepsDropped)] == dropped
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -947,7 +1002,10 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
 def test_a_blocked_callback_does_not_hold_up_leaving(fails, monkeypatch):
     monkeypatch.setattr("gradientmail.session.host.LEAVE_SECONDS", 0.1)
     monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 0.1)
-    armed, inside, freed, threads = (*(threading.Event() for _ in range(3)), set())
+    armed = threading.Event()
+    inside = threading.Event()
+    freed = threading.Event()
+    threads = set()
 
     def blocks(_):
         if armed.is_set():

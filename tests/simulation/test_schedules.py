@@ -102,12 +102,13 @@ def violations_of_strikes(
 @pytest.mark.parametrize("how", CALL_STRIKES)
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
-def test_every_single_fault_of_a_short_run(
+@pytest.mark.each_value
+def test_invariants_hold_under_every_single_fault_of_a_short_run(
     struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
     """Each call of each node: lost before or after it acts, a crash, a node that wakes up late.
 
-    Without ``--schedules`` a sixtieth of them, or a twentieth at full size.
+    ``--full-size`` strikes a twentieth of them, and all with ``--schedules 10000``.
     """
     first = 2 * CALL_STRIKES.index(how) + node + 10 * (plan is PACKED)
     numbers = struck(first, CALLS, 20)
@@ -118,6 +119,7 @@ def test_every_single_fault_of_a_short_run(
 @pytest.mark.parametrize("how", WORK_STRIKES)
 @pytest.mark.parametrize("node", [0, 1])
 @short_plans
+@pytest.mark.each_value
 def test_work_that_fails_once_makes_no_wrong_delta_and_no_wrong_commit(
     struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
@@ -129,6 +131,7 @@ def test_work_that_fails_once_makes_no_wrong_delta_and_no_wrong_commit(
 
 
 @short_plans
+@pytest.mark.one_case
 def test_the_short_run_has_the_calls_that_single_faults_strike(plan: Plan) -> None:
     outcome = simulate(plan)
     assert outcome.violations == ()
@@ -169,7 +172,7 @@ strikes = st.builds(
     formats=None,
 )
 @pytest.mark.full_size
-def test_schedules_that_shrink(
+def test_invariants_hold_under_schedules_that_hypothesis_draws(
     algorithm: DiLoCo,
     link: Connection,
     rates: tuple[float, float],
@@ -188,7 +191,7 @@ def test_schedules_that_shrink(
 
 
 def test_half_of_the_plans_have_other_formats_and_the_same_faults() -> None:
-    plans = [(one, with_random_formats(one, one.seed)) for one in map(faulty_plan, range(300))]
+    plans = [(plan, with_random_formats(plan, plan.seed)) for plan in map(faulty_plan, range(300))]
     assert 120 < sum(plain == other for plain, other in plans) < 180
     for plain, other in plans:
         kept = replace(
@@ -228,6 +231,7 @@ def test_the_first_random_plans_have_every_feature():
     assert any(plan.evaluate_every for plan in plans)
 
 
+@pytest.mark.full_size
 def test_the_features_of_a_plan_reach_the_store_and_repeat():
     plan = replace(
         with_several_rounds_a_step(SHORT),
@@ -259,7 +263,8 @@ def test_the_same_seed_gives_the_same_history() -> None:
     )
     command = [sys.executable, "-c", code]
     other = subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-    first, second = simulate(random_plan(seed)), simulate(random_plan(seed))
+    first = simulate(random_plan(seed))
+    second = simulate(random_plan(seed))
     assert first == second
     assert first.history == other
     assert simulate(random_plan(seed + 1)).history != first.history
@@ -278,7 +283,9 @@ def test_a_failing_seed_is_one_line_to_run_again(monkeypatch: pytest.MonkeyPatch
     assert "1 schedules failed" in said[-1]
 
 
-def test_without_zstandard_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_zstandard_is_reported_with_what_to_install(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(sys.modules, "zstandard", None)
     with pytest.raises(MissingExtra, match=r"pip install zstandard"):
         main(["--count", "1"])
@@ -287,7 +294,8 @@ def test_without_zstandard_it_says_what_to_install(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     "seed", [2099, 20060, 30036, 30506, 51024, 51234, 52345, 103117, 109055, 304753, 308786, 408719]
 )
-def test_seeds_that_failed_once(seed: int) -> None:
+@pytest.mark.one_case
+def test_seeds_that_once_failed_now_pass(seed: int) -> None:
     """30036: two closers made the same bytes of different snapshots, and one told of its own.
 
     408719: a process that was cut off outlived one that left cleanly, and ended the one after it.

@@ -22,10 +22,10 @@ ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 
 
 @pytest.mark.parametrize("damage", ["missing", "corrupt", "stale"])
-def test_a_learner_replaces_a_snapshot_of_its_former_life_that_cannot_be_merged(
+def test_a_restarted_learner_replaces_its_old_snapshot_that_cannot_be_merged(
     damage: str,
 ) -> None:
-    """Else nobody ever contributes to the round, and the run of one node stands still."""
+    """Otherwise nobody contributes to the round, and a run of one node stands still."""
 
     async def main() -> None:
         world = World(ALGORITHM)
@@ -33,7 +33,8 @@ def test_a_learner_replaces_a_snapshot_of_its_former_life_that_cannot_be_merged(
         await first.join()
         await first.train(9)
         await first.close()
-        number, archive = world.archive.rounds(), world.archive
+        number = world.archive.rounds()
+        archive = world.archive
         payload = delta_payload(archive, number % 2)
         changes: dict[str, Any] = {}
         match damage:
@@ -74,7 +75,8 @@ def test_a_snapshot_that_cannot_be_replaced_is_given_up() -> None:
     """A store may keep what it is told to delete: the learner goes on with the next round."""
 
     async def main() -> None:
-        world, boxes = World(ALGORITHM), list[Retaining]()
+        world = World(ALGORITHM)
+        boxes = list[Retaining]()
 
         def retaining(inner: Mailbox) -> Mailbox:
             boxes.append(Retaining(inner))
@@ -84,7 +86,8 @@ def test_a_snapshot_that_cannot_be_replaced_is_given_up() -> None:
         await first.join()
         await first.train(9)
         await first.close()
-        number, archive = world.archive.rounds(), world.archive
+        number = world.archive.rounds()
+        archive = world.archive
         plant_snapshot(archive, number, "a", delta_payload(archive, number % 2), base_version=0)
         nodes = [world.node("b", wrap=retaining), world.node("a", wrap=retaining)]
         for node in nodes:
@@ -115,7 +118,7 @@ class Damaging(WrappedMailbox):
 
 
 class Losing(Damaging):
-    """They are gone."""
+    """The payloads of that round are missing instead."""
 
     @override
     def instead(self, answer: bytes) -> None:
@@ -138,9 +141,11 @@ def test_a_commit_that_nobody_can_read_costs_rounds_and_not_the_run(
         for node in nodes:
             await node.join()
         await asyncio.gather(*(node.train(100) for node in nodes))
-        failed = [one for node in nodes for one in happened(node, TaskFailed)]
+        failed = [event for node in nodes for event in happened(node, TaskFailed)]
         assert 1 <= sum(event.task == "fetch" for event in failed) <= TRIES
-        assert all("blobs/rounds/0000000005/" in one.error for one in failed if one.task == "fetch")
+        assert all(
+            "blobs/rounds/0000000005/" in event.error for event in failed if event.task == "fetch"
+        )
         found = check_history(world.archive)
         assert len(found) >= 30
         for node in ("a", "b"):  # both contribute again
@@ -151,7 +156,7 @@ def test_a_commit_that_nobody_can_read_costs_rounds_and_not_the_run(
     run_virtual(main, limit_seconds=900)
 
 
-def test_times_at_the_end_of_the_range_do_not_stop_the_closer() -> None:
+def test_huge_times_in_snapshots_do_not_stop_the_closer() -> None:
     """Their sum is infinite, and no record can hold that."""
 
     async def main() -> None:
@@ -184,12 +189,13 @@ class FailingOnce(WrappedMailbox):
 
 
 def test_a_renewal_that_fails_once_is_repeated_in_time() -> None:
-    """Not one beat later: the others would take a node for dead that trains on."""
+    """If it waited for the next beat, the others would take the training node for dead."""
 
     async def main() -> None:
         world = World(ALGORITHM)
         times = {"lease_every": 5.0, "lease_timeout": 8.0}
-        first, second = world.node("a", wrap=FailingOnce, **times), world.node("b", **times)
+        first = world.node("a", wrap=FailingOnce, **times)
+        second = world.node("b", **times)
         for node in (first, second):
             await node.join()
         await asyncio.gather(first.train(30), second.train(30))

@@ -14,7 +14,7 @@ from tests.syncer.worlds import World, train_until
 import gradientmail as gm
 from gradientmail.backend.base import Backend
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.exchange import compression, exchange
+from gradientmail.exchange import compression, payload_cache
 from gradientmail.testing.virtual_time import run_virtual
 
 ARITHMETIC = [
@@ -25,7 +25,7 @@ ARITHMETIC = [
     and name not in ("bind", "bind_with_buffers", "pool", "array", "part", "background", "on_host")
 ]
 HASHING = {
-    "sha256_hex": exchange,
+    "sha256_hex": payload_cache,
     "compress": compression,
     "decompress": compression,
 }
@@ -79,6 +79,7 @@ def watch[T](
     ],
     ids=["plain", "F4", "compressed BF16"],
 )
+@pytest.mark.one_case
 def test_a_node_offloads_all_work_on_tensors_and_bytes(
     delta_dtype: str | None,
     commit_dtype: str | None,
@@ -96,7 +97,8 @@ def test_a_node_offloads_all_work_on_tensors_and_bytes(
         commit_dtype=commit_dtype,
         merge=merge,
     )
-    world, away = World(algorithm), Away()
+    world = World(algorithm)
+    away = Away()
 
     async def main() -> dict[str, Counter[bool]]:
         team = [world.node(name, compressed=compressed) for name in "abc"]

@@ -34,7 +34,8 @@ AS_USUAL = {"poll": POLL, "lease_every": 60.0, "lease_timeout": 120.0, "connecti
 def counted(node: SimulatedNode) -> Counter[Operation]:
     """What the node has asked since the last time, which starts the next count."""
     assert isinstance(node.mailbox, CountingMailbox)
-    calls, node.mailbox.calls = node.mailbox.calls, Counter()
+    calls = node.mailbox.calls
+    node.mailbox.calls = Counter()
     return calls
 
 
@@ -51,7 +52,7 @@ async def all_at_once(nodes: list[SimulatedNode], steps: int) -> None:
     ("nodes", "round_seconds", "steps"), [(2, 2.0, 80), (2, 60.0, 80), (8, 60.0, 40)]
 )
 @pytest.mark.one_case
-def test_requests_of_a_round(nodes: int, round_seconds: float, steps: int) -> None:
+def test_a_round_takes_few_requests_per_node(nodes: int, round_seconds: float, steps: int) -> None:
     world = World(DiLoCo(sync_every=20, fragments=4, quorum_size=nodes))
 
     async def main() -> tuple[int, Counter[Operation]]:
@@ -62,7 +63,8 @@ def test_requests_of_a_round(nodes: int, round_seconds: float, steps: int) -> No
         for node in team:
             await node.join()
         await all_at_once(team, 50)
-        before, total = world.archive.rounds(), Counter[Operation]()
+        before = world.archive.rounds()
+        total = Counter[Operation]()
         for node in team:
             counted(node)
         await all_at_once(team, steps)
@@ -95,7 +97,8 @@ def test_requests_of_a_round(nodes: int, round_seconds: float, steps: int) -> No
     assert total["get"] / rounds == pytest.approx(expected.gets, rel=0.25)
 
 
-def test_a_node_that_waits_asks_little_and_still_lists_who_lives() -> None:
+@pytest.mark.full_size
+def test_a_waiting_node_makes_few_requests_and_still_lists_the_leases() -> None:
     """Its rounds in flight wait for another learner, alive, who takes no step for ten minutes."""
     world = World(DiLoCo(sync_every=20, fragments=4, quorum_size=2))
 
@@ -107,7 +110,7 @@ def test_a_node_that_waits_asks_little_and_still_lists_who_lives() -> None:
             await node.join()
         await all_at_once(team, 60)
         await team[0].train(40)
-        assert len(team[0].learner.in_flight()) == 2
+        assert len(team[0].learner.snapshots.in_flight()) == 2
         for node in team:
             counted(node)
         await asyncio.sleep(600.0)
@@ -151,6 +154,7 @@ def forge_rounds(archive: Archive, count: int) -> None:
 
 @pytest.mark.parametrize("damaged", [False, True], ids=["whole", "old records damaged"])
 @pytest.mark.parametrize("joins", [True, False], ids=["joins", "was cut off"])
+@pytest.mark.one_case
 def test_a_node_a_thousand_rounds_behind_catches_up_with_few_requests(
     joins: bool, damaged: bool
 ) -> None:
@@ -225,7 +229,7 @@ class TimedEvents(list[Event]):
 
 
 @pytest.mark.parametrize("spread", [0.1, 0.5])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_a_commit_is_seen_half_a_poll_later_on_average(spread: float) -> None:
     """Rounds of about a minute, by one learner alone; the one who looks publishes nothing.
 
@@ -234,7 +238,8 @@ def test_a_commit_is_seen_half_a_poll_later_on_average(spread: float) -> None:
     world = World(DiLoCo(sync_every=20, fragments=4), seed=7)
     world.archive = archive = TimedArchive()
     world.store.mailbox = archive
-    random, events = Random(7), TimedEvents()
+    random = Random(7)
+    events = TimedEvents()
 
     async def main() -> None:
         alone = world.node("alone", step_seconds=0.0, **AS_USUAL)

@@ -32,11 +32,12 @@ def assert_as_one_process(found, folder, algorithm):
     expected = trained("plain", folder / "one", algorithm, {})
     assert (expected - values(net())).abs().max() > 0.01
     assert_close(committed(folder / "ranks"), expected)
-    assert all(torch.equal(one, committed(folder / "ranks")) for one in found)
+    assert all(torch.equal(vector, committed(folder / "ranks")) for vector in found)
     for ours, theirs in zip(records(folder / "ranks"), records(folder / "one"), strict=True):
-        (mine,), (other,) = ours["participants"], theirs["participants"]
+        (mine,) = ours["participants"]
+        (other,) = theirs["participants"]
         assert (mine["steps"], mine["tokens"]) == (other["steps"], other["tokens"])
-        means = [dict(one.get("metrics", ())) for one in (mine, other)]
+        means = [dict(entry.get("metrics", ())) for entry in (mine, other)]
         assert means[0] == pytest.approx(means[1], abs=1e-5)
 
 
@@ -54,7 +55,7 @@ def assert_as_one_process(found, folder, algorithm):
     ],
 )
 @pytest.mark.one_case
-def test_each_kind_of_parallelism(kind, size, tmp_path):
+def test_each_kind_of_parallelism_commits_what_one_process_does(kind, size, tmp_path):
     found = on_ranks(size, trained, kind, tmp_path / "ranks", lockstep(), {})
     assert_as_one_process(found, tmp_path, lockstep())
 
@@ -68,14 +69,15 @@ def test_each_kind_of_parallelism(kind, size, tmp_path):
     ],
 )
 @pytest.mark.one_case
-def test_options_of_the_run_with_anchors_in_files(kind, options, tmp_path):
-    algorithm, scratch = lockstep(**options), {"scratch": tmp_path}
+def test_ranks_match_one_process_under_other_options_and_a_scratch_folder(kind, options, tmp_path):
+    algorithm = lockstep(**options)
+    scratch = {"scratch": tmp_path}
     found = on_ranks(2, trained, kind, tmp_path / "ranks", algorithm, scratch)
     assert_as_one_process(found, tmp_path, algorithm)
 
 
 @pytest.mark.parametrize(("kind", "size"), [("fsdp tp", 4), ("fsdp", 3), ("hsdp", 4), ("ddp", 2)])
-@pytest.mark.one_case
+@pytest.mark.full_size
 def test_slices_may_end_inside_shards(kind, size, tmp_path):
     algorithm = lockstep(fragments=4, cut_tensors=True, mixing=0.5)
     found = on_ranks(size, trained, kind, tmp_path / "ranks", algorithm, {})
@@ -91,7 +93,7 @@ def on_a_gpu(folder):
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
-def test_two_ranks_on_one_gpu(tmp_path):
+def test_two_ranks_on_one_gpu_commit_what_one_process_does(tmp_path):
     assert_as_one_process(on_ranks(2, on_a_gpu, tmp_path / "ranks"), tmp_path, lockstep())
 
 
@@ -121,6 +123,7 @@ def run_of(nodes, folder):
         return [result for launch in launches for result in launch.results()]
 
 
+@pytest.mark.full_size
 def test_an_fsdp_node_a_ddp_node_and_a_plain_one_train_one_run(tmp_path):
     found = run_of([("fsdp", 2), ("ddp", 2), ("plain", 1)], tmp_path / "mixed")
     (expected, _), *_ = run_of([("plain", 1)] * 3, tmp_path / "plain")
@@ -128,7 +131,9 @@ def test_an_fsdp_node_a_ddp_node_and_a_plain_one_train_one_run(tmp_path):
         assert_close(parameters, expected)
         assert batch_size == 30
     parts = [record["participants"] for record in records(tmp_path / "mixed")]
-    assert [[one["tokens"] / one["steps"] for one in part] for part in parts] == [[BATCH] * 3] * 8
+    assert [[entry["tokens"] / entry["steps"] for entry in part] for part in parts] == [
+        [BATCH] * 3
+    ] * 8
 
 
 def stopped(kind, folder):
@@ -154,7 +159,7 @@ def resumed(kind, folder, state):
 
 @pytest.mark.parametrize(("kind", "size"), [("tp", 2), ("plain", 1)])
 @pytest.mark.one_case
-def test_a_state_goes_on_with_other_ranks_and_other_shards(kind, size, tmp_path):
+def test_a_checkpoint_resumes_with_other_ranks_and_other_shards(kind, size, tmp_path):
     state, *others = on_ranks(3, stopped, "fsdp", tmp_path / "ranks")
     assert others == [{}, {}]
     torch.save(state, tmp_path / "state.pt")
@@ -162,7 +167,7 @@ def test_a_state_goes_on_with_other_ranks_and_other_shards(kind, size, tmp_path)
     expected = trained("plain", tmp_path / "one", lockstep(), {})
     for found in on_ranks(size, resumed, kind, tmp_path / "ranks", state):
         assert_close(found, expected)
-    tokens = [one["participants"][0]["tokens"] for one in records(tmp_path / "ranks")]
+    tokens = [record["participants"][0]["tokens"] for record in records(tmp_path / "ranks")]
     assert tokens == [2 * BATCH] + [4 * BATCH] * 5
 
 
@@ -179,4 +184,6 @@ def aligned(folder):
 def test_align_loads_every_rank_through_the_first(tmp_path):
     expected = trained("plain", tmp_path, lockstep(), {})
     for found in on_ranks(2, aligned, tmp_path):
-        assert [(newest, torch.equal(one, expected)) for newest, one in found] == [(5, True)] * 3
+        assert [(newest, torch.equal(vector, expected)) for newest, vector in found] == [
+            (5, True)
+        ] * 3

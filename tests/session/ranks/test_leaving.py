@@ -42,7 +42,8 @@ def step_on(session):
 
 def one_raises(folder, culprit):
     """Its process lives on, and so does a child with its sockets, as a DataLoader's worker."""
-    session, (reading, writing) = joined(folder), os.pipe()
+    session = joined(folder)
+    (reading, writing) = os.pipe()
     if not (child := os.fork()):
         os.close(writing)
         session.__exit__(KeyError, KeyError(), None)  # must leave the parent's connections alone
@@ -56,7 +57,7 @@ def one_raises(folder, culprit):
     except (KeyError, gm.SessionClosed) as error:
         dist.barrier()
         joined(folder).close()
-        until(lambda: not [one for one in threading.enumerate() if "-rank" in one.name])
+        until(lambda: not [thread for thread in threading.enumerate() if "-rank" in thread.name])
         return str(error)
     finally:
         os.close(writing)
@@ -64,6 +65,7 @@ def one_raises(folder, culprit):
 
 
 @pytest.mark.parametrize("culprit", [0, 2])
+@pytest.mark.one_case
 def test_an_exception_on_one_rank_is_named_on_the_others(culprit, tmp_path):
     said = on_ranks(3, one_raises, tmp_path, culprit)
     assert said.pop(culprit) == "'no such batch'"
@@ -78,6 +80,7 @@ def waits_for_a_quorum(folder):
 
 
 @pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.one_case
 def test_ctrl_c_ends_a_wait_for_a_commit(rank, tmp_path):
     with (
         Training("plain").session(tmp_path, lockstep(quorum_size=2), learner_id="idle"),
@@ -105,7 +108,7 @@ def test_a_new_session_takes_over_the_model_on_every_rank(tmp_path):
     assert on_ranks(2, replaced, tmp_path) == [1, 1]
 
 
-def test_the_lease_goes_though_sigterm_comes_while_the_session_leaves(tmp_path, monkeypatch):
+def test_the_lease_is_deleted_though_sigterm_comes_while_the_session_leaves(tmp_path, monkeypatch):
     """``torchrun`` sends it to the first rank as soon as another one has failed."""
     monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 60.0)
     session = Training("plain").session(tmp_path)
@@ -135,7 +138,8 @@ def test_a_call_on_one_rank_alone_is_named(tmp_path):
 
 
 def stays_away(folder, absent):
-    session, logged = joined(folder), log()
+    session = joined(folder)
+    logged = log()
     if dist.get_rank() == absent:
         session._member._rank.link.broken.wait()
     else:
@@ -184,7 +188,7 @@ def hangs_elsewhere(folder):
         step_on(session)
 
 
-def test_the_lease_goes_while_the_first_rank_hangs_in_the_users_code(tmp_path):
+def test_the_lease_is_deleted_while_the_first_rank_hangs_in_the_users_code(tmp_path):
     with launched(2, hangs_elsewhere, tmp_path) as launch:
         first, _ = launch.outcomes()
     assert isinstance(first, gm.SessionClosed)
@@ -244,10 +248,14 @@ def victim(folder, connected):
 def test_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_seed, sized):
     """Every round needs both nodes while they live. The group's timeout would fail the test."""
     print("seed", chaos_seed)
-    random, model, waits = Random(chaos_seed), heavy(), []
+    random = Random(chaos_seed)
+    model = heavy()
+    waits = []
 
     def kill_one(session):
-        size, connected, killed = random.choice((2, 3)), CONTEXT.Semaphore(0), []
+        size = random.choice((2, 3))
+        connected = CONTEXT.Semaphore(0)
+        killed = []
         with launched(size, victim, tmp_path, connected) as launch:
             assert all(connected.acquire(timeout=100) for _ in range(size))
             if random.random() < 0.75:  # else it may be joining still
@@ -263,7 +271,7 @@ def test_kills_at_random_moments_leave_nobody_waiting(tmp_path, chaos_seed, size
             waits.append(time.monotonic() - killed[1])
             outcomes = launch.outcomes()
         assert outcomes.pop(rank) == -signal.SIGKILL
-        assert all(isinstance(one, RuntimeError) for one in outcomes), outcomes
+        assert all(isinstance(outcome, RuntimeError) for outcome in outcomes), outcomes
 
     def ahead(session):
         return len(records(tmp_path)) > session.rounds_seen + 1
@@ -337,7 +345,8 @@ def test_a_collective_that_gloo_never_ends_holds_up_no_rank(culprit, tmp_path):
 
 
 def destroys_its_group_after_a_session(folder, fails):
-    listener, rank = socket.create_server(("127.0.0.1", 0)), dist.get_rank()
+    listener = socket.create_server(("127.0.0.1", 0))
+    rank = dist.get_rank()
     dist.broadcast_object_list(address := list(listener.getsockname()))
     dist.destroy_process_group()
     serving = {} if rank else {"is_master": True, "master_listen_fd": listener.detach()}
@@ -360,13 +369,14 @@ def destroys_its_group_after_a_session(folder, fails):
 
 
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.one_case
 def test_a_closed_session_leaves_the_stores_port_to_the_next_group(fails, tmp_path):
     assert on_ranks(2, destroys_its_group_after_a_session, tmp_path, fails)[0] == "free"
 
 
 def keeps_only_its_session(folder, how):
     model = net()
-    held = [weakref.ref(one) for one in (model, *model.parameters())]
+    held = [weakref.ref(target) for target in (model, *model.parameters())]
     with (
         suppress(KeyError, gm.SessionClosed),
         gm.Session(model, folder, algorithm=lockstep(), group=dist.group.WORLD, **QUICK) as session,
@@ -377,10 +387,11 @@ def keeps_only_its_session(folder, how):
             raise KeyError
     del model
     gc.collect()
-    return sum(one() is not None for one in held)
+    return sum(reference() is not None for reference in held)
 
 
 @pytest.mark.parametrize("how", ["closes", "fails"])
+@pytest.mark.one_case
 def test_a_closed_session_keeps_the_model_of_no_rank_alive(how, tmp_path):
     assert on_ranks(2, keeps_only_its_session, tmp_path, how) == [0, 0]
 
@@ -396,13 +407,15 @@ def one_dies_while_connecting(folder, culprit):
 
 
 @pytest.mark.parametrize("culprit", [*full_size(0), 1])
+@pytest.mark.full_size
 def test_a_rank_that_dies_while_connecting_does_not_cost_the_groups_timeout(culprit, tmp_path):
     with launched(2, one_dies_while_connecting, tmp_path, culprit) as launch:
         assert "could not connect to each other" in launch.outcomes()[1 - culprit]
 
 
 def transfers_late(late):
-    link.CONNECT_SECONDS, rank = 5.0, dist.get_rank()
+    link.CONNECT_SECONDS = 5.0
+    rank = dist.get_rank()
     ours = link.Link(rendezvous.rendezvous([0, 1], dist.group.WORLD))
     time.sleep(6 * (rank == late))
     tensor = torch.tensor([7 + rank])
@@ -443,6 +456,7 @@ sys.exit(3)
 """
 
 
+@pytest.mark.full_size
 def test_a_rank_that_never_closes_exits_with_its_own_status(tmp_path, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if sys.platform == "darwin" else "lo")
     command = [sys.executable, "-c", NEVER_CLOSED, tmp_path]

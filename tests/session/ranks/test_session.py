@@ -57,7 +57,9 @@ def count_up(model, session, **numbers):
 
 
 def carried(carry, overlap_steps, model=None):
-    model, heard, seen = model or zeros(), [], []
+    model = model or zeros()
+    heard = []
+    seen = []
     algorithm = lockstep(sync_every=16, overlap_steps=overlap_steps, **AVERAGING)
     options = QUICK | {"callbacks": [heard.append], "carry": carry, "group": dist.group.WORLD}
     with gm.Session(model, Slow(), algorithm=algorithm, **options) as session:
@@ -71,6 +73,7 @@ def carried(carry, overlap_steps, model=None):
 
 
 @pytest.mark.parametrize("overlap_steps", [None, 3])
+@pytest.mark.one_case
 def test_with_all_steps_carried_over_no_rank_loses_one(overlap_steps):
     (found, seen, late), other = on_ranks(2, carried, 1.0, overlap_steps)
     assert late > 0
@@ -84,6 +87,7 @@ def carried_beside_a_full_gpu():
         return carried(1.0, 3, gpu.model(torch.zeros(3), torch.zeros(2, 2)))
 
 
+@pytest.mark.full_size
 def test_a_rank_whose_gpu_is_full_carries_over_like_the_others():
     (found, seen, late), other = on_ranks(2, carried_beside_a_full_gpu)
     assert late > 0
@@ -95,12 +99,15 @@ def paused_on_gpus(folder):
     return test_gpus.paused(folder, dist.group.WORLD)
 
 
+@pytest.mark.full_size
 def test_each_rank_of_a_paused_node_holds_one_commit_and_its_origin_on_its_gpu(tmp_path):
     assert on_ranks(2, paused_on_gpus, tmp_path) == [(2, 2, {4, 6, 8, 10})] * 2
 
 
 def half_carried():
-    model, heard, steps = zeros(), [], 0
+    model = zeros()
+    heard = []
+    steps = 0
     algorithm = lockstep(
         sync_every=16, fragments=1, overlap_steps=3, momentum_warmup=0, **AVERAGING
     )
@@ -109,11 +116,15 @@ def half_carried():
         while session.rounds_seen < 4:
             count_up(model, session)
             steps += 1
-        found, seen = values(model).tolist(), session.rounds_seen
-    aligned = [one for one in heard if isinstance(one, gm.events.Aligned) and one.round <= seen]
-    return found, steps, sum(one.steps_replaced for one in aligned)
+        found = values(model).tolist()
+        seen = session.rounds_seen
+    aligned = [
+        event for event in heard if isinstance(event, gm.events.Aligned) and event.round <= seen
+    ]
+    return found, steps, sum(event.steps_replaced for event in aligned)
 
 
+@pytest.mark.full_size
 def test_by_default_the_ranks_keep_half_of_the_late_steps():
     (found, steps, late), other = on_ranks(2, half_carried)
     assert late > 0
@@ -122,7 +133,8 @@ def test_by_default_the_ranks_keep_half_of_the_late_steps():
 
 
 def saving_all_the_time():
-    model, algorithm = zeros(), lockstep(sync_every=16, fragments=1, overlap_steps=None)
+    model = zeros()
+    algorithm = lockstep(sync_every=16, fragments=1, overlap_steps=None)
     with (
         patch("gradientmail.session.ranks.leader.MEETING_SECONDS", 100.0),
         gm.Session(model, Slow(), algorithm=algorithm, **QUICK) as session,
@@ -135,12 +147,14 @@ def saving_all_the_time():
     return False
 
 
+@pytest.mark.full_size
 def test_a_state_dict_after_every_step_does_not_put_off_commits():
     assert on_ranks(2, saving_all_the_time) == [True, True]
 
 
 def warming_up_until_stopped(folder):
-    model, steps = zeros(), 0
+    model = zeros()
+    steps = 0
     mine = {"algorithm": gm.DiLoCo(10_000, 2, sync_warmup=10)} if dist.get_rank() == 0 else {}
     with gm.Session(model, folder, lease_every=0.1, **mine, **QUICK) as session:
         asyncio.run(gm.FilesystemMailbox(folder).put_if_absent(layout.stop_key("round", 7), b"{}"))
@@ -150,6 +164,7 @@ def warming_up_until_stopped(folder):
     return steps, session.rounds_seen, session.algorithm, session.learner_id
 
 
+@pytest.mark.full_size
 def test_all_ranks_follow_the_warmup_and_stop_at_one_step(tmp_path):
     first, second = on_ranks(2, warming_up_until_stopped, tmp_path)
     assert first == second
@@ -160,7 +175,8 @@ def test_all_ranks_follow_the_warmup_and_stop_at_one_step(tmp_path):
 
 
 def measured(folder):
-    model, rank = zeros(), dist.get_rank()
+    model = zeros()
+    rank = dist.get_rank()
     total = DTensor.from_local(torch.tensor(rank + 1.0), model[0].device_mesh, [Partial()])
     with gm.Session(model, folder, algorithm=lockstep(fragments=1), **QUICK) as session:
         for step in range(8):
@@ -190,6 +206,7 @@ def measured_in_bursts(folder):
             session.step(samples=1, loss=10.0 * dist.get_rank())
 
 
+@pytest.mark.full_size
 def test_each_round_of_one_step_has_the_loss_of_all_ranks(tmp_path):
     on_ranks(2, measured_in_bursts, tmp_path)
     parts = [record["participants"][0] for record in records(tmp_path)[:6]]
@@ -198,7 +215,9 @@ def test_each_round_of_one_step_has_the_loss_of_all_ranks(tmp_path):
 
 
 def spoiled(folder):
-    model, heard, logged = zeros(), [], log()
+    model = zeros()
+    heard = []
+    logged = log()
 
     def mend(event):
         if isinstance(event, events.ParametersNotFinite):
@@ -236,10 +255,11 @@ def averaged(folder):
 
 
 def test_all_ranks_end_with_the_committed_buffers(tmp_path):
-    found, model = on_ranks(2, averaged, tmp_path), normed()
+    found = on_ranks(2, averaged, tmp_path)
+    model = normed()
     gm.align(model, tmp_path, buffers="average")
     assert model[1].running_mean.abs().min() > 0
-    assert all(torch.equal(one, model[1].running_mean) for one in found)
+    assert all(torch.equal(mean, model[1].running_mean) for mean in found)
 
 
 def adapted(seed):
@@ -255,6 +275,7 @@ def differing(kind, seed, folder):
     return [event.parts for event in heard if isinstance(event, events.UntrainedPartsDiffer)]
 
 
+@pytest.mark.full_size
 def test_frozen_shards_are_listed_for_export_and_only_whole_tensors_are_compared(tmp_path):
     on_ranks(2, differing, "fsdp", 0, tmp_path)
     assert "2.weight" in (tmp_path / "manifest.json").read_text()
@@ -272,8 +293,9 @@ def offloaded(folder):
     return str(raised.value)
 
 
+@pytest.mark.full_size
 def test_shards_that_move_to_meta_before_close_are_named(tmp_path):
-    assert all("offloaded" in one for one in on_ranks(2, offloaded, tmp_path))
+    assert all("offloaded" in message for message in on_ranks(2, offloaded, tmp_path))
 
 
 def many_tensors(folder):
@@ -281,7 +303,7 @@ def many_tensors(folder):
     numbers = torch.arange(6.0).view(2, 3)
     kinds = [(numbers.bfloat16(), Shard(1)), (numbers.half(), Shard(0))] * 30
     placed = (distribute_tensor(x.clone(), mesh, [how], src_data_rank=None) for x, how in kinds)
-    model = nn.ParameterDict({f"{i:0200}": one for i, one in enumerate(placed)})
+    model = nn.ParameterDict({f"{i:0200}": tensor for i, tensor in enumerate(placed)})
     with torch.inference_mode():
         session = gm.Session(model, folder, algorithm=lockstep(fragments=1, **AVERAGING), **QUICK)
     with session:
@@ -290,7 +312,8 @@ def many_tensors(folder):
     return values(model).tolist()
 
 
-def test_messages_longer_than_a_frame_and_half_precision(tmp_path):
+@pytest.mark.full_size
+def test_ranks_exchange_half_precision_and_messages_longer_than_a_frame(tmp_path):
     assert on_ranks(2, many_tensors, tmp_path) == [[4, 5, 6, 7, 8, 9] * 60] * 2
 
 
@@ -304,16 +327,25 @@ def paused(folder):
         dist.barrier()
         if dist.get_rank() == 0:
             other = Training("plain")
-            with other.session(folder, learner_id="other") as its:
-                other.train(its, 20)
+            with other.session(folder, learner_id="other") as other_session:
+                other.train(other_session, 20)
             arrivals = session._member._host.handoff.arrivals
-            until(lambda: any(one.record.round == its.rounds_seen for one in list(arrivals)))
+            until(
+                lambda: any(
+                    arrival.record.round == other_session.rounds_seen for arrival in list(arrivals)
+                )
+            )
         dist.barrier()
         until(lambda: len(part._staged) == 2)
-        held = sum(one.numel() for staged in part._staged.values() for one in staged.values())
-    return held, sum(piece(one).numel() for one in training.model.parameters()), len(part._staged)
+        held = sum(tensor.numel() for staged in part._staged.values() for tensor in staged.values())
+    return (
+        held,
+        sum(piece(parameter).numel() for parameter in training.model.parameters()),
+        len(part._staged),
+    )
 
 
+@pytest.mark.full_size
 def test_a_rank_holds_its_own_pieces_of_the_newest_commits_and_no_more(tmp_path):
     for held, own, afterwards in on_ranks(2, paused, tmp_path):
         assert held == own < len(values(net()))
@@ -327,10 +359,11 @@ def in_two_groups(folder):
         return session.learner_id, values(session._model).tolist()
 
 
-def test_a_part_of_the_world_is_a_node(tmp_path):
+@pytest.mark.full_size
+def test_a_subgroup_of_the_ranks_can_be_a_node(tmp_path):
     names, parameters = zip(*on_ranks(4, in_two_groups, tmp_path), strict=True)
     assert names[0] == names[1] != names[2] == names[3]
-    assert all(one == parameters[0] for one in parameters)
+    assert all(vector == parameters[0] for vector in parameters)
 
 
 def sharing_work(folder):
@@ -346,7 +379,8 @@ def test_the_ranks_count_once_at_a_barrier_and_get_the_same_units_of_work(tmp_pa
 
 
 def signalled(folder, rank):
-    model, steps = zeros(), 0
+    model = zeros()
+    steps = 0
     with gm.Session(model, folder, stop_on=[signal.SIGTERM], carry=1.0, **QUICK) as session:
         while not session.stopping:
             count_up(model, session)
@@ -357,6 +391,7 @@ def signalled(folder, rank):
 
 
 @pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.one_case
 def test_a_signal_at_any_rank_stops_all_at_the_same_step(tmp_path, rank):
     first, second = on_ranks(2, signalled, tmp_path, rank)
     assert first == second == (first[0], signal.SIGTERM)
@@ -372,13 +407,15 @@ def one_is_slow(folder):
         session.load_state_dict({})
 
 
+@pytest.mark.full_size
 def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
     with launched(3, one_is_slow, tmp_path) as launch:
-        assert [type(one) for one in launch.outcomes()] == [ValueError] * 3
+        assert [type(outcome) for outcome in launch.outcomes()] == [ValueError] * 3
 
 
 def without_a_group(folder):
-    logged, model = log(), Training("ddp").model
+    logged = log()
+    model = Training("ddp").model
     if dist.get_rank() == 0:
         gm.Session(model, folder, **QUICK).close()
     with gm.Session(net(), folder, **QUICK) as session:
@@ -395,7 +432,9 @@ def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path):
 def refused(folder):
     from torch.distributed.pipelining import PipelineStage
 
-    rank, world, cpu = dist.get_rank(), dist.group.WORLD, torch.device("cpu")
+    rank = dist.get_rank()
+    world = dist.group.WORLD
+    cpu = torch.device("cpu")
     mesh = init_device_mesh("cpu", (2,))
     stages = init_device_mesh("cpu", (2, 1), mesh_dim_names=("pp", "dp"))
 
@@ -438,7 +477,8 @@ def refused(folder):
         steps(1, lambda: model[0].requires_grad_(rank == 0))
 
 
-def test_refusals_reach_every_rank_in_words(tmp_path):
+@pytest.mark.full_size
+def test_refusals_reach_every_rank_with_their_messages(tmp_path):
     on_ranks(2, refused, tmp_path)
     assert not leases(tmp_path)
 
@@ -453,5 +493,7 @@ def test_refusals_reach_every_rank_in_words(tmp_path):
         (9, 99, 0, 1),
     ],
 )
-def test_the_next_meeting(due_in, gap, step_seconds, steps):
+def test_the_steps_until_the_ranks_meet_follow_the_due_step_and_the_step_time(
+    due_in, gap, step_seconds, steps
+):
     assert steps_to_meeting(due_in, gap, step_seconds) == steps
