@@ -102,6 +102,16 @@ def _is_logging_untouched() -> bool:
     )
 
 
+def _name_the_library(record: logging.LogRecord) -> bool:
+    """Without logging, Python prints a warning bare. Begin it like the library's other lines."""
+    if not logger.hasHandlers():
+        record.msg = f"gradientmail: {record.msg}"
+    return True
+
+
+logger.addFilter(_name_the_library)
+
+
 def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
     """Return ``callbacks`` as a tuple. Raise a ``TypeError`` that names any non-callable."""
     try:
