@@ -68,6 +68,11 @@ class Dealer:
         found = self._ask(partial(self._recognizer.find, query, self._chain))
         return found or FoundCursor(query.new_name(), query.data.batch_size)
 
+    def data_of_parent(self) -> list[DataDescription]:
+        """What the runs before this fork have read. It waits as ``find_cursor`` does."""
+        is_fork = self._context.run.manifest.parent is not None
+        return (self._ask(self._recognizer.data_of_parent) or []) if is_fork else []
+
     def goes_on_alike(self, place: str, batch: DataDescription) -> bool:
         """Compare a stream's later batch with other nodes'. It waits as ``find_cursor`` does."""
         return self._ask(partial(self._recognizer.goes_on_alike, place, batch)) is not False

@@ -30,6 +30,13 @@ def shuffled(position: int, length: int) -> int:
             return index
 
 
+def new_ones_first(position: int, length: int, known: int) -> int:
+    """Like ``shuffled``, but the positions from ``known`` on in epoch 0 have just those indices."""
+    if known <= position < length:
+        return known + shuffled(position - known, length - known)
+    return shuffled(position, length)
+
+
 @lru_cache(maxsize=8)
 def _keys(epoch: int) -> tuple[int, ...]:
     return unpack("<4Q", sha256(b"%d" % epoch).digest())

@@ -5,7 +5,7 @@ So nodes with unequal batch sizes share a pass exactly, and a shuffle takes no m
 
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -15,8 +15,10 @@ from gradientmail.data.assignments import Assignment, Bookmark, numbered
 from gradientmail.data.contents import digest
 from gradientmail.data.feed import FeedOptions
 from gradientmail.data.grant_queue import PositionRange, Source
+from gradientmail.data.matching import is_same_data
+from gradientmail.data.order import new_ones_first
 from gradientmail.data.pairs import BY_NUMBER, Pairing
-from gradientmail.data.probing import probe_loader, spread
+from gradientmail.data.probing import Probe, probe_loader, spread
 from gradientmail.data.reader import Reader
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
 from gradientmail.data.samplers import Batching, Sampling
@@ -85,15 +87,30 @@ class PlainOrder:
         return pairing((shape, sampler.generator.initial_seed()), generator=sampler.generator)
 
     def _query(self) -> CursorQuery:
-        keys: list[Any] = spread(self._sampling.examples)
-        if self._loader.batch_sampler is None:  # the data set is indexed by lists
-            keys = [[key] for key in keys]
-        probe = probe_loader(self._loader, keys)
+        probe = self._probe(self._sampling.examples)
         name = self._options.name
         order = self._sampling.order
         size = self._batch_positions if self._is_sequential else 1
         data = DataDescription(order, self._length, probe.fields, name, size)
-        return CursorQuery(data, digest([name or probe.legacy_name, order, self._length]))
+        legacy_name = digest([name or probe.legacy_name, order, self._length])
+        return CursorQuery(data, legacy_name, known=self._known(data))
+
+    def _probe(self, examples: Sequence[int]) -> Probe:
+        keys: list[Any] = spread(examples)
+        if self._loader.batch_sampler is None:  # the data set is indexed by lists
+            keys = [[key] for key in keys]
+        return probe_loader(self._loader, keys)
+
+    def _known(self, data: DataDescription) -> int:
+        """In a fork, the length of the parent's data if ``data`` is that with more at its end."""
+        dealer = self._reader.dealer
+        earlier = [] if dealer is None else dealer.data_of_parent()
+        for theirs in sorted(earlier, key=lambda other: -other.length):
+            if 0 < theirs.length < data.length:
+                fields = self._probe(self._sampling.examples[: theirs.length]).fields
+                if is_same_data(replace(data, length=theirs.length, fields=fields), theirs):
+                    return theirs.length
+        return 0
 
     def _open(self, cursor: FoundCursor) -> Bookmark:
         done = self._options.done % self._batches
@@ -103,6 +120,12 @@ class PlainOrder:
             per_batch=self._batch_positions,
             start=self._sampling.positions_in(done * self._batching.size),
         )
+        if cursor.known:  # an unshuffled loader keeps its batches, so it begins with a whole one
+            before = cursor.known % cursor.batch_size
+            source = replace(source, length=None, start=cursor.known - before)
+            if not self._is_sequential:
+                place = partial(new_ones_first, known=cursor.known)
+                self._sampling = replace(self._sampling, place=place)
         pairing = self._pairing()
         has_own_size = cursor.batch_size == self._batch_positions and not cursor.is_inherited
         if self._is_sequential and has_own_size:

@@ -17,6 +17,7 @@ from gradientmail.data.grant_queue import GrantQueue, PositionRange, Source
 from gradientmail.data.pairs import Pairing, have_one_length, have_one_order, obstacle
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
 from gradientmail.errors import SessionClosed
+from gradientmail.run import other_job
 from gradientmail.runtime.open_sessions import Board
 
 
@@ -37,6 +38,8 @@ class Reader:
     """A trainer restores its place in an epoch itself."""
     accumulation: int = 1
     """The batches of a step. They may belong together, as the repeats of a prompt do."""
+    is_too_late: bool = False
+    """Whether the run was finished before this loop began."""
     number: int = 0
     """How many loaders of this order had begun in the step of the first ``join``."""
     _parted_from: tuple[Assignments, int] | None = None
@@ -49,8 +52,18 @@ class Reader:
         return 1 if self.board is None else self.board.ranks
 
     def find_cursor(self, query: Callable[[], CursorQuery]) -> FoundCursor:
-        """The cursor of the data that ``query`` describes. Only the first rank calls that."""
-        return FoundCursor(*self.ask_first_rank(lambda dealer: dealer.find_cursor(query())))
+        """The cursor of the data that ``query`` describes. Only the first rank calls that.
+
+        Raises ``RunConfigMismatch`` if the run was finished already, and had other data.
+        """
+
+        def find(dealer: Dealer) -> FoundCursor:
+            return dealer.find_cursor(query()._replace(is_too_late=self.is_too_late))
+
+        found = FoundCursor(*self.ask_first_rank(find))
+        if found.is_of_other_job:
+            raise other_job("it has other data")
+        return found
 
     def join(self, pairing: Pairing) -> Bookmark | None:
         """A bookmark in the assignments of this loader's pair. If there is none, call ``open``."""

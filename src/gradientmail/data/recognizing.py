@@ -18,6 +18,9 @@ from gradientmail.exchange.cursors import Chain, Cursor, Span
 from gradientmail.exchange.fields import canonical
 from gradientmail.mailbox.base import Mailbox
 
+OTHER_DATA = ("length", "examples", "fields")
+"""The kinds of difference that prove other data. Orders and streams may differ by chance."""
+
 
 class CursorQuery(NamedTuple):
     """The data for which a loop needs a cursor."""
@@ -27,6 +30,10 @@ class CursorQuery(NamedTuple):
     """The name of the cursor that version 0.5.0 would use; empty if it would use none."""
     has_legacy_order: bool = True
     """Whether that version reads a new cursor's positions as this one does."""
+    known: int = 0
+    """As in ``CatalogEntry``."""
+    is_too_late: bool = False
+    """Whether the run was finished before the loop began. Its catalog then stays as it is."""
 
     def new_name(self, taken: Sequence[str] = ()) -> str:
         """The name for a new cursor. Where possible, nodes of version 0.5.0 find it too."""
@@ -49,6 +56,10 @@ class FoundCursor(NamedTuple):
     """This field and those below are as in ``Cursor``."""
     equal_passes: bool = False
     apart: Sequence[tuple[int, int]] = ()
+    known: int = 0
+    """As in ``CatalogEntry``."""
+    is_of_other_job: bool = False
+    """Whether the query is too late, and the run has read other data than this."""
 
 
 class Recognizer:
@@ -68,6 +79,10 @@ class Recognizer:
             entries = await self._catalog.read()
             stored = next((entry for entry in entries if entry.data == query.data), None)
             entry = stored or await self._new_entry(query, entries)
+            if query.is_too_late:
+                difference = None if stored else entry.difference
+                is_other = difference is not None and difference.kind in OTHER_DATA
+                return FoundCursor(entry.cursor, query.data.batch_size, is_of_other_job=is_other)
             if stored or await self._catalog.append(entry):
                 break
         self._own_cursors.add(entry.cursor)
@@ -88,7 +103,12 @@ class Recognizer:
             last_pass=cursor.last_pass,
             equal_passes=cursor.equal_passes,
             apart=cursor.apart,
+            known=first.known,
         )
+
+    async def data_of_parent(self) -> list[DataDescription]:
+        """The data that the runs before this fork have read."""
+        return [entry.data for entry in await self._catalog.read() if entry.from_parent]
 
     async def goes_on_alike(self, place: str, batch: DataDescription) -> bool:
         """Whether a stream has at ``place`` what the first node found there. If not, warn."""
@@ -110,11 +130,18 @@ class Recognizer:
         may_inherit = query.legacy_name and query.legacy_name not in taken
         if may_inherit and await self._mailbox.list(layout.cursor_prefix(query.legacy_name)):
             return CatalogEntry(self._learner, data, query.legacy_name, inherited=True)
-        others = [entry for entry in entries if entry.cursor not in self._own_cursors]
+        others = [
+            entry
+            for entry in entries
+            if entry.cursor not in self._own_cursors
+            and (query.is_too_late or not entry.from_parent)
+        ]
         difference = matching.difference_from_others(data, others)
         if difference and await self._mailbox.list(layout.QUEUE_OPEN):
             difference = None  # a queue gives each node other files
-        return CatalogEntry(self._learner, data, query.new_name(taken), difference=difference)
+        return CatalogEntry(
+            self._learner, data, query.new_name(taken), difference=difference, known=query.known
+        )
 
 
 def event_of(entry: CatalogEntry, learner: str) -> DataDiffers | None:

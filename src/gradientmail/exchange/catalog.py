@@ -90,6 +90,10 @@ class CatalogEntry:
     inherited: Annotated[bool, boolean] = False
     """Whether the cursor is older than the catalog, and so has the order of version 0.5.0."""
     difference: Annotated[Difference | None, annotated(Difference)] = None
+    from_parent: Annotated[bool, boolean] = False
+    """Whether a fork has copied the entry. It may well go on with other data."""
+    known: _Count = 0
+    """The data's first so many examples are those of the parent, so the others are read first."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,7 @@ def open_feed(
         neighbors=_neighbors.setdefault(member, []),
         is_trainer=accumulation is not None,
         accumulation=accumulation or 1,
+        is_too_late=outlook.progress == 1,
     )
     return feed_for(loader, reader, options)
 
