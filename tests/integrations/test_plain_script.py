@@ -242,7 +242,8 @@ def test_a_batch_size_that_the_trainer_lowers_holds_in_a_fork_too():
 @both
 def test_nodes_that_take_turns_do_together_what_the_plain_script_does(train):
     plain = train(Script())
-    nodes = [train(node(dies_at=batches)) for batches in (8, 19, None)]
+    turns = {"a": 8, "b": 19, "c": None}
+    nodes = [train(node(learner_id=name, dies_at=batches)) for name, batches in turns.items()]
     assert [rate for script in nodes for rate in script.rates] == plain.rates
     assert sum((script.examples() for script in nodes), Counter()) == plain.examples()
     assert plain.evaluations == plain.checkpoints == [12, 24, 36]

@@ -18,15 +18,16 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import Unit
 from gradientmail.exchange.scale import propose_scale, read_scale
+from gradientmail.integrations.jobs import enter_job, is_known_job
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
-from gradientmail.run import lengthening
+from gradientmail.run import lengthening, other_job
 from gradientmail.session.arguments import check_algorithm
 from gradientmail.session.session import Session
 from gradientmail.syncer.creating import Counting
 
 type TotalSamples = Literal["trainer"] | int | None
-type ScaleRequest = Callable[[Mailbox], Coroutine[Any, Any, Fraction | None]]
+type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, Fraction | bool | None]]
 
 SHORT = 0.25
 """A run draws a warning if it is shorter than this share of the trainer's plan."""
@@ -66,10 +67,12 @@ class TrainerSession(Session):
         *,
         names: Mapping[int, str] | None = None,
         scales_rate: bool = False,
+        optimizer: str = "",
     ) -> None:
         """``options`` are those of ``with_total``, and ``count`` is what the user has asked for.
 
         ``names`` is as in ``Request``. If the callback ``scales_rate``, it applies ``rate_factor``.
+        With the digest of an ``optimizer``, a finished run refuses another job than its own.
         """
         self._names = names or {}
         if count == "trainer":
@@ -86,18 +89,36 @@ class TrainerSession(Session):
         self._own_examples = 0
         self._scale: Fraction | None = Fraction(1)
         """The run's samples for each one that the callback counts; None until any node steps."""
-        if stored and stored.count == "trainer":
-            try:
-                self._scale = self._ask_store(read_scale)
-            except BaseException as error:  # the caller gets no session to close
-                self.__exit__(type(error), error, None)
-                raise
-            has_steps = self.samples_seen > steps.done * stored.step_samples
-            if self._scale is None and (has_steps or self.rounds_seen >= 0):
-                self._scale = Fraction(1)  # version 0.5.0 stores none
+        try:
+            if stored and stored.count == "trainer":
+                self._read_scale(stored)
+            if optimizer and self.progress is not None:
+                self._check_job(optimizer)
+        except BaseException as error:  # the caller gets no session to close
+            self.__exit__(type(error), error, None)
+            raise
         if self._scale is not None:
             self._compare_length()
         self._compare_position()
+
+    def _read_scale(self, unit: Unit) -> None:
+        self._scale = self._ask_store(read_scale)
+        has_steps = self.samples_seen > self._steps.done * unit.step_samples
+        if self._scale is None and (has_steps or self.rounds_seen >= 0):
+            self._scale = Fraction(1)  # version 0.5.0 stores none
+
+    def _check_job(self, optimizer: str) -> None:
+        """Raise ``RunConfigMismatch`` if the run is finished, and was that of another job."""
+        if self.progress != 1:
+            self._ask_store(partial(enter_job, optimizer=optimizer))
+        elif self._offers_plan and self.count == "trainer" and not self._has_the_runs_length():
+            steps = self._steps
+            wanted = self._wanted_length()
+            is_longer = wanted > (self.algorithm.total_samples or 0)
+            plan = f"it plans {int(steps.planned)} steps of {steps.samples} examples"
+            raise other_job(plan, wanted if is_longer else None)
+        elif not self._ask_store(partial(is_known_job, optimizer=optimizer)):
+            raise other_job("its optimizer has other settings, such as the learning rate")
 
     @property
     def length(self) -> float:
@@ -131,25 +152,37 @@ class TrainerSession(Session):
     def _planned_examples(self) -> int:
         return int(self._steps.planned) * self._steps.samples
 
-    def _ask_store(self, request: ScaleRequest) -> Fraction | None:
-        """Make a request on the first rank, and return its answer on all ranks."""
+    def _ask_store(self, request: StoreRequest) -> Fraction | None:
+        """Make a request on the first rank. All ranks get its answer, as a number or None."""
 
         def answers() -> Iterator[str]:
             if self._member.store is not None:
                 store = Store(self._member.store, "gradientmail-scale")
                 try:
-                    scale = store.call(request(store.mailbox))
+                    answer = store.call(request(store.mailbox))
                 finally:
                     store.stop()
-                yield str(scale or 0)
+                yield str(Fraction(answer or 0))
 
         if self._member.board is None:
             return Fraction(next(answers())) or None
         with closing(self._member.board.share(["scale"], answers(), lambda: False)) as shared:
             return Fraction(next(shared, "0")) or None
 
+    def _wanted_length(self) -> int:
+        return round(self._planned_examples() * (self._scale or 1))
+
+    def _has_the_runs_length(self) -> bool:
+        """Whether the trainer plans the steps of the run's creator, or the run's samples."""
+        steps = self._steps
+        total = self.algorithm.total_samples or 0
+        wanted = self._wanted_length()
+        creator_step = self._terms.unit.step_samples if self._terms.unit else 0
+        slack = 0 if creator_step == steps.samples and self._scale == 1 else ROUNDING * wanted
+        return total > 0 and (total == steps.planned * creator_step or abs(wanted - total) <= slack)
+
     def _compare_length(self) -> None:
-        """Warn unless the trainer plans the steps of the run's creator, or the run's samples."""
+        """Warn if the trainer plans another length than the run has."""
         if not self._offers_plan or self._member.store is None:  # the first rank speaks for all
             return
         steps = self._steps
@@ -164,10 +197,7 @@ class TrainerSession(Session):
                 total,
             )
             return
-        wanted = round(self._planned_examples() * (self._scale or 1))
-        creator_step = unit.step_samples if unit else 0
-        slack = 0 if creator_step == steps.samples and self._scale == 1 else ROUNDING * wanted
-        if total and (total == steps.planned * creator_step or abs(wanted - total) <= slack):
+        if self._has_the_runs_length():
             return
         doubt = (
             ". The run does not name its unit: if other nodes count tokens, this one weighs far "
@@ -180,7 +210,7 @@ class TrainerSession(Session):
             steps.samples,
             total,
             "" if unit else doubt,
-            lengthening(wanted),
+            lengthening(self._wanted_length()),
         )
 
     def _compare_position(self) -> None:

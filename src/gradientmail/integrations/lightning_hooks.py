@@ -15,6 +15,7 @@ from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations import lightning_run
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples
+from gradientmail.integrations.lightning_checkpoints import Checkpoints
 from gradientmail.integrations.lightning_data import (
     Loaders,
     Stream,
@@ -52,6 +53,7 @@ class LightningHooks:
     _deal: bool | str = True
     _loaders: Loaders | None = None
     _wrapping: WrappingStreams | None = None
+    _checkpoints: Checkpoints | None = None
     _preempted_at: int | None = None
     """The step that was saved after a signal. It is not saved again: a kill may come any time."""
     _common_batches = 0
@@ -109,7 +111,7 @@ class LightningHooks:
         A running trainer sends one to each spawned worker of a data module. A worker needs no
         options, so a lambda among them must not keep it from starting.
         """
-        unset = ("_undo", "_loaders", "_wrapping", "_trainer", "_metrics_before")
+        unset = ("_undo", "_loaders", "_wrapping", "_checkpoints", "_trainer", "_metrics_before")
         idle: dict[str, Any] = dict.fromkeys(unset)
         state = vars(self) | idle | {"_schedules": (), "_epochs": None, "_losses": []}
         trainer = None if self._trainer is None else self._trainer()
@@ -154,10 +156,33 @@ class LightningHooks:
             self._stop_wrapping()
             if self._deal:
                 self._wrapping = WrappingStreams(trainer, self)
+            self._close_checkpoints()
+            self._checkpoints = Checkpoints(trainer, pl_module, self._member)
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Note where the checkpoint comes from."""
+        if self._checkpoints is not None:
+            self._checkpoints.see_loaded(checkpoint)
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
+        """Name the run and the node in the checkpoint."""
+        if self._checkpoints is not None:
+            self._checkpoints.note_origin(checkpoint)
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        """Resume from the node's newest checkpoint, unless the script has chosen one."""
+        if self._checkpoints is not None:
+            self._checkpoints.resume()
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Leave the trainer as it was, also if no training has begun."""
         self._stop_wrapping()
+        self._close_checkpoints()
+
+    def _close_checkpoints(self) -> None:
+        if self._checkpoints is not None:
+            self._checkpoints.close()
+            self._checkpoints = None
 
     def _stop_wrapping(self) -> None:
         if self._wrapping is not None:
@@ -184,12 +209,23 @@ class LightningHooks:
         sharing = mesh["tensor_parallel"].size() if is_parallel else 1
         plan = lightning_run.plan_of(trainer)
         beside = {"": pl_module}
-        self._member.join(model, plan, ranks=trainer.world_size, sharing=sharing, beside=beside)
+        checkpoints = self._checkpoints
+        optimizer = "" if checkpoints is None else checkpoints.optimizer
+        self._member.join(
+            model,
+            plan,
+            ranks=trainer.world_size,
+            sharing=sharing,
+            beside=beside,
+            optimizer=optimizer,
+        )
         self._member.shows_progress = trainer.progress_bar_callback is not None
         state = self._state
         self._state = dict[str, Any]()
         if state:
-            self._member.restore(state)
+            self._member.restore(state, is_chosen=not (checkpoints and checkpoints.is_loaded_here))
+        if checkpoints is not None and self._member.position is not None:
+            checkpoints.begin_saving(plan)
         _put_timer_first_if_needed(trainer)
         undo = ExitStack()
         self._undo = undo
@@ -412,6 +448,8 @@ class LightningHooks:
                     self._state = self.state_dict()
         finally:
             self._member.abandon(exception)
+            if not wanted:
+                self._close_checkpoints()
 
     def state_dict(self) -> dict[str, Any]:
         """The session's state, which the trainer puts into its checkpoints."""

@@ -1,9 +1,11 @@
 """All that the callback needs of Lightning's private parts.
 
-Lightning has no public way to ask whether a batch is the last, to shorten or skip an epoch, or to
-have ``ModelCheckpoint`` save once more after the commit has arrived.
+Lightning has no public way to ask whether a batch is the last, to shorten or skip an epoch, to have
+``ModelCheckpoint`` save once more after the commit has arrived, or to resume from within ``fit``.
 """
 
+import inspect
+import math
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any, Literal
@@ -50,6 +52,44 @@ def skip_epoch(trainer: Any) -> None:
     epochs = trainer.fit_loop.epoch_progress
     _add(epochs.total, 1)
     _add(epochs.current, 1)
+
+
+def forget_batches(trainer: Any) -> None:
+    """Forget how far a resumed epoch has come, since its batches had another size."""
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    done = trainer.num_training_batches if batches.is_last_batch else 0
+    if math.isfinite(done):
+        _add(batches.current, done - batches.current.ready)
+
+
+def read_checkpoint(trainer: Any, path: str) -> dict[str, Any]:
+    """Read a checkpoint that this script has saved, with any objects among its hyperparameters."""
+    load = trainer.strategy.load_checkpoint
+    is_restricted = "weights_only" in inspect.signature(load).parameters  # since Lightning 2.6
+    return load(path, weights_only=False) if is_restricted else load(path)
+
+
+def restore_from(trainer: Any, checkpoint: dict[str, Any]) -> None:
+    """Resume in ``on_fit_start``. The trainer restores the optimizers and its loop after that hook.
+
+    ``trainer.ckpt_path`` does not name the file, so its saver deletes it in time like any other.
+    """
+    connector = trainer._checkpoint_connector
+    connector._loaded_checkpoint = checkpoint
+    connector.restore_model()
+    connector.restore_datamodule()
+    connector.restore_callbacks()
+
+
+def is_at_limit(trainer: Any, checkpoint: dict[str, Any]) -> bool:
+    """Whether the checkpoint's counters leave the trainer no batch to train."""
+    if "loops" not in checkpoint:
+        return False
+    loop = checkpoint["loops"]["fit_loop"]
+    epochs = loop["epoch_progress"]["current"]
+    is_last_batch = loop["epoch_loop.batch_progress"]["is_last_batch"]
+    ended = max(epochs["processed"], epochs["ready"] if is_last_batch else 0)
+    return 0 <= trainer.max_epochs <= ended or 0 <= trainer.max_steps <= checkpoint["global_step"]
 
 
 def _add(counts: Any, amount: int) -> None:

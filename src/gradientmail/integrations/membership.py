@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gradientmail.data.feed import Feed
-from gradientmail.events import Event, RunUnfinished, log_events
+from gradientmail.events import CheckpointOutdated, Event, RunUnfinished, log_events
 from gradientmail.events.metrics import ROUND, metrics_of
 from gradientmail.events.reporting import Announcer, checked, logger
 from gradientmail.integrations.advice import Advice
@@ -32,11 +32,12 @@ from gradientmail.integrations.length import (
 )
 from gradientmail.integrations.position import RunPosition
 from gradientmail.integrations.rates import scale_rates
+from gradientmail.integrations.run_ids import run_id_in
 from gradientmail.integrations.watching import pass_evaluation, show_progress
 from gradientmail.integrations.weights import WeightSample
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import stop_signals, workers
-from gradientmail.session.session import Session
+from gradientmail.session.session import Session, member_of
 
 STRIPPED = (
     "this callback was sent to a process during a training, so it lacks its options: make a new "
@@ -86,7 +87,13 @@ class Membership:
     _model: nn.Module | None = None
     _commit: WeightSample | None = None
     """A sample of the weights that ``close`` has left in the model."""
+    _closed_at: int | None = None
+    """The round of that commit."""
     _is_stopped_early = False
+    _has_told_of_rest = False
+    """Whether the closing session has said that the run is unfinished."""
+    _has_chosen_state = True
+    """Whether the script has chosen the checkpoint that is being restored."""
 
     def __init__(
         self,
@@ -139,6 +146,26 @@ class Membership:
         member._is_stripped = True
         return member
 
+    @property
+    def name(self) -> str:
+        """The node's ``learner_id``; empty if it gets a new one at each start."""
+        return self._options.get("learner_id") or ""
+
+    def find_run(self) -> str | None:
+        """The id of the run in the mailbox, if it holds one. Only the first rank may call it."""
+        store = None if self.session is None else member_of(self.session).store
+        return run_id_in(self._mailbox if store is None else store)
+
+    @property
+    def held_commit(self) -> int | None:
+        """The round that ``close`` has left in the model; None while the node trains."""
+        return None if self.session is not None else self._closed_at
+
+    def is_result(self, commit: int | None) -> bool:
+        """Whether the run is finished, and ``commit`` is its last round."""
+        session = self.session
+        return session is not None and session.progress == 1 and commit == session.rounds_seen
+
     def shield_workers(self) -> None:
         """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""
         workers.shield(self, stop_signals.checked(self._options.get("stop_on", ())))
@@ -151,11 +178,13 @@ class Membership:
         ranks: int,
         sharing: int = 1,
         beside: Mapping[str, object] | None = None,
+        optimizer: str = "",
     ) -> None:
         """Open the session. If the trainer has several ``ranks``, they are one node.
 
         Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
         among ``beside`` give names to parameters that are trained, but are not in ``model``.
+        ``optimizer`` is as in ``TrainerSession``.
         """
         if self._is_stripped:
             raise ValueError(STRIPPED)
@@ -181,7 +210,14 @@ class Membership:
             for name, parameter in module.named_parameters(prefix)
         }
         session = TrainerSession(
-            model, self._mailbox, options, self._wanted_unit(), steps, names=names, scales_rate=True
+            model,
+            self._mailbox,
+            options,
+            self._wanted_unit(),
+            steps,
+            names=names,
+            scales_rate=True,
+            optimizer=optimizer,
         )
         self.session = session
         self._evaluated = session
@@ -214,6 +250,7 @@ class Membership:
         self._own_samples = 0
         self._gathered_at = None
         self._commit = None
+        self._closed_at = None
         self._metrics.clear()
 
     def _wanted_unit(self) -> str:
@@ -230,8 +267,12 @@ class Membership:
         if last is not None and last.place == self.place:
             last.abandon()
 
-    def restore(self, state: Mapping[str, Any]) -> None:
-        """Load a saved state. If it is unusable or from another run, warn and keep the commit."""
+    def restore(self, state: Mapping[str, Any], *, is_chosen: bool = True) -> None:
+        """Load a saved state. If it is unusable or from another run, warn and keep the commit.
+
+        An old state draws a warning only if it ``is_chosen`` by the script, which may want it back.
+        """
+        self._has_chosen_state = is_chosen
         try:
             if self.session is not None:
                 self.session.load_state_dict(state)
@@ -350,8 +391,13 @@ class Membership:
             return
         self.session = None
         self._is_stopped_early = stopped_early
+        self._has_told_of_rest = False
+        is_at_own_limit = not (stopped_early or session.stopping)
         session.close()
+        if is_at_own_limit and not self._has_told_of_rest:
+            tell_of_rest(session)
         self._commit = WeightSample(self._model)
+        self._closed_at = session.rounds_seen
         self._metrics[ROUND] = session.rounds_seen
         self.stop_signal = session.stop_signal
 
@@ -375,14 +421,31 @@ class Membership:
         return metrics
 
     def _pass_on(self, announce: Announcer, event: Event) -> None:
-        """Give an event to the user's callbacks, except advice to restart after a wanted stop."""
-        if not (self._is_stopped_early and isinstance(event, RunUnfinished)):
+        """Give an event to the user's callbacks, except advice that does not apply."""
+        is_wanted_stop = self._is_stopped_early and isinstance(event, RunUnfinished)
+        is_own_choice = not self._has_chosen_state and isinstance(event, CheckpointOutdated)
+        if not (is_wanted_stop or is_own_choice):
             announce(event)
 
     def _note(self, event: Event) -> None:
         self._metrics.update(metrics_of(event))
+        self._has_told_of_rest |= isinstance(event, RunUnfinished)
         if self.shows_progress:
             show_progress(event)
+
+
+def tell_of_rest(session: Session) -> None:
+    """Warn on the first rank if the trainer has ended before the run."""
+    if (
+        session.progress is not None
+        and not session.stopping
+        and member_of(session).store is not None
+    ):
+        logger.warning(
+            "this trainer has reached its own limit of steps or epochs at %d%% of the run, so its "
+            "model is not the run's result. To go on, start it again",
+            100 * session.progress,
+        )
 
 
 def _leave_at_exit(member: weakref.ref[Membership]) -> None:

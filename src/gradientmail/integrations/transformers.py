@@ -2,7 +2,8 @@
 
 A callback is not given the batches, the loss of a step, or the checkpoint that training resumes
 from. ``Trainer`` also calls its own loggers before a user's callbacks. So this callback finds the
-trainer that calls it, and wraps six of the trainer's methods during training.
+trainer that calls it, and wraps six of the trainer's methods during training. If the trainer's
+constructor gets the callback, it also wraps ``train``.
 """
 
 import math
@@ -18,7 +19,6 @@ from gradientmail.errors import MissingExtra
 
 try:
     import torch
-    from accelerate.utils import broadcast_object_list
     from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback
 except ModuleNotFoundError as error:
     # A dependency of these may have another name in the package index than its module has.
@@ -30,21 +30,20 @@ from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.loaders import checked_deal
 from gradientmail.data.streams import StreamFeed
 from gradientmail.events.metrics import PREFIX
-from gradientmail.events.reporting import logger
-from gradientmail.integrations.callers import calling_trainer
+from gradientmail.integrations.callers import calling_trainer, trainer_in_making
 from gradientmail.integrations.counting import Count
-from gradientmail.integrations.length import TotalSamples
-from gradientmail.integrations.membership import Membership, Plan
+from gradientmail.integrations.length import TotalSamples, has_end
+from gradientmail.integrations.membership import Membership, Plan, tell_of_rest
 from gradientmail.integrations.schedules import RunSchedule, can_follow, rate_of
+from gradientmail.integrations.transformers_checkpoints import Checkpoints, Saved
 from gradientmail.integrations.transformers_epochs import TransformersEpochs
+from gradientmail.integrations.transformers_fractions import TransformersFractions
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.reading import open_feed
 from gradientmail.session.session import Session, member_of
 
 __all__ = ["GradientMailCallback"]
 
-STATE_FILE = "gradientmail.pt"
-"""The file in a checkpoint's folder that holds the session's state."""
 PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))
 """The run's metrics in the trainer's log line. Its loggers get all."""
 PRINTERS = (PrinterCallback, ProgressCallback)
@@ -82,6 +81,12 @@ class GradientMailCallback(TrainerCallback):
     _iterators: tuple[object, Iterator[Any]] | None = None
     """The trainer's iterator over this epoch, and the one that is read in its place."""
     _run_epochs: TransformersEpochs | None = None
+    _fractions: TransformersFractions | None = None
+    _checkpoints: Checkpoints | None = None
+    _left_to_us: Saved | None = None
+    """The script's checkpoint, if the callback is to load it in the trainer's place."""
+    _has_result = False
+    """Whether the run is finished, and this node has a checkpoint of its last commit."""
     _own_epoch = 0.0
     """The value of ``state.epoch`` by the trainer's own loop."""
     _has_checked_weights = False
@@ -124,8 +129,19 @@ class GradientMailCallback(TrainerCallback):
 
     # The trainer's events
 
+    def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Ask to see the script's checkpoint before the trainer plans its loop by it."""
+        if (trainer := trainer_in_making(Trainer)) is not None:
+            offer_checkpoints(trainer)
+
+    def _takes_over(self, trainer: Any, choice: Any) -> bool:
+        """Whether the callback will load the checkpoint of the script's ``choice``."""
+        saved = Checkpoints(trainer, self._member).misleading(choice)
+        self._left_to_us = saved or self._left_to_us
+        return saved is not None
+
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Join the run. The trainer has loaded its checkpoint by now."""
+        """Resume, unless the trainer has loaded a checkpoint, and join the run."""
         self._detach()  # an earlier training may have ended by an exception
         trainer, checkpoint = calling_trainer(Trainer)
         if state.is_hyper_param_search:
@@ -133,19 +149,34 @@ class GradientMailCallback(TrainerCallback):
                 "the trials of a hyperparameter search would all train one run; search without "
                 "GradientMailCallback"
             )
-        plan = _plan_of(args, state)
+        checkpoints = Checkpoints(trainer, self._member)
+        loaded = None if checkpoint is None else Path(checkpoint)
+        resumed = checkpoints.resume(loaded, self._left_to_us, self._wrapped)
+        self._left_to_us = None
+        plan = _plan_of(args, state, has_skipped=not checkpoints.is_loaded_here)
         model = trainer.model_wrapped if trainer.is_deepspeed_enabled else trainer.model
         sharing = _sharing(trainer)
-        self._member.join(model, plan, ranks=args.world_size, sharing=sharing, beside=vars(trainer))
+        self._member.join(
+            model,
+            plan,
+            ranks=args.world_size,
+            sharing=sharing,
+            beside=vars(trainer),
+            optimizer=checkpoints.optimizer,
+        )
         self._attach(trainer)
         self._member.scale_rates(trainer.optimizer, self._wrapped)
         self._member.shows_progress = not (args.disable_tqdm or _bars(trainer))  # in a notebook
-        if checkpoint is not None:
+        self._checkpoints = checkpoints
+        if resumed is not None:
             self._saved_at = state.global_step
-            saved = _read(Path(checkpoint, STATE_FILE)) if state.is_world_process_zero else None
-            if broadcast_object_list([saved is not None])[0]:
-                self._member.restore(saved or {})
+            checkpoints.restore_session(resumed)
         self._is_fresh = state.global_step == 0
+        self._has_result = checkpoints.has_result
+        if (position := self._member.position) is not None:
+            checkpoints.begin_saving(int(plan.steps), self._wrapped)
+            if checkpoints.is_loaded_here:  # the node's steps may be more than the run has of them
+                state.max_steps += max(state.global_step - math.floor(position.step), 0)
         self._follow_run(kwargs["train_dataloader"], plan)
 
     def _follow_run(self, loader: Any, plan: Plan) -> None:
@@ -161,6 +192,8 @@ class GradientMailCallback(TrainerCallback):
         epoch_steps = math.ceil(operator.length_hint(loader) / plan.accumulation)
         if is_dealt and epoch_steps and not isinstance(self._feed, StreamFeed):
             self._run_epochs = TransformersEpochs(position, epoch_steps, self._trainer.state)
+        if has_end(session, plan.steps):
+            self._fractions = TransformersFractions(position, int(plan.steps), self._trainer.args)
         owner = _scheduler_owner(self._trainer)
         scheduler = owner.lr_scheduler
         if can_follow(session, scheduler, plan.steps):
@@ -184,6 +217,8 @@ class GradientMailCallback(TrainerCallback):
         self._own_epoch = state.epoch
         if self._run_epochs is not None:
             self._run_epochs.end_step(state, control)
+        if self._fractions is not None:
+            self._fractions.end_step(args, state, control)
         scheduler = _scheduler_owner(self._trainer).lr_scheduler
         if isinstance(scheduler, RunSchedule):
             if was_skipped:
@@ -193,6 +228,7 @@ class GradientMailCallback(TrainerCallback):
             self._member.see_rate(rate_of(self._trainer.optimizer))
         if control.should_training_stop or self._stop_postponed or self._member.stopping:
             self._finish(args, state, control)
+        self._leave_result_alone(control)
         self._move_bar(state, session.progress)
 
     def _move_bar(self, state: Any, progress: float | None) -> None:
@@ -214,6 +250,12 @@ class GradientMailCallback(TrainerCallback):
             if state.global_step == self._saved_at == state.best_global_step:
                 control.should_evaluate = False
                 control.should_save = False  # keep the best checkpoint
+        self._leave_result_alone(control)
+
+    def _leave_result_alone(self, control: Any) -> None:
+        if self._has_result:
+            control.should_evaluate = False
+            control.should_save = False
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Note whose weights are evaluated. After a signal, break the evaluation off."""
@@ -253,7 +295,13 @@ class GradientMailCallback(TrainerCallback):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Detach without writing a commit: the trainer may have loaded its best checkpoint."""
-        self._detach()
+        if self.session is not None:  # the steps of its checkpoint have left it nothing to do
+            tell_of_rest(self.session)
+        try:
+            if self._checkpoints is not None and not self.stop_signal:
+                self._checkpoints.load_best_of_all_nodes()
+        finally:
+            self._detach()
 
     def _finish(self, args: Any, state: Any, control: Any) -> None:
         """Close the session, and ask the trainer to evaluate and save the final commit.
@@ -328,6 +376,8 @@ class GradientMailCallback(TrainerCallback):
         self._feed = None
         self._iterators = None
         self._run_epochs = None
+        self._fractions = None
+        self._checkpoints = None
         self._wrapped.close()
         self._member.abandon()
 
@@ -337,7 +387,16 @@ class GradientMailCallback(TrainerCallback):
             if self._iterators is None or self._iterators[0] is not batches:
                 self._iterators = batches, self._feed.epoch()
             batches = self._iterators[1]
-        return method(batches, *args, **kwargs)
+        try:
+            return method(batches, *args, **kwargs)
+        except BaseException as error:
+            self._abandon(error)
+            raise
+
+    def _abandon(self, error: BaseException) -> None:
+        """Leave the run: the trainer does not notify callbacks of exceptions."""
+        self._member.abandon(error)
+        self._detach()
 
     def _training_step(
         self, method: Method, model: Any, inputs: Any, *args: Any, **kwargs: Any
@@ -351,9 +410,8 @@ class GradientMailCallback(TrainerCallback):
                 self._member.count(inputs, self._feed)
             loss = method(model, inputs, *args, **kwargs)
             self._count_late(inputs)
-        except BaseException as error:  # the trainer does not notify callbacks of exceptions
-            self._member.abandon(error)
-            self._detach()
+        except BaseException as error:
+            self._abandon(error)
             raise
         self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
         return loss
@@ -392,12 +450,11 @@ class GradientMailCallback(TrainerCallback):
             self._may_break_off = False
 
     def _save_checkpoint(self, method: Method, *args: Any, **kwargs: Any) -> Any:
-        """Write the session's state first, so that a complete checkpoint has it."""
+        """Add the callback's files to the checkpoint."""
         trainer = self._trainer
         self._saved_at = trainer.state.global_step
-        state = None if trainer.args.save_only_model else self._member.state()
-        if trainer.is_world_process_zero():
-            _write(Path(trainer.args.output_dir, f"checkpoint-{self._saved_at}", STATE_FILE), state)
+        if self._checkpoints is not None:
+            self._checkpoints.before_saving()
         result = method(*args, **kwargs)
         if trainer.control.should_training_stop and not self.stop_signal:
             # If the session is still open, ``enable_jit_checkpoint`` is saving after SIGTERM.
@@ -406,14 +463,17 @@ class GradientMailCallback(TrainerCallback):
         return result
 
 
-def _plan_of(args: Any, state: Any) -> Plan:
-    """Read the trainer's plan. Its numbers may be NumPy's."""
+def _plan_of(args: Any, state: Any, *, has_skipped: bool) -> Plan:
+    """Read the trainer's plan. Its loop ``has_skipped`` the steps of a checkpoint that it loaded.
+
+    Its numbers may be NumPy's.
+    """
     batch_size = state.train_batch_size if args.auto_find_batch_size else args.train_batch_size
     return Plan(
         steps=int(state.max_steps),
         batch_size=int(batch_size),
         accumulation=int(args.gradient_accumulation_steps),
-        done=state.global_step,
+        done=state.global_step if has_skipped else 0,
     )
 
 
@@ -444,20 +504,23 @@ def _sharing(trainer: Any) -> int:
     return 1 if plugin is None else plugin.tp_size
 
 
-def _write(path: Path, state: Mapping[str, Any] | None) -> None:
-    path.unlink(missing_ok=True)  # an earlier training may have used the folder
-    if state:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        unfinished = path.with_suffix(".tmp")
-        torch.save(state, unfinished)
-        unfinished.replace(path)
+def offer_checkpoints(trainer: Any, prepare: Callable[[], None] = lambda: None) -> None:
+    """Let the trainer's callback see the checkpoint of each ``train``, and take it over if it must.
+
+    ``prepare`` is called first, and may add that callback.
+    """
+    method = trainer.train
+    trainer.train = update_wrapper(partial(_train, trainer, prepare, method), method)
 
 
-def _read(path: Path) -> dict[str, Any] | None:
-    try:
-        return torch.load(path, weights_only=True)
-    except FileNotFoundError:
-        return None
-    except Exception as error:  # a damaged file may raise anything; only uncommitted steps are lost
-        logger.warning("%s cannot be read (%s); training goes on from the commit", path, error)
-        return None
+def _train(
+    trainer: Any, prepare: Callable[[], None], method: Method, /, *args: Any, **kwargs: Any
+) -> Any:
+    prepare()
+    choice = args[0] if args else kwargs.get("resume_from_checkpoint")
+    for callback in trainer.callback_handler.callbacks:
+        if isinstance(callback, GradientMailCallback) and callback._takes_over(trainer, choice):  # noqa: SLF001
+            if args:
+                return method(None, *args[1:], **kwargs)
+            return method(**kwargs | {"resume_from_checkpoint": None})
+    return method(*args, **kwargs)

@@ -13,8 +13,9 @@ from typing import Any, Literal, Self
 
 from gradientmail.launch import VARIABLE
 
-type Stage = Literal["started", "joined", "finished", "preempted"]
-"""Python has started; its trainer joins the run; the training has ended; a signal has ended it."""
+type Stage = Literal["started", "joined", "catches-hangup", "finished", "preempted"]
+"""Python has started; its trainer joins the run; the script has its own handler for SIGHUP; the
+training has ended; a signal has ended it."""
 
 
 @dataclass(frozen=True)

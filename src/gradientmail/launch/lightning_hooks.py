@@ -14,6 +14,7 @@ class LaunchHooks:
     def __init__(self, callback_class: type) -> None:
         self._callback_class = callback_class
         self._added: Any = None
+        self._stop_on: list[int] = []
         self._has_joined = False
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
@@ -21,11 +22,17 @@ class LaunchHooks:
         self._has_joined = False
         if any(isinstance(callback, self._callback_class) for callback in trainer.callbacks):
             return
-        self._added = trainings.make_callback(self._callback_class)
+        self._stop_on = trainings.stop_signals()
+        self._added = trainings.make_callback(self._callback_class, self._stop_on)
         callbacks = list(trainer.callbacks)  # the trainer is iterating over its own list
         callbacks.insert(callbacks.index(self) + 1, self._added)
         trainer.callbacks = callbacks
         self._added.setup(trainer, pl_module, stage)
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        """Refuse a second training before it resumes from the checkpoint of the first."""
+        if self._added is not None and not trainer.fast_dev_run:
+            trainings.refuse_second()
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         """Record that the trainer joins. A ``fast_dev_run`` does not."""
@@ -34,7 +41,7 @@ class LaunchHooks:
         if self._added is None:
             trainings.begin_with_own_callback()
         else:
-            trainings.begin()
+            trainings.begin(self._stop_on)
             self._has_joined = True
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:

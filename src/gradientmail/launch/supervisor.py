@@ -66,7 +66,7 @@ class _Command:
     def _catch_signals(self) -> None:
         reactions = {
             signal.SIGTERM: self._request_stop,
-            signal.SIGHUP: self._request_stop,
+            signal.SIGHUP: self._hang_up,
             signal.SIGINT: self._forward_unless_typed,
             signal.SIGQUIT: self._forward_unless_typed,
             signal.SIGUSR1: self._forward,
@@ -78,6 +78,13 @@ class _Command:
 
     def _request_stop(self, number: int) -> None:
         self._stop_signal = self._stop_signal or number
+
+    def _hang_up(self, number: int) -> None:
+        """A script may give this signal a meaning of its own, such as to requeue its job."""
+        if self._folder.living("catches-hangup"):
+            self._forward(number)
+        else:
+            self._request_stop(number)
 
     def _forward(self, number: int) -> None:
         """Signal the command, or else the trainers that have outlived it."""

@@ -14,27 +14,45 @@ from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
 
 
-def make_callback[T](callback_class: Callable[..., T]) -> T:
-    """Make a framework's ``GradientMailCallback`` as the command line has asked."""
+def make_callback[T](callback_class: Callable[..., T], stop_on: list[int]) -> T:
+    """Make a framework's ``GradientMailCallback`` as the command line has asked.
+
+    The callback keeps the list ``stop_on``, which ``begin`` may still shorten.
+    """
     use_flags()
     arguments = LaunchFolder.inherited().read_arguments()
     customer_key = os.environ.get(KEY_VARIABLE)
     if customer_key:
         arguments["mailbox"] = open_with_key(arguments["mailbox"], customer_key)
-    if threading.current_thread() is threading.main_thread():  # no other can catch signals
-        arguments["stop_on"] = (signal.SIGTERM, signal.SIGHUP)
-    return callback_class(**arguments)
+    return callback_class(**arguments, stop_on=stop_on)
 
 
-def begin() -> None:
-    """Record that a trainer is about to join. Raises ``GradientMailError`` for a later training."""
-    folder = LaunchFolder.inherited()
-    if folder.has_reached("finished"):
+def stop_signals() -> list[int]:
+    """The signals that end a node. Only the main thread can catch any."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return [signal.SIGTERM, signal.SIGHUP] if is_main else []
+
+
+def refuse_second() -> None:
+    """Raise ``GradientMailError`` if the command has ended a training already."""
+    if LaunchFolder.inherited().has_reached("finished"):
         raise GradientMailError(
             "this command begins a second training, whose model would be overwritten by the result "
             "of the first. Start each training with its own gradientmail run and mailbox, or give "
             "each trainer a GradientMailCallback"
         )
+
+
+def begin(stop_on: list[int] | None = None) -> None:
+    """Record that a trainer is about to join. Raises ``GradientMailError`` for a later training.
+
+    If the script or its trainer handles SIGHUP by now, that signal is taken out of ``stop_on``.
+    """
+    refuse_second()
+    folder = LaunchFolder.inherited()
+    if stop_on and signal.SIGHUP in stop_on and callable(signal.getsignal(signal.SIGHUP)):
+        stop_on.remove(signal.SIGHUP)
+        folder.mark("catches-hangup")
     folder.mark("joined")
 
 
@@ -50,10 +68,13 @@ def begin_with_own_callback() -> None:
 def end(stop_signal: int | None) -> None:
     """Record that the trainer has left the run. After a signal, end the process.
 
-    The script knows nothing of the signal, and would evaluate and publish a half-trained model.
+    The script would go on to evaluate and publish a half-trained model. If it has a handler of its
+    own for the signal, that runs first.
     """
     folder = LaunchFolder.inherited()
     if stop_signal:
         folder.mark("preempted")
+        if callable(signal.getsignal(stop_signal)):
+            signal.raise_signal(stop_signal)
         sys.exit(128 + stop_signal)
     folder.mark("finished")

@@ -1,19 +1,37 @@
 """Gives a ``Trainer`` of transformers or TRL its callback. The import hook calls this module."""
 
+from functools import partial
 from typing import Any
 
-from gradientmail.integrations.transformers import GradientMailCallback
+from gradientmail.integrations.callers import trainer_in_making
+from gradientmail.integrations.transformers import GradientMailCallback, Trainer, offer_checkpoints
 from gradientmail.launch import trainings
 
 
 class _AddedCallback(GradientMailCallback):
+    def __init__(self, *, stop_on: list[int], **arguments: Any) -> None:
+        super().__init__(stop_on=stop_on, **arguments)
+        self._stop_on = stop_on
+
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        trainings.begin()
+        trainings.begin(self._stop_on)
         super().on_train_begin(args, state, control, **kwargs)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         super().on_train_end(args, state, control, **kwargs)
         trainings.end(self.stop_signal)
+
+
+def see_new_trainer() -> None:
+    """Let the trainer that is being made get its callback before it loads a checkpoint."""
+    if (trainer := trainer_in_making(Trainer)) is not None:
+        offer_checkpoints(trainer, partial(_add_if_none, trainer))
+
+
+def _add_if_none(trainer: Any) -> None:
+    callbacks = trainer.callback_handler.callbacks
+    if not any(isinstance(callback, GradientMailCallback) for callback in callbacks):
+        add_callback(trainer.callback_handler)
 
 
 def add_callback(callback_handler: Any) -> None:
@@ -24,4 +42,6 @@ def add_callback(callback_handler: Any) -> None:
     if any(isinstance(callback, GradientMailCallback) for callback in callbacks):
         trainings.begin_with_own_callback()
     else:
-        callback_handler.add_callback(trainings.make_callback(_AddedCallback))
+        callback_handler.add_callback(
+            trainings.make_callback(_AddedCallback, trainings.stop_signals())
+        )

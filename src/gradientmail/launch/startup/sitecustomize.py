@@ -1,6 +1,6 @@
 """Runs at the start of every Python below ``gradientmail run``, which puts it on PYTHONPATH.
 
-transformers has no plugins, so one import hook wraps ``CallbackHandler.on_train_begin``. The file
+transformers has no plugins, so one import hook wraps two events of ``CallbackHandler``. The file
 must work in any Python 3, and imports GradientMail only when the process imports a trainer.
 """
 
@@ -32,12 +32,18 @@ class _TrainerFinder:
 class _WrappingLoader(SourceFileLoader):
     def exec_module(self, module: Any) -> None:
         super().exec_module(module)
-        original = module.CallbackHandler.on_train_begin
+        original_init_end = module.CallbackHandler.on_init_end
+        original_train_begin = module.CallbackHandler.on_train_begin
+
+        def on_init_end(self: Any, *args: Any, **kwargs: Any) -> Any:
+            import_module("gradientmail.launch.transformers").see_new_trainer()
+            return original_init_end(self, *args, **kwargs)
 
         def on_train_begin(self: Any, *args: Any, **kwargs: Any) -> Any:
             import_module("gradientmail.launch.transformers").add_callback(self)
-            return original(self, *args, **kwargs)
+            return original_train_begin(self, *args, **kwargs)
 
+        module.CallbackHandler.on_init_end = on_init_end
         module.CallbackHandler.on_train_begin = on_train_begin
 
 

@@ -1,0 +1,118 @@
+"""Gives each node a folder of its own for its checkpoints, also if all nodes name the same one.
+
+The first node of a run keeps the folder that its script names, the *root*. Any other node gets a
+folder inside it. A small file in each folder, the *claim*, names the run and the node. A node
+without a name takes the first folder of such a node that no living process has locked.
+
+All these names begin with an underscore, since transformers leaves those out of its uploads.
+"""
+
+import fcntl
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from gradientmail.integrations.membership import Membership
+
+CLAIM = "_gradientmail-"
+"""A claim's name is this, and the run's id."""
+INNER = "_node-"
+
+type AskFirstRank = Callable[[Callable[[], Any]], Any]
+"""Calls a function on the trainer's first rank, and returns its result on all ranks."""
+
+
+class NodeFolders:
+    """The folders of one node during one training. All its ranks make the same calls."""
+
+    def __init__(self, member: Membership, ask: AskFirstRank) -> None:
+        self._member = member
+        self._ask = ask
+        self._run: str | None = None
+        self._own: dict[Path, Path] = {}
+        """The node's folder for each root."""
+        self._locks = ExitStack()
+
+    @property
+    def run(self) -> str | None:
+        """The run's id; None while the mailbox holds no run."""
+        self._run = self._run or self._ask(self._member.find_run)
+        return self._run
+
+    def is_run(self, run: str) -> bool:
+        """Whether this is the id that ``run`` has returned. The ranks do not meet."""
+        return run == self._run
+
+    def claim_before_joining(self, root: Path, earlier: Sequence[Path] = ()) -> Path | None:
+        """The node's folder; None if no node of the run has used ``root`` yet.
+
+        A script that names a new root at each start gets its folder in an ``earlier`` one back.
+        """
+        is_used = self._ask(lambda: any(any(place.glob(f"{CLAIM}*")) for place in (root, *earlier)))
+        if root not in self._own and is_used and self.run:
+            found = self._ask(partial(self._find, earlier))
+            if found is not None:
+                self._own[root] = found
+            elif self._ask(self._claim_in(root).exists):
+                self.claim(root)
+        return self._own.get(root)
+
+    def claim(self, root: Path) -> Path:
+        """The node's folder. The run must exist."""
+        if root not in self._own and self.run:
+            self._own[root] = self._ask(lambda: next(filter(self._take, self._candidates(root))))
+        return self._own.get(root, root)
+
+    def claimed_at(self, folder: Path) -> float:
+        """When the node has first claimed ``folder``, by the clock of that file system."""
+        return self._claim_in(folder).stat().st_mtime
+
+    def of_all_nodes(self, root: Path) -> list[Path]:
+        """The folders that the run's nodes have claimed in ``root``. The ranks do not meet."""
+        folders = root, *sorted(root.glob(f"{INNER}*"))
+        return [folder for folder in folders if self._claim_in(folder).exists()]
+
+    def release(self) -> None:
+        """Let the next node without a name have the folders of this one, if it has none."""
+        self._locks.close()
+
+    def _claim_in(self, folder: Path) -> Path:
+        return folder / f"{CLAIM}{self._run}"
+
+    def _find(self, roots: Sequence[Path]) -> Path | None:
+        claimed = (folder for root in roots for folder in self.of_all_nodes(root))
+        return next(filter(self._take, claimed), None)
+
+    def _candidates(self, root: Path) -> Iterator[Path]:
+        yield root
+        if self._member.name:
+            yield root / f"{INNER}{self._member.name}"
+        for number in itertools.count(2):
+            yield root / f"{INNER}{number}"
+
+    def _take(self, folder: Path) -> bool:
+        """Claim ``folder`` if it is free. True if it is this node's."""
+        claim = self._claim_in(folder)
+        line = f"{self._member.name}\n"  # without its end, another node is still writing it
+        folder.mkdir(parents=True, exist_ok=True)
+        with suppress(FileExistsError), claim.open("x") as file:
+            file.write(line)
+        return claim.read_text() == line and (bool(self._member.name) or self._lock(claim))
+
+    def _lock(self, claim: Path) -> bool:
+        """False if another process has the lock. A file system without locks refuses nobody."""
+        with suppress(OSError):
+            try:
+                file = self._locks.enter_context(claim.open("r+"))
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except (BlockingIOError, PermissionError):  # POSIX allows either
+                return False
+        return True
+
+
+def inner_name(folder: Path) -> str:
+    """What tells a node's ``folder`` from those of the other nodes; empty for a root."""
+    return folder.name if folder.name.startswith(INNER) else ""

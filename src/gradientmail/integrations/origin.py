@@ -1,0 +1,50 @@
+"""What a callback notes in each checkpoint, so that a later training knows what it may take."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any, Self
+
+from gradientmail.data.contents import digest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Origin:
+    """The training that has saved a checkpoint. Only runs with a length note it."""
+
+    run: str
+    """The run's id. A fork has another."""
+    folder: str
+    """The ``inner_name`` of the node's folder."""
+    optimizer: str
+    """The result of ``optimizer_digest`` before the training."""
+    ranks: int
+    step_samples: int
+    """The examples in one step of all ranks."""
+    planned_steps: float
+    commit: int | None = None
+    """The round that the checkpoint holds, if the node had left the run by then."""
+
+    @classmethod
+    def read(cls, stored: object) -> Self | None:
+        """None unless ``stored`` has all fields. A later version may store more."""
+        names = [field.name for field in fields(cls)]
+        if not isinstance(stored, Mapping) or not stored.keys() >= set(names):
+            return None
+        return cls(**{name: stored[name] for name in names})
+
+
+def optimizer_digest(optimizers: list[Any]) -> str:
+    """Names the numbers that a script has given its optimizers, whatever a scheduler has done.
+
+    A checkpoint holds such numbers too, and loading it would undo the user's change of a rate.
+    """
+    settings: list[object] = []
+    for optimizer in optimizers:
+        defaults = getattr(optimizer, "defaults", {})
+        settings.append(
+            sorted(item for item in defaults.items() if type(item[1]) in (float, tuple))
+        )
+        for group in optimizer.param_groups:
+            rate = group.get("initial_lr", group.get("lr"))
+            settings.append([float(rate or 0), float(group.get("weight_decay") or 0)])
+    return digest(settings)

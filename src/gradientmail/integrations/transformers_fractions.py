@@ -1,0 +1,42 @@
+"""Lets the intervals that transformers' ``Trainer`` has as fractions, like 0.1, follow the run."""
+
+import math
+from typing import Any
+
+from gradientmail.integrations.position import DIGITS, RunPosition
+
+FLAGS = {"logging": "should_log", "eval": "should_evaluate", "save": "should_save"}
+"""For each kind of interval, the field of ``TrainerControl`` that says that it is over."""
+
+
+class TransformersFractions:
+    """Ends such an interval where one machine would, if it had done all the run's work."""
+
+    def __init__(self, position: RunPosition, planned_steps: int, args: Any) -> None:
+        self._position = position
+        self._planned_steps = planned_steps
+        self._intervals = {
+            kind: math.ceil(planned_steps * fraction)
+            for kind in FLAGS
+            if getattr(args, f"{kind}_strategy") == "steps"
+            and 0 < (fraction := getattr(args, f"{kind}_steps")) < 1
+        }
+        self._step = self._run_step()
+
+    def end_step(self, args: Any, state: Any, control: Any) -> None:
+        """Correct what the trainer has decided by its own steps, unless the training ends."""
+        before = self._step
+        self._step = self._run_step()
+        if control.should_training_stop:
+            return
+        for kind, interval in self._intervals.items():
+            is_delayed = kind == "eval" and state.global_step < (args.eval_delay or 0)
+            if self._step // interval > before // interval and not is_delayed:
+                setattr(control, FLAGS[kind], True)
+            elif state.global_step % getattr(state, f"{kind}_steps") == 0:
+                setattr(control, FLAGS[kind], False)
+
+    def _run_step(self) -> int:
+        """The last interval ends only with the training, so that it evaluates the commit."""
+        step = int(round(self._position.progress * self._planned_steps, DIGITS))
+        return min(step, self._planned_steps - 1)

@@ -1,0 +1,305 @@
+"""A trainer that is started again: after a preemption, after the run's end, and in a fork."""
+
+import json
+import signal
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import lightning as L
+import pytest
+import torch
+import transformers as hf
+from peft import LoraConfig, get_peft_model
+from tests.integrations import kit, test_plain_script, test_transformers
+from tests.integrations.kit import RUN
+from tests.integrations.test_plain_script import (
+    EVERY_STEP,
+    EXAMPLES,
+    Script,
+    both,
+    lightning,
+    node,
+    progress,
+    three_nodes,  # noqa: F401 - a fixture
+    transformers,
+)
+from tests.integrations.test_run import each_trainer, launch  # noqa: F401 - a fixture
+from tests.session.ranks.launch import on_ranks
+
+import gradientmail as gm
+from gradientmail.commands import main
+from gradientmail.integrations.transformers import GradientMailCallback
+
+
+class WithAdam(Script):
+    """Notes how many steps its optimizer had made before each."""
+
+    rate = 0.01
+
+    def __init__(self, **options):
+        super().__init__(**{"total_samples": "trainer", "algorithm": EVERY_STEP} | options)
+        self.adam_steps = []
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.parameters(), self.rate)
+        steps = self.trainer.estimated_stepping_batches
+        linear = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
+        return [optimizer], [{"scheduler": linear, "interval": "step"}]
+
+    def on_before_optimizer_step(self, optimizer):
+        super().on_before_optimizer_step(optimizer)
+        self.adam_steps.append(int(optimizer.state.get(self.weight, {}).get("step", 0)))
+
+
+def at_rate(rate, train, **arguments):
+    script = WithAdam()
+    script.rate = rate
+    return train(script, **arguments | ({"learning_rate": rate} if train is transformers else {}))
+
+
+def newest_checkpoint():
+    found = [*Path().rglob("*.ckpt"), *Path().glob("out/checkpoint-*")]
+    return str(max(found, key=lambda path: path.stat().st_mtime_ns))
+
+
+def fork(total):
+    Path(RUN).rename("parent")
+    assert main(["fork", "parent", RUN, "--set", f"total_samples={total}"]) == 0
+
+
+# The same line resumes
+
+
+@both
+def test_the_same_line_goes_on_with_the_optimizer_of_the_newest_checkpoint(train):
+    plain = train(Script())
+    first = train(WithAdam(dies_at=24))
+    second = train(WithAdam())
+    assert second.adam_steps == list(range(24, 36))
+    assert first.rates + second.rates == plain.rates
+    assert first.examples() + second.examples() == plain.examples()
+
+
+@both
+def test_a_checkpoint_does_not_undo_a_change_of_the_rate(train):
+    train(WithAdam(dies_at=24))
+    second = at_rate(0.003, train)
+    assert (second.adam_steps[0], second.rates[0]) == (0, 0.001)
+
+
+@both
+def test_a_checkpoint_of_another_run_is_not_resumed(train):
+    train(WithAdam(dies_at=24))
+    Path(RUN).rename("other")
+    train(WithAdam(dies_at=2))
+    assert train(WithAdam()).adam_steps == list(range(34))
+
+
+@both
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_a_node_with_a_larger_batch_finishes_the_run(train, is_chosen):
+    first = train(WithAdam(dies_at=24))
+    second = train(WithAdam(), size=8, resume=newest_checkpoint() if is_chosen else None)
+    assert second.adam_steps == [24, 25, 26]
+    assert second.rates == pytest.approx([0.01 * left / 9 for left in (3, 2, 1)], abs=1e-8)
+    assert first.examples() + second.examples() == Counter(3 * list(range(EXAMPLES)))
+    assert progress() == 1
+
+
+def test_lightning_finishes_the_run_with_a_larger_batch_from_inside_its_last_epoch():
+    def saver():
+        return L.pytorch.callbacks.ModelCheckpoint(every_n_train_steps=4)
+
+    lightning(WithAdam(dies_at=28), saver())
+    assert lightning(WithAdam(), saver(), size=8).adam_steps == [28, 29]
+    assert progress() == 1
+
+
+def test_lightning_keeps_its_best_file_although_each_start_has_a_new_version_of_the_logs():
+    def fit(script):
+        saver = L.pytorch.callbacks.ModelCheckpoint(monitor="held_out", save_last=True)
+        lightning(script, saver, logger=L.pytorch.loggers.CSVLogger("./logs"))
+        return Path(saver.best_model_path)
+
+    best = fit(WithAdam(dies_at=24))
+    assert fit(second := WithAdam()) == best
+    assert second.adam_steps[0] in (12, 24)  # Lightning 2.6 saves the last file only with a best
+    assert {path.name for path in Path().rglob("*.ckpt")} == {best.name, "last.ckpt"}
+
+
+def test_early_stopping_keeps_its_patience_over_a_restart():
+    def stopping(script):
+        patience = hf.EarlyStoppingCallback(3)
+        return transformers(script, patience, load_best_model_at_end=True, num_train_epochs=6)
+
+    stopping(node(dies_at=40))
+    assert stopping(node()).evaluations[0] == 8
+    assert progress() < 0.7
+
+
+def test_adapters_go_on_from_the_commit_and_not_from_an_older_checkpoint():
+    def train(*callbacks):
+        adapted = get_peft_model(kit.language_model(), LoraConfig(task_type="CAUSAL_LM"))
+        ours = GradientMailCallback(RUN, total_samples="trainer", algorithm=EVERY_STEP)
+        return test_transformers.trained(ours, *callbacks, model=adapted, save_steps=2)
+
+    with pytest.raises(ZeroDivisionError):
+        train(test_transformers.at("on_step_begin", 3, test_transformers.fail))
+    expected = get_peft_model(kit.language_model(), LoraConfig(task_type="CAUSAL_LM"))
+    gm.align(expected, RUN)
+    began = []
+
+    class Beginning(hf.TrainerCallback):
+        def on_step_begin(self, args, state, control, model, **_):
+            began.append((state.global_step, kit.same(kit.weights(model), kit.weights(expected))))
+
+    train(Beginning())
+    assert began == [(2, True), (3, False), (4, False)]
+
+
+def test_a_node_that_finds_another_nodes_checkpoint_in_the_folder_takes_its_own():
+    transformers(WithAdam(learner_id="a", dies_at=12))
+    transformers(WithAdam(learner_id="b", dies_at=4), save_strategy="steps", save_steps=4)
+    second = transformers(WithAdam(learner_id="b"), resume=True)
+    assert second.adam_steps[0] == 4
+    assert [path.name for path in Path("out").glob("checkpoint-*")] == ["checkpoint-12"]
+
+
+def resuming_ranks(folder):
+    [[evaluations]] = [test_plain_script.late_ranks(folder, [(transformers, "trainer", {})])]
+    return evaluations
+
+
+def test_the_ranks_of_a_node_resume_together(tmp_path, monkeypatch):
+    (tmp_path / "0").mkdir()
+    monkeypatch.chdir(tmp_path / "0")
+    transformers(node(dies_at=24))
+    assert on_ranks(2, resuming_ranks, tmp_path) == [[12], [12]]
+    assert json.loads(Path("out/checkpoint-36/gradientmail.json").read_text())["ranks"] == 2
+
+
+# A finished run
+
+
+def files_of_the_run():
+    return {
+        path for path in Path(RUN).rglob("*") if "catalog" in path.parts or "jobs" in path.parts
+    }
+
+
+@both
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_the_same_job_gets_the_result_and_changes_no_checkpoint(train, is_chosen):
+    first = train(node())
+    second = train(node(), resume=newest_checkpoint() if is_chosen else None)
+    assert torch.equal(second.weight, first.weight)
+    assert second.checkpoints == []
+
+
+@both
+@pytest.mark.parametrize("difference", ["steps", "data", "rate"])
+def test_another_job_is_refused_and_leaves_no_trace(train, difference, monkeypatch):
+    train(WithAdam())
+    before = files_of_the_run(), newest_checkpoint()
+    if difference == "data":
+        rows = [{"labels": -number} for number in range(EXAMPLES)]
+        monkeypatch.setattr(test_plain_script, "table", lambda count: rows[:count])
+    with pytest.raises(gm.RunConfigMismatch, match=r"new address.*gradientmail fork"):
+        at_rate(
+            0.02 if difference == "rate" else 0.01,
+            train,
+            **{"max_steps": 20} if difference == "steps" else {},
+        )
+    assert (files_of_the_run(), newest_checkpoint()) == before
+    assert main(["status", RUN]) == 0
+
+
+def test_without_logging_a_warning_names_the_library():
+    code = "import logging, gradientmail; logging.getLogger('gradientmail').warning('%d%%', 5)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stderr == "gradientmail: 5%\n"
+
+
+# Continuing
+
+
+@both
+def test_a_fork_reads_appended_examples_first(train, monkeypatch):
+    one_epoch = {"max_epochs" if train is lightning else "num_train_epochs": 1}
+    train(node(), **one_epoch)
+    fork(EXAMPLES + 10)
+    monkeypatch.setattr(test_plain_script, "EXAMPLES", EXAMPLES + 10)
+    nodes = [train(node(), max_steps=2), train(node(), **one_epoch)]
+    assert nodes[0].examples() + nodes[1].examples() == Counter(range(EXAMPLES, EXAMPLES + 10))
+    assert main(["status", RUN]) == 0
+
+
+@both
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_a_fork_with_more_epochs_goes_on_in_the_longer_schedule(train, is_chosen):
+    five_epochs = {"max_epochs" if train is lightning else "num_train_epochs": 5}
+    train(node())
+    checkpoint = newest_checkpoint() if is_chosen else None
+    fork(5 * EXAMPLES)
+    longer = train(node(), resume=checkpoint, **five_epochs)
+    assert longer.rates == train(Script(), **five_epochs).rates[36:]
+    assert main(["status", RUN]) == 0
+
+
+# Fractions
+
+
+FRACTIONS = {
+    "eval_strategy": "steps",
+    "save_strategy": "steps",
+    "eval_steps": 0.25,
+    "save_steps": 0.25,
+}
+
+
+def test_one_node_evaluates_and_saves_at_the_fractions_of_the_plain_script():
+    assert (
+        transformers(node(), **FRACTIONS).timeline()
+        == transformers(Script(), **FRACTIONS).timeline()
+    )
+
+
+@pytest.mark.usefixtures("three_nodes")
+def test_one_of_three_nodes_evaluates_and_saves_after_each_fraction_of_the_run():
+    third = transformers(node(), **FRACTIONS)
+    assert third.evaluations == third.checkpoints == [3, 6, 9, 12]
+
+
+# Signals, and ends before the run's
+
+
+@each_trainer
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGTERM])
+def test_a_handler_of_the_script_gets_its_signal(train, number, launch, steps):  # noqa: F811
+    def signal_in_third_step(*_):
+        if len(steps) == 2:
+            signal.raise_signal(number)
+
+    launch()
+    model = kit.language_model()
+    model.register_forward_hook(signal_in_third_step)
+    handled = []
+    earlier = signal.signal(number, lambda *_: handled.append(len(steps)))
+    try:
+        train(model)
+    except SystemExit as ending:
+        handled.append(ending.code)
+    finally:
+        signal.signal(number, earlier)
+    assert handled == ([2] if number == signal.SIGHUP else [3, 143])
+
+
+@both
+def test_a_node_that_ends_just_before_the_run_says_so_and_goes_on_when_started_again(train, caplog):
+    train(node(total_samples=3 * EXAMPLES + 4))
+    assert "94% of the run" in caplog.text
+    caplog.clear()
+    assert len(train(node(total_samples=3 * EXAMPLES + 4)).batches) == 2
+    assert "of the run" not in caplog.text
