@@ -64,7 +64,7 @@ def main() -> int:
 
 
 class Node(GradientMailCallback):
-    """The callback. It also evaluates after each tenth of the run, however many nodes share it."""
+    """The callback. It also notes whether the run had ended before this node came."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         super().__init__(
@@ -73,22 +73,11 @@ class Node(GradientMailCallback):
             learner_id=options.name,
             stop_on=(signal.SIGTERM, signal.SIGHUP),
         )
-        self.evaluates_by_tenths = not options.eval_every
 
     def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
-        """Join the run, and note how far it is."""
+        """Join the run, and note whether it is finished."""
         super().on_train_begin(*args, **kwargs)
         self.came_too_late = self.session.progress == 1
-        self.tenths_done = int(10 * (self.session.progress or 0))
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Count the step, and ask for an evaluation if the run has passed another tenth."""
-        super().on_step_end(args, state, control, **kwargs)
-        if self.evaluates_by_tenths and self.session is not None:
-            tenths = int(10 * (self.session.progress or 0))
-            if tenths > self.tenths_done:
-                self.tenths_done = tenths
-                control.should_evaluate = True
 
 
 def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> SFTTrainer:
@@ -112,7 +101,7 @@ def new_trainer(options: argparse.Namespace, callback: GradientMailCallback) -> 
         fp16=precision == torch.float16,  # with a scaler
         use_cpu=device == "cpu",
         eval_strategy="steps",
-        eval_steps=options.eval_every or sys.maxsize,  # without the flag, Node says when
+        eval_steps=options.eval_every or 0.1,  # after each tenth of the run
         eval_on_start=True,  # after a call of evaluate(), train() may not use DDP
         logging_steps=10,
         save_strategy="no",  # the mailbox holds the model, and the schedule follows the run
