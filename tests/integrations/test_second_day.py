@@ -139,6 +139,31 @@ def test_early_stopping_keeps_its_patience_over_a_restart():
     assert progress() < 0.7
 
 
+@both
+def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train):
+    def stopping(script):
+        if train is lightning:
+            return train(script, L.pytorch.callbacks.EarlyStopping("held_out", patience=1))
+        return train(script, hf.EarlyStoppingCallback(1), load_best_model_at_end=True)
+
+    first = stopping(node())
+    assert progress() < 0.7
+    assert main(["status", RUN]) == 0
+    second = stopping(node())
+    assert second.rates == []
+    assert torch.equal(second.weight, first.weight)
+
+
+def test_a_run_that_a_time_limit_has_stopped_goes_on():
+    def stop(trainer, *_):
+        trainer.should_stop = trainer.global_step == 12
+
+    lightning(node(), L.pytorch.callbacks.LambdaCallback(on_train_batch_end=stop))
+    assert main(["status", RUN]) == 0
+    assert len(lightning(node()).rates) == 24
+    assert progress() == 1
+
+
 def test_adapters_go_on_from_the_commit_and_not_from_an_older_checkpoint():
     def train(*callbacks):
         adapted = get_peft_model(kit.language_model(), LoraConfig(task_type="CAUSAL_LM"))

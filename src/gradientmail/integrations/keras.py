@@ -32,7 +32,8 @@ from gradientmail.events.reporting import logger
 from gradientmail.integrations import length
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.checks import count_of
-from gradientmail.session.session import Session
+from gradientmail.session.session import Session, member_of
+from gradientmail.syncer.last_round import EarlyStop
 
 __all__ = ["GradientMailCallback"]
 
@@ -374,6 +375,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         epoch = self._epoch
         if session is None or not (is_last or session.stopping):
             return
+        if self.model.stop_training and not session.stopping:  # another callback has stopped it
+            member_of(session).stop_early(EarlyStop.ASKED)
         self.model.stop_training = True
         if session.stop_signal:  # the checkpoint comes first
             return

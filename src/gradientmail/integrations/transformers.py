@@ -19,7 +19,13 @@ from gradientmail.errors import MissingExtra
 
 try:
     import torch
-    from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback
+    from transformers import (
+        EarlyStoppingCallback,
+        PrinterCallback,
+        ProgressCallback,
+        Trainer,
+        TrainerCallback,
+    )
 except ModuleNotFoundError as error:
     # A dependency of these may have another name in the package index than its module has.
     _module = (error.name or "").partition(".")[0]
@@ -338,7 +344,13 @@ class GradientMailCallback(TrainerCallback):
             optimizer.eval()
         state = self._trainer.state
         is_asked = self._stop_postponed or self._trainer.control.should_training_stop
-        self._member.close(stopped_early=is_asked and state.global_step < state.max_steps)
+        has_converged = any(
+            isinstance(callback, EarlyStoppingCallback)
+            and callback.early_stopping_patience_counter >= max(callback.early_stopping_patience, 1)
+            for callback in self._trainer.callback_handler.callbacks
+        )
+        stopped_early = is_asked and state.global_step < state.max_steps
+        self._member.close(stopped_early=stopped_early, has_converged=has_converged)
 
     # The trainer's methods
 
