@@ -145,7 +145,7 @@ def node(**options):
 
 def progress():
     with gm.Session(Script(), RUN, callbacks=()) as session:
-        return session.progress
+        return min(session.samples_seen / session.algorithm.total_samples, 1)
 
 
 # One node
@@ -199,7 +199,8 @@ def test_a_node_that_stops_early_advises_no_restart(train):
         train(script, pl.EarlyStopping("held_out", patience=1))
     else:
         train(script, hf.EarlyStoppingCallback(1), load_best_model_at_end=True)
-    assert 0.6 < kit.of_kind(events, gm.events.Closed)[0].progress < 0.7
+    assert 0.6 < progress() < 0.7
+    assert kit.of_kind(events, gm.events.Closed)[0].reason == "finished"
     assert not kit.of_kind(events, gm.events.RunUnfinished)
 
 

@@ -18,7 +18,7 @@ from tests.integrations.test_plain_script import (
     EVERY_STEP,
     EXAMPLES,
     Script,
-    both,
+    in_both_trainers,
     lightning,
     node,
     progress,
@@ -72,7 +72,7 @@ def fork(total):
 # The same line resumes
 
 
-@both
+@in_both_trainers
 def test_the_same_line_goes_on_with_the_optimizer_of_the_newest_checkpoint(train):
     plain = train(Script())
     first = train(WithAdam(dies_at=24))
@@ -82,14 +82,14 @@ def test_the_same_line_goes_on_with_the_optimizer_of_the_newest_checkpoint(train
     assert first.examples() + second.examples() == plain.examples()
 
 
-@both
+@in_both_trainers
 def test_a_checkpoint_does_not_undo_a_change_of_the_rate(train):
     train(WithAdam(dies_at=24))
     second = at_rate(0.003, train)
     assert (second.adam_steps[0], second.rates[0]) == (0, 0.001)
 
 
-@both
+@in_both_trainers
 def test_a_checkpoint_of_another_run_is_not_resumed(train):
     train(WithAdam(dies_at=24))
     Path(RUN).rename("other")
@@ -97,7 +97,7 @@ def test_a_checkpoint_of_another_run_is_not_resumed(train):
     assert train(WithAdam()).adam_steps == list(range(34))
 
 
-@both
+@in_both_trainers
 @pytest.mark.parametrize("is_chosen", [False, True])
 def test_a_node_with_a_larger_batch_finishes_the_run(train, is_chosen):
     first = train(WithAdam(dies_at=24))
@@ -139,7 +139,7 @@ def test_early_stopping_keeps_its_patience_over_a_restart():
     assert progress() < 0.7
 
 
-@both
+@in_both_trainers
 def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train):
     def stopping(script):
         if train is lightning:
@@ -214,7 +214,7 @@ def files_of_the_run():
     }
 
 
-@both
+@in_both_trainers
 @pytest.mark.parametrize("is_chosen", [False, True])
 def test_the_same_job_gets_the_result_and_changes_no_checkpoint(train, is_chosen):
     first = train(node())
@@ -223,7 +223,7 @@ def test_the_same_job_gets_the_result_and_changes_no_checkpoint(train, is_chosen
     assert second.checkpoints == []
 
 
-@both
+@in_both_trainers
 @pytest.mark.parametrize("difference", ["steps", "data", "rate"])
 def test_another_job_is_refused_and_leaves_no_trace(train, difference, monkeypatch):
     train(WithAdam())
@@ -250,7 +250,7 @@ def test_without_logging_a_warning_names_the_library():
 # Continuing
 
 
-@both
+@in_both_trainers
 def test_a_fork_reads_appended_examples_first(train, monkeypatch):
     one_epoch = {"max_epochs" if train is lightning else "num_train_epochs": 1}
     train(node(), **one_epoch)
@@ -261,7 +261,7 @@ def test_a_fork_reads_appended_examples_first(train, monkeypatch):
     assert main(["status", RUN]) == 0
 
 
-@both
+@in_both_trainers
 @pytest.mark.parametrize("is_chosen", [False, True])
 def test_a_fork_with_more_epochs_goes_on_in_the_longer_schedule(train, is_chosen):
     five_epochs = {"max_epochs" if train is lightning else "num_train_epochs": 5}
@@ -321,7 +321,7 @@ def test_a_handler_of_the_script_gets_its_signal(train, number, launch, steps): 
     assert handled == ([2] if number == signal.SIGHUP else [3, 143])
 
 
-@both
+@in_both_trainers
 def test_a_node_that_ends_just_before_the_run_says_so_and_goes_on_when_started_again(train, caplog):
     train(node(total_samples=3 * EXAMPLES + 4))
     assert "94% of the run" in caplog.text

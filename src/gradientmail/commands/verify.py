@@ -60,7 +60,7 @@ REMEDIES = {
     "bases": _FOREIGN,
     "commits": _FOREIGN,
     "theta": _FOREIGN,
-    "end": "a node of version 0.6.0 or older has trained on: upgrade it, and export the model again",
+    "end": "a node of version 0.6.0 or older has trained on: upgrade it, and export again",
     "leftovers": "look for TaskFailed events of the task 'sweep' at the nodes: can they delete?",
     "leases": "look for TaskFailed events of the task 'lease' at the nodes: can they delete?",
 }

@@ -308,7 +308,8 @@ class Session:
     def progress(self) -> float | None:
         """The share of the run's ``total_samples`` that is done, 0 to 1; None without that option.
 
-        A learning rate that follows it is right for a node that joins late, too.
+        A learning rate that follows it is right for a node that joins late, too. It is 1 in a run
+        that was ended early.
         """
         return self._member.outlook.progress
 
