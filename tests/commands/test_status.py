@@ -69,8 +69,17 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop(x) for x in ("passed_stop", "progress", "seconds_left")] == [None] * 3
     assert len(status.pop("kept_rounds")) == len(status["kept"])
     assert status.pop("data_differences") == []
+    assert status.pop("is_cut_short") is False
     times = {"created_at", "committed_at", "joined_at"}
-    assert status.keys() == {"options", "created_by", "learners", "kept", "evaluations", *times}
+    assert status.keys() == {
+        "options",
+        "created_by",
+        "learners",
+        "kept",
+        "evaluations",
+        "best",
+        *times,
+    }
     text = cli("status run").out
     assert all(x in text for x in ("sync_every=20, delta_dtype='F16'", "360 rounds", "loss 2.615"))
 

@@ -18,13 +18,6 @@ def calling_trainer(kind: type) -> tuple[Any, str | None]:
     )
 
 
-def trainer_in_making(kind: type) -> Any:
-    """The trainer of transformers whose constructor calls ``on_init_end``; None without one."""
-    frames = traceback.walk_stack(inspect.currentframe())
-    owners = (frame.f_locals.get("self") for frame, _ in frames)
-    return next((owner for owner in owners if isinstance(owner, kind)), None)
-
-
 def is_handling_signal() -> bool:
     """Whether an installed signal handler is among the callers, as in Lightning on Slurm."""
     installed = filter(callable, map(signal.getsignal, signal.valid_signals()))

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextlib import ExitStack
 from copy import deepcopy
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +40,7 @@ class Checkpoints:
         """Each scheduler, with its state and its optimizer's rates before any checkpoint."""
         self.optimizer = ""
         """The digest of the optimizers as the script has made them."""
-        self.is_loaded_here = False
+        self._is_loaded_here = False
         """Whether the callback has chosen the checkpoint, and not the script."""
         for saver in internals.savers(trainer):
             self._find_folder(saver, module)
@@ -83,7 +83,7 @@ class Checkpoints:
             self._fresh.append((config.scheduler, config.scheduler.state_dict(), rates))
         has_choice = trainer.ckpt_path is not None and not self._has_that_of_another_node()
         if self._own and not has_choice and trainer.global_step == 0:
-            self.is_loaded_here = any(map(self._load, self._ask(self._newest_first)))
+            self._is_loaded_here = any(map(self._load, self._ask(self._newest_first)))
 
     def _has_that_of_another_node(self) -> bool:
         origin = self._resumed
@@ -119,6 +119,10 @@ class Checkpoints:
         internals.restore_from(self._trainer, checkpoint)
         return True
 
+    def has_stale_state(self) -> bool:
+        """After joining, whether commits have replaced the steps of the callback's own choice."""
+        return self._is_loaded_here and not self._member.is_current(self._resumed)
+
     def begin_saving(self, plan: Plan) -> None:
         """After joining a run with a length, fit the trainer to ``plan`` and to its folders."""
         trainer = self._trainer
@@ -141,7 +145,7 @@ class Checkpoints:
             internals.forget_batches(trainer)
         if has_other_steps or resumed.planned_steps != plan.steps or not self._has_counters:
             self._rewind_schedules(plan)
-        if self._is_of_this_run(resumed) and self._member.is_result(resumed.commit):
+        if self._is_of_this_run(resumed) and self._member.is_result(resumed):
             self._save_nothing()
 
     def _rewind_schedules(self, plan: Plan) -> None:
@@ -168,7 +172,7 @@ class Checkpoints:
     def note_origin(self, checkpoint: dict[str, Any]) -> None:
         """Add the origin to a checkpoint that is being saved."""
         if self._origin is not None:
-            checkpoint[ORIGIN] = asdict(replace(self._origin, commit=self._member.held_commit))
+            checkpoint[ORIGIN] = asdict(self._member.stamped(self._origin))
 
     def close(self) -> None:
         """End the ``fit``. The savers keep the node's folders, since their best files are there."""

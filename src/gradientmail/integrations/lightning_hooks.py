@@ -222,8 +222,8 @@ class LightningHooks:
         self._member.shows_progress = trainer.progress_bar_callback is not None
         state = self._state
         self._state = dict[str, Any]()
-        if state:
-            self._member.restore(state, is_chosen=not (checkpoints and checkpoints.is_loaded_here))
+        if state and not (checkpoints and checkpoints.has_stale_state()):
+            self._member.restore(state)
         if checkpoints is not None and self._member.position is not None:
             checkpoints.begin_saving(plan)
         _put_timer_first_if_needed(trainer)

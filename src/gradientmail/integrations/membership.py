@@ -6,6 +6,7 @@ import threading
 import weakref
 from collections.abc import Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
@@ -17,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gradientmail.data.feed import Feed
-from gradientmail.events import CheckpointOutdated, Event, RunUnfinished, log_events
+from gradientmail.events import Event, RunUnfinished, log_events
 from gradientmail.events.metrics import ROUND, metrics_of
 from gradientmail.events.reporting import Announcer, checked, logger
 from gradientmail.integrations.advice import Advice
@@ -30,6 +31,7 @@ from gradientmail.integrations.length import (
     warn_if_short,
     with_total,
 )
+from gradientmail.integrations.origin import Origin
 from gradientmail.integrations.position import RunPosition
 from gradientmail.integrations.rates import scale_rates
 from gradientmail.integrations.run_ids import run_id_in
@@ -93,8 +95,6 @@ class Membership:
     _is_stopped_early = False
     _has_told_of_rest = False
     """Whether the closing session has said that the run is unfinished."""
-    _has_chosen_state = True
-    """Whether the script has chosen the checkpoint that is being restored."""
 
     def __init__(
         self,
@@ -157,15 +157,20 @@ class Membership:
         store = None if self.session is None else member_of(self.session).store
         return run_id_in(self._mailbox if store is None else store)
 
-    @property
-    def held_commit(self) -> int | None:
-        """The round that ``close`` has left in the model; None while the node trains."""
-        return None if self.session is not None else self._closed_at
+    def stamped(self, origin: Origin) -> Origin:
+        """``origin``, with the round that the model holds now."""
+        held = self._closed_at if self.session is None else self.session.rounds_seen
+        return replace(origin, round=held, is_commit=self._closed_at is not None)
 
-    def is_result(self, commit: int | None) -> bool:
-        """Whether the run is finished, and ``commit`` is its last round."""
+    def is_current(self, origin: Origin | None) -> bool:
+        """Whether the run has had no commit since that checkpoint of it."""
         session = self.session
-        return session is not None and session.progress == 1 and commit == session.rounds_seen
+        return session is not None and origin is not None and origin.round == session.rounds_seen
+
+    def is_result(self, origin: Origin) -> bool:
+        """Whether the run is finished, and that checkpoint of it holds its last commit."""
+        is_finished = self.session is not None and self.session.progress == 1
+        return is_finished and origin.is_commit and self.is_current(origin)
 
     def shield_workers(self) -> None:
         """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""
@@ -268,12 +273,8 @@ class Membership:
         if last is not None and last.place == self.place:
             last.abandon()
 
-    def restore(self, state: Mapping[str, Any], *, is_chosen: bool = True) -> None:
-        """Load a saved state. If it is unusable or from another run, warn and keep the commit.
-
-        An old state draws a warning only if it ``is_chosen`` by the script, which may want it back.
-        """
-        self._has_chosen_state = is_chosen
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load a saved state. If it is unusable or from another run, warn and keep the commit."""
         try:
             if self.session is not None:
                 self.session.load_state_dict(state)
@@ -426,10 +427,8 @@ class Membership:
         return metrics
 
     def _pass_on(self, announce: Announcer, event: Event) -> None:
-        """Give an event to the user's callbacks, except advice that does not apply."""
-        is_wanted_stop = self._is_stopped_early and isinstance(event, RunUnfinished)
-        is_own_choice = not self._has_chosen_state and isinstance(event, CheckpointOutdated)
-        if not (is_wanted_stop or is_own_choice):
+        """Give an event to the user's callbacks, except advice to restart after a wanted stop."""
+        if not (self._is_stopped_early and isinstance(event, RunUnfinished)):
             announce(event)
 
     def _note(self, event: Event) -> None:

@@ -21,8 +21,10 @@ class Origin:
     step_samples: int
     """The examples in one step of all ranks."""
     planned_steps: float
-    commit: int | None = None
-    """The round that the checkpoint holds, if the node had left the run by then."""
+    round: int | None = None
+    """The newest round that the model held; None if the node had left without waiting."""
+    is_commit: bool = False
+    """Whether the node had left the run, so that the model was just that round's commit."""
 
     @classmethod
     def read(cls, stored: object) -> Self | None:

@@ -11,7 +11,7 @@ import operator
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
-from functools import partial, update_wrapper
+from functools import cache, partial, update_wrapper, wraps
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +36,7 @@ from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.loaders import checked_deal
 from gradientmail.data.streams import StreamFeed
 from gradientmail.events.metrics import PREFIX
-from gradientmail.integrations.callers import calling_trainer, trainer_in_making
+from gradientmail.integrations.callers import calling_trainer
 from gradientmail.integrations.counting import Count
 from gradientmail.integrations.length import TotalSamples, has_end
 from gradientmail.integrations.membership import Membership, Plan, tell_of_rest
@@ -109,6 +109,7 @@ class GradientMailCallback(TrainerCallback):
     ) -> None:
         self._member = Membership(mailbox, count, total_samples, options)
         self._deal = checked_deal(deal)
+        offer_checkpoints()
         self._trainer: Any = None
         self._wrapped = ExitStack()
         """Takes back what a training has changed in the trainer."""
@@ -134,11 +135,6 @@ class GradientMailCallback(TrainerCallback):
         return self._member.stop_signal
 
     # The trainer's events
-
-    def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Ask to see the script's checkpoint before the trainer plans its loop by it."""
-        if (trainer := trainer_in_making(Trainer)) is not None:
-            offer_checkpoints(trainer)
 
     def _takes_over(self, trainer: Any, choice: Any) -> bool:
         """Whether the callback will load the checkpoint of the script's ``choice``."""
@@ -516,23 +512,24 @@ def _sharing(trainer: Any) -> int:
     return 1 if plugin is None else plugin.tp_size
 
 
-def offer_checkpoints(trainer: Any, prepare: Callable[[], None] = lambda: None) -> None:
-    """Let the trainer's callback see the checkpoint of each ``train``, and take it over if it must.
+@cache
+def offer_checkpoints() -> None:
+    """Wrap ``Trainer.train``, so that a callback may take over the checkpoint that it gets.
 
-    ``prepare`` is called first, and may add that callback.
+    The trainer plans its loop by that checkpoint before any event. One without our callback is
+    not affected.
     """
-    method = trainer.train
-    trainer.train = update_wrapper(partial(_train, trainer, prepare, method), method)
+    method = Trainer.train
 
+    @wraps(method)
+    def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        choice = args[0] if args else kwargs.get("resume_from_checkpoint")
+        callbacks = trainer.callback_handler.callbacks
+        ours = (callback for callback in callbacks if isinstance(callback, GradientMailCallback))
+        if not any(callback._takes_over(trainer, choice) for callback in ours):  # noqa: SLF001
+            return method(trainer, *args, **kwargs)
+        if args:
+            return method(trainer, None, *args[1:], **kwargs)
+        return method(trainer, **kwargs | {"resume_from_checkpoint": None})
 
-def _train(
-    trainer: Any, prepare: Callable[[], None], method: Method, /, *args: Any, **kwargs: Any
-) -> Any:
-    prepare()
-    choice = args[0] if args else kwargs.get("resume_from_checkpoint")
-    for callback in trainer.callback_handler.callbacks:
-        if isinstance(callback, GradientMailCallback) and callback._takes_over(trainer, choice):  # noqa: SLF001
-            if args:
-                return method(None, *args[1:], **kwargs)
-            return method(**kwargs | {"resume_from_checkpoint": None})
-    return method(*args, **kwargs)
+    Trainer.train = train

@@ -8,7 +8,7 @@ checkpoint itself, into a trainer that begins at its first epoch, and the run de
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -78,7 +78,7 @@ class Checkpoints:
         if saved is None:
             return None
         has_other_steps = saved.origin.step_samples != self._step_samples()
-        return saved if has_other_steps or saved.origin.commit is not None else None
+        return saved if has_other_steps or saved.origin.is_commit else None
 
     def resume(self, loaded: Path | None, left_to_us: Saved | None, undo: ExitStack) -> Path | None:
         """Before joining, load what the trainer has not ``loaded``. Return the checkpoint in use.
@@ -127,7 +127,7 @@ class Checkpoints:
     @property
     def has_result(self) -> bool:
         """Whether the node has resumed from a checkpoint of the finished run's last commit."""
-        return self._resumed is not None and self._member.is_result(self._resumed.origin.commit)
+        return self._resumed is not None and self._member.is_result(self._resumed.origin)
 
     def before_saving(self) -> None:
         """Write the callback's files first, so that a complete checkpoint has them."""
@@ -144,18 +144,21 @@ class Checkpoints:
             torch.save(state, unfinished)
             unfinished.replace(path / STATE_FILE)
         if self._origin is not None:
-            origin = replace(self._origin, commit=self._member.held_commit)
+            origin = self._member.stamped(self._origin)
             (path / ORIGIN_FILE).write_text(json.dumps(asdict(origin)))
 
     def restore_session(self, path: Path) -> None:
         """After joining, load the session's state from the checkpoint, if it has one."""
+        origin = None if self._resumed is None else self._resumed.origin
+        if self.is_loaded_here and not self._member.is_current(origin):
+            return  # newer commits have replaced its steps
         is_first = self._trainer.is_world_process_zero()
         state = _session_state(path / STATE_FILE) if is_first else None
         if self._ask(lambda: state is not None):
             state = dict(state or {})
             if self.is_loaded_here:  # data that is not dealt begins again, so in another order
                 state.pop("seed", None)
-            self._member.restore(state, is_chosen=not self.is_loaded_here)
+            self._member.restore(state)
 
     def load_best_of_all_nodes(self) -> None:
         """Nodes that share a folder save their model to the same place, so all need the best."""

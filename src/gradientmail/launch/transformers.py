@@ -1,9 +1,8 @@
 """Gives a ``Trainer`` of transformers or TRL its callback. The import hook calls this module."""
 
-from functools import partial
+from functools import cache, wraps
 from typing import Any
 
-from gradientmail.integrations.callers import trainer_in_making
 from gradientmail.integrations.transformers import GradientMailCallback, Trainer, offer_checkpoints
 from gradientmail.launch import trainings
 
@@ -22,16 +21,20 @@ class _AddedCallback(GradientMailCallback):
         trainings.end(self.stop_signal)
 
 
-def see_new_trainer() -> None:
-    """Let the trainer that is being made get its callback before it loads a checkpoint."""
-    if (trainer := trainer_in_making(Trainer)) is not None:
-        offer_checkpoints(trainer, partial(_add_if_none, trainer))
+@cache
+def add_callback_early() -> None:
+    """Wrap ``Trainer.train``, so that a trainer has its callback before its checkpoint."""
+    offer_checkpoints()
+    method = Trainer.train
 
+    @wraps(method)
+    def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        callbacks = trainer.callback_handler.callbacks
+        if not any(isinstance(callback, GradientMailCallback) for callback in callbacks):
+            add_callback(trainer.callback_handler)
+        return method(trainer, *args, **kwargs)
 
-def _add_if_none(trainer: Any) -> None:
-    callbacks = trainer.callback_handler.callbacks
-    if not any(isinstance(callback, GradientMailCallback) for callback in callbacks):
-        add_callback(trainer.callback_handler)
+    Trainer.train = train
 
 
 def add_callback(callback_handler: Any) -> None:

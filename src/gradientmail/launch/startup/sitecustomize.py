@@ -36,7 +36,7 @@ class _WrappingLoader(SourceFileLoader):
         original_train_begin = module.CallbackHandler.on_train_begin
 
         def on_init_end(self: Any, *args: Any, **kwargs: Any) -> Any:
-            import_module("gradientmail.launch.transformers").see_new_trainer()
+            import_module("gradientmail.launch.transformers").add_callback_early()
             return original_init_end(self, *args, **kwargs)
 
         def on_train_begin(self: Any, *args: Any, **kwargs: Any) -> Any:

@@ -3,7 +3,7 @@
 import signal
 import sys
 
-from tests.commands.test_run import RUN, started
+from tests.launch.test_run import RUN, started
 
 
 def test_a_handled_hangup_ends_nothing_and_sigterm_still_does(tmp_path):
