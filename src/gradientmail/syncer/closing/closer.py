@@ -61,7 +61,8 @@ class Closer:
         return self._term.claim if self._term else None
 
     def release(self) -> None:
-        """Release all payloads."""
+        """Release all payloads, also those of a round that an abrupt end has left unfinished."""
+        self._term = None
         self._parts.outer_state.clear()
 
     async def run(self) -> None:

@@ -72,19 +72,22 @@ class OuterStateCache:
     def clear(self) -> None:
         """Release everything."""
         self._outers.clear()
+        self._loading = None
         self._ready = None
         self._context.memory.trim()
 
     @asynccontextmanager
     async def loading(self, round_number: int) -> AsyncGenerator[None]:
         """Load the state for a round in the background, until the block ends."""
-        self._loading = asyncio.ensure_future(self._load(round_number))
+        loading = asyncio.ensure_future(self._load(round_number))
+        self._loading = loading
         try:
             yield
         finally:
-            self._loading.cancel()
-            await asyncio.gather(self._loading, return_exceptions=True)
-            self._loading = None  # its error refers to frames that hold deltas
+            self._loading = None
+            loading.cancel()
+            await asyncio.gather(loading, return_exceptions=True)
+            del loading  # break the cycle from its error to this frame
 
     async def is_loaded(self) -> bool:
         """Wait for the state. False if the round is committed, so that it may have been swept."""
