@@ -328,3 +328,85 @@ def test_a_node_that_ends_just_before_the_run_says_so_and_goes_on_when_started_a
     caplog.clear()
     assert len(train(node(total_samples=3 * EXAMPLES + 4)).batches) == 2
     assert "of the run" not in caplog.text
+
+
+# What a restart must not take over, or lose
+
+
+@in_both_trainers
+def test_a_finished_run_leaves_checkpoints_alone_that_name_no_origin(train):
+    """As those of version 0.6.0 do."""
+
+    def job():
+        if train is lightning:
+            saver = L.pytorch.callbacks.ModelCheckpoint("out", save_weights_only=True)
+            return train(node(), saver)
+        return train(node(), save_total_limit=2, load_best_model_at_end=True)
+
+    def files():
+        return {path: path.read_bytes() for path in Path("out").rglob("*") if path.is_file()}
+
+    job()
+    for path in [*Path("out").rglob("gradientmail.json"), *Path("out").glob("_gradientmail*")]:
+        path.unlink()
+    before = files()
+    job()
+    after = {path: data for path, data in files().items() if not path.name.startswith("_")}
+    assert after == before
+
+
+def test_lightning_keeps_its_best_file_of_weights_only_over_a_restart():
+    class Worsening(WithAdam):
+        def validation_step(self, batch):
+            self.log("held_out", -self.weight[0], batch_size=1)
+
+    def fit(script):
+        options = {"save_weights_only": True, "enable_version_counter": False}
+        lightning(script, L.pytorch.callbacks.ModelCheckpoint("out", "best", "held_out", **options))
+        return Path("out/best.ckpt").read_bytes()
+
+    assert fit(Worsening(dies_at=14)) == fit(Worsening())
+
+
+def test_a_script_that_resumes_after_a_time_limit_reads_undealt_data_on():
+    class Rows(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter(test_plain_script.table(100))
+
+    class TimeLimit(hf.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop |= state.global_step == 4
+
+    def job(resume):
+        script = node(deal=False)
+        ours = GradientMailCallback(RUN, **script.options)
+        options = {"max_steps": 8, "save_steps": 4, "per_device_train_batch_size": 1}
+        trainer = test_transformers.trainer_with(
+            TimeLimit(), ours, model=script, data=Rows(), **options
+        )
+        trainer.train(resume)
+        return script.batches
+
+    assert job(None) + job(True) == [[row] for row in range(8)]
+
+
+def test_a_checkpoint_of_another_kind_of_optimizer_is_not_loaded():
+    class WithAdamax(WithAdam):
+        def configure_optimizers(self):
+            optimizer = torch.optim.Adamax(self.parameters(), self.rate)
+            return {"optimizer": optimizer}
+
+    lightning(WithAdam(dies_at=24))
+    assert lightning(WithAdamax()).adam_steps == list(range(12))
+
+
+def test_another_schedule_is_another_job():
+    transformers(node())
+    with pytest.raises(gm.RunConfigMismatch, match="another job"):
+        transformers(node(), warmup_steps=5)
+
+
+def test_a_second_fit_in_one_run_makes_all_its_epochs():
+    lightning(node(total_samples=3 * EXAMPLES), max_epochs=1)
+    second = lightning(node(total_samples=3 * EXAMPLES), max_epochs=2)
+    assert len(second.rates) == 24

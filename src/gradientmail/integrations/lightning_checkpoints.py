@@ -4,15 +4,18 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from copy import deepcopy
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from gradientmail.events.reporting import logger
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations.length import has_end
 from gradientmail.integrations.membership import Membership, Plan
 from gradientmail.integrations.node_folders import NodeFolders, inner_name
-from gradientmail.integrations.origin import Origin, optimizer_digest
+from gradientmail.integrations.origin import Origin, optimizer_digest, state_digest
 
 ORIGIN = "gradientmail"
 """The entry of a checkpoint that holds its ``Origin``."""
@@ -38,7 +41,9 @@ class Checkpoints:
         """Whether the trainer's loop goes on from a checkpoint."""
         self._fresh: list[tuple[Any, dict[str, Any], list[dict[str, Any]]]] = []
         """Each scheduler, with its state and its optimizer's rates before any checkpoint."""
-        self.optimizer = ""
+        self.job = ""
+        """The digest of the optimizers' settings."""
+        self._optimizer = ""
         """The digest of the optimizers as the script has made them."""
         self._is_loaded_here = False
         """Whether the callback has chosen the checkpoint, and not the script."""
@@ -74,7 +79,8 @@ class Checkpoints:
         It also replaces another node's, which the script has merely found in a shared folder.
         """
         trainer = self._trainer
-        self.optimizer = optimizer_digest(trainer.optimizers)
+        self.job = optimizer_digest(trainer.optimizers)
+        self._optimizer = state_digest(trainer.optimizers)
         for config in trainer.lr_scheduler_configs:
             groups = config.scheduler.optimizer.param_groups
             rates = [
@@ -84,6 +90,31 @@ class Checkpoints:
         has_choice = trainer.ckpt_path is not None and not self._has_that_of_another_node()
         if self._own and not has_choice and trainer.global_step == 0:
             self._is_loaded_here = any(map(self._load, self._ask(self._newest_first)))
+        self._restore_savers()
+
+    def _restore_savers(self) -> None:
+        """A file of weights alone lacks the best score, so a saver would overwrite that file."""
+        if self._own:
+            states = self._ask(partial(_read_states, self._folders.notes_in(self._own[0])))
+            for saver, _ in self._roots:
+                if saver.save_weights_only and saver.state_key in states:
+                    saver.load_state_dict(states[saver.state_key])
+
+    def _note_savers(self) -> None:
+        """After each checkpoint, store the state of the savers of weights alone."""
+        trainer = self._trainer
+        savers = [saver for saver, _ in self._roots if saver.save_weights_only]
+        save = trainer.save_checkpoint
+
+        def save_and_note(*args: Any, **kwargs: Any) -> None:
+            save(*args, **kwargs)
+            if trainer.is_global_zero:
+                states = {saver.state_key: saver.state_dict() for saver in savers}
+                _write_states(self._folders.notes_in(self._own[0]), states)
+
+        if savers:
+            trainer.save_checkpoint = save_and_note
+            self._undo.callback(delattr, trainer, "save_checkpoint")
 
     def _has_that_of_another_node(self) -> bool:
         origin = self._resumed
@@ -113,8 +144,10 @@ class Checkpoints:
         origin = Origin.read(checkpoint.get(ORIGIN))
         if origin is None or not self._is_of_this_run(origin):
             return False
-        if origin.optimizer != self.optimizer:
+        if origin.optimizer != self._optimizer:
             checkpoint.update(optimizer_states=[], lr_schedulers=[])
+        if checkpoint["global_step"] >= origin.planned_steps:  # that ``fit`` has ended
+            checkpoint.pop("loops", None)
         checkpoint["callbacks"].pop("Timer", None)  # ``max_time`` holds for each start
         internals.restore_from(self._trainer, checkpoint)
         return True
@@ -132,13 +165,17 @@ class Checkpoints:
         self._origin = Origin(
             run=self._folders.run or "",
             folder=inner_name(self._own[0]) if self._own else "",
-            optimizer=self.optimizer,
+            optimizer=self._optimizer,
             ranks=trainer.world_size,
             step_samples=plan.batch_size * plan.accumulation * trainer.world_size,
             planned_steps=plan.steps,
         )
+        self._note_savers()
         resumed = self._resumed
         if resumed is None:
+            # A file that names no origin may be the run's best.
+            if self._member.is_finished and self._ask(self._has_files):
+                self._save_nothing()
             return
         has_other_steps = resumed.step_samples != self._origin.step_samples
         if has_other_steps and self._has_counters:
@@ -147,6 +184,10 @@ class Checkpoints:
             self._rewind_schedules(plan)
         if self._is_of_this_run(resumed) and self._member.is_result(resumed):
             self._save_nothing()
+
+    def _has_files(self) -> bool:
+        pairs = zip(self._roots, self._own, strict=True)
+        return any(any(folder.glob(f"*{saver.FILE_EXTENSION}")) for (saver, _), folder in pairs)
 
     def _rewind_schedules(self, plan: Plan) -> None:
         """The saved ones count other steps. The script's own will catch up with the run."""
@@ -184,3 +225,13 @@ class Checkpoints:
     def _ask(self, question: Callable[[], Any]) -> Any:
         answer = question() if self._trainer.is_global_zero else None
         return self._trainer.strategy.broadcast(answer)
+
+
+def _read_states(path: Path) -> dict[str, Any]:
+    return torch.load(path, map_location="cpu", weights_only=True) if path.exists() else {}
+
+
+def _write_states(path: Path, states: dict[str, Any]) -> None:
+    unfinished = path.with_suffix(".tmp")
+    torch.save(states, unfinished)
+    unfinished.replace(path)

@@ -210,7 +210,7 @@ class LightningHooks:
         plan = lightning_run.plan_of(trainer)
         beside = {"": pl_module}
         checkpoints = self._checkpoints
-        optimizer = "" if checkpoints is None else checkpoints.optimizer
+        optimizer = "" if checkpoints is None else checkpoints.job
         self._member.join(
             model,
             plan,

@@ -167,10 +167,14 @@ class Membership:
         session = self.session
         return session is not None and origin is not None and origin.round == session.rounds_seen
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the open session's run is finished."""
+        return self.session is not None and self.session.progress == 1
+
     def is_result(self, origin: Origin) -> bool:
         """Whether the run is finished, and that checkpoint of it holds its last commit."""
-        is_finished = self.session is not None and self.session.progress == 1
-        return is_finished and origin.is_commit and self.is_current(origin)
+        return self.is_finished and origin.is_commit and self.is_current(origin)
 
     def shield_workers(self) -> None:
         """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""

@@ -9,6 +9,7 @@ All these names begin with an underscore, since transformers leaves those out of
 
 import fcntl
 import itertools
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -35,6 +36,7 @@ class NodeFolders:
         self._own: dict[Path, Path] = {}
         """The node's folder for each root."""
         self._locks = ExitStack()
+        weakref.finalize(self, self._locks.close)  # the training may end by an exception
 
     @property
     def run(self) -> str | None:
@@ -69,6 +71,10 @@ class NodeFolders:
     def claimed_at(self, folder: Path) -> float:
         """When the node has first claimed ``folder``, by the clock of that file system."""
         return self._claim_in(folder).stat().st_mtime
+
+    def notes_in(self, folder: Path) -> Path:
+        """A file for what the node must know after a restart, and its checkpoints lack."""
+        return folder / f"{CLAIM}{self._run}.notes"
 
     def of_all_nodes(self, root: Path) -> list[Path]:
         """The folders that the run's nodes have claimed in ``root``. The ranks do not meet."""

@@ -5,6 +5,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Self
 
 from gradientmail.data.contents import digest
+from gradientmail.integrations.rates import innermost
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -16,7 +17,7 @@ class Origin:
     folder: str
     """The ``inner_name`` of the node's folder."""
     optimizer: str
-    """The result of ``optimizer_digest`` before the training."""
+    """The result of ``state_digest`` before the training."""
     ranks: int
     step_samples: int
     """The examples in one step of all ranks."""
@@ -36,12 +37,13 @@ class Origin:
 
 
 def optimizer_digest(optimizers: list[Any]) -> str:
-    """Names the numbers that a script has given its optimizers, whatever a scheduler has done.
+    """Names the optimizers, and the numbers that a script has given them before any scheduler.
 
     A checkpoint holds such numbers too, and loading it would undo the user's change of a rate.
     """
     settings: list[object] = []
-    for optimizer in optimizers:
+    for optimizer in map(innermost, optimizers):
+        settings.append(type(optimizer).__name__)
         defaults = getattr(optimizer, "defaults", {})
         settings.append(
             sorted(item for item in defaults.items() if type(item[1]) in (float, tuple))
@@ -50,3 +52,9 @@ def optimizer_digest(optimizers: list[Any]) -> str:
             rate = group.get("initial_lr", group.get("lr"))
             settings.append([float(rate or 0), float(group.get("weight_decay") or 0)])
     return digest(settings)
+
+
+def state_digest(optimizers: list[Any]) -> str:
+    """Like ``optimizer_digest``, but also equal only if a saved state has the right size."""
+    sizes = [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
+    return digest([optimizer_digest(optimizers), sizes])

@@ -16,11 +16,16 @@ from gradientmail.algorithm.rate_factor import shortened
 type Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
-def scale_rates(optimizer: Any, factor: Callable[[], float], undo: ExitStack) -> None:
-    """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes."""
-    # Accelerate and DeepSpeed wrap the optimizer that does the work, and call no hooks themselves.
+def innermost(optimizer: Any) -> Any:
+    """The optimizer that does the work. Accelerate and DeepSpeed wrap it."""
     while (inner := getattr(optimizer, "optimizer", optimizer)) is not optimizer:
         optimizer = inner
+    return optimizer
+
+
+def scale_rates(optimizer: Any, factor: Callable[[], float], undo: ExitStack) -> None:
+    """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes."""
+    optimizer = innermost(optimizer)  # the wrappers call no hooks
     scaling = _Scaling(optimizer, factor)
     undo.callback(scaling.restore)  # a step may have raised
     with suppress(AttributeError):  # a wrapper that skips ``Optimizer.__init__`` has no hooks

@@ -164,7 +164,7 @@ class GradientMailCallback(TrainerCallback):
             ranks=args.world_size,
             sharing=sharing,
             beside=vars(trainer),
-            optimizer=checkpoints.optimizer,
+            optimizer=checkpoints.job,
         )
         self._attach(trainer)
         self._member.scale_rates(trainer.optimizer, self._wrapped)

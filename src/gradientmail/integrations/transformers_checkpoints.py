@@ -19,10 +19,11 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint
 
+from gradientmail.data.contents import digest
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.membership import Membership
 from gradientmail.integrations.node_folders import NodeFolders, inner_name
-from gradientmail.integrations.origin import Origin, optimizer_digest
+from gradientmail.integrations.origin import Origin, optimizer_digest, state_digest
 
 STATE_FILE = "gradientmail.pt"
 """The file in a checkpoint's folder that holds the session's state."""
@@ -63,8 +64,10 @@ class Checkpoints:
         self._origin: Origin | None = None
         self._saves = trainer.args.save_strategy != "no"
         self._resumed: Saved | None = None
-        self.optimizer = ""
+        self._optimizer = ""
         """The digest of the optimizer as the script has made it."""
+        self.job = ""
+        """The digest of the optimizer's and the schedule's settings."""
         self.is_loaded_here = False
         """Whether the callback has loaded a checkpoint, and not the trainer."""
 
@@ -78,7 +81,8 @@ class Checkpoints:
         if saved is None:
             return None
         has_other_steps = saved.origin.step_samples != self._step_samples()
-        return saved if has_other_steps or saved.origin.is_commit else None
+        is_at_limit = saved.state["global_step"] >= saved.origin.planned_steps
+        return saved if has_other_steps or is_at_limit else None
 
     def resume(self, loaded: Path | None, left_to_us: Saved | None, undo: ExitStack) -> Path | None:
         """Before joining, load what the trainer has not ``loaded``. Return the checkpoint in use.
@@ -87,7 +91,10 @@ class Checkpoints:
         in a shared folder, it is this node's newest one.
         """
         undo.callback(self._folders.release)
-        self.optimizer = optimizer_digest([self._trainer.optimizer])
+        args = self._trainer.args
+        schedule = [str(args.lr_scheduler_type), args.warmup_steps, vars(args).get("warmup_ratio")]
+        self.job = digest([optimizer_digest([self._trainer.optimizer]), schedule])
+        self._optimizer = state_digest([self._trainer.optimizer])
         if self._saves:
             self._folder = self._folders.claim_before_joining(self._root)
         chosen = left_to_us or (None if loaded is None else self._of_this_run(loaded))
@@ -118,7 +125,7 @@ class Checkpoints:
         self._origin = Origin(
             run=self._folders.run or "",
             folder=inner_name(self._folder),
-            optimizer=self.optimizer,
+            optimizer=self._optimizer,
             ranks=args.world_size,
             step_samples=self._step_samples(),
             planned_steps=planned_steps,
@@ -126,8 +133,14 @@ class Checkpoints:
 
     @property
     def has_result(self) -> bool:
-        """Whether the node has resumed from a checkpoint of the finished run's last commit."""
-        return self._resumed is not None and self._member.is_result(self._resumed.origin)
+        """Whether the run is finished, and a new checkpoint would add nothing or displace one.
+
+        A checkpoint that names no origin may be the run's best, and the trainer would delete it.
+        """
+        if self._resumed is not None:
+            return self._member.is_result(self._resumed.origin)
+        folder = self._folder or self._root
+        return self._member.is_finished and self._ask(lambda: any(folder.glob("checkpoint-*")))
 
     def before_saving(self) -> None:
         """Write the callback's files first, so that a complete checkpoint has them."""
@@ -231,7 +244,7 @@ class Checkpoints:
             trainer.args.world_size,
             self._step_samples(),
         )
-        is_same = origin.optimizer == self.optimizer and (is_alike or not is_sharded)
+        is_same = origin.optimizer == self._optimizer and (is_alike or not is_sharded)
         return is_same and not trainer.args.save_only_model
 
 

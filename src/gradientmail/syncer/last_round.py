@@ -43,7 +43,7 @@ async def await_last_round(context: Context) -> None:
     while not ending.is_over:
         if ending.shut_round is None or ending.shut_round < watch.next_round:
             await ending.shut()
-        elif watch.roster.others:  # a round has an open gate, and its closer lives
+        elif watch.roster.others or watch.roster.merger_beats():  # one may commit the open round
             await context.clock.sleep(watch.poll)
         else:
             return
