@@ -150,7 +150,7 @@ def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train):
     assert progress() < 0.7
     assert main(["status", RUN]) == 0
     second = stopping(node())
-    assert second.rates == []
+    assert len(second.rates) == 1  # the step that it discards
     assert torch.equal(second.weight, first.weight)
 
 

@@ -18,6 +18,7 @@ from typing import Any
 from gradientmail.errors import MissingExtra
 
 try:
+    import accelerate.utils  # noqa: F401 - the checkpoints need it
     import torch
     from transformers import (
         EarlyStoppingCallback,
