@@ -1,6 +1,6 @@
 """Fine-tuning: how much sooner nodes that share an epoch's steps are than one machine.
 
-    uv run --group trainers --with bitsandbytes benchmarks/pretrained.py    90 minutes of a core
+    uv run --group trainers --with bitsandbytes benchmarks/pretrained.py    over an hour of a core
     uv run --group trainers benchmarks/pretrained.py --jobs lora --rates usual --seeds 0
     uv run --group trainers benchmarks/pretrained.py --jobs lora --merge spectral --rate-factor 1
 
