@@ -533,4 +533,4 @@ def offer_checkpoints() -> None:
             return method(trainer, None, *args[1:], **kwargs)
         return method(trainer, **kwargs | {"resume_from_checkpoint": None})
 
-    Trainer.train = train
+    Trainer.train = train  # type: ignore[method-assign, bad-assignment]

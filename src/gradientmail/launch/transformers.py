@@ -34,7 +34,7 @@ def add_callback_early() -> None:
             add_callback(trainer.callback_handler)
         return method(trainer, *args, **kwargs)
 
-    Trainer.train = train
+    Trainer.train = train  # type: ignore[method-assign, bad-assignment]
 
 
 def add_callback(callback_handler: Any) -> None:
