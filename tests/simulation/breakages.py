@@ -27,6 +27,7 @@ from gradientmail.learner.handoff import Outgoing
 from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import Run
+from gradientmail.session.lifecycle import Lifecycle
 from gradientmail.syncer import deltas
 from gradientmail.syncer import round as round_module
 from gradientmail.syncer.closing import collecting, election, sweeping
@@ -39,9 +40,8 @@ from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.retention import Retention
 from gradientmail.syncer.watch import roster
-from gradientmail.syncer.watch.ending import Ending
 from gradientmail.syncer.watch.roster import Roster
-from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike
+from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike, ending_plan
 from gradientmail.testing.simulated import Connection
 from gradientmail.verification.reading import memory
 
@@ -348,6 +348,8 @@ def measures_from_its_own_parameters(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def publishes_nan(monkeypatch: pytest.MonkeyPatch) -> None:
     class Blind:
+        sqrt = math.sqrt
+
         @staticmethod
         def isfinite(value: float) -> bool:
             del value
@@ -415,13 +417,8 @@ def names_another_hash(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payload_cache, "sha256_hex", hashed)
 
 
-def ignores_the_gate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Exchange, "is_shut", _nothing)
-    monkeypatch.setattr(Ending, "shut", _give_up)
-
-
-async def _give_up(ending: Ending) -> None:
-    ending.shut_round = ending._progress.next_round
+def leaves_before_the_last_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Lifecycle, "_await_last_round", _nothing)
 
 
 def sweeps_the_best_state(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -469,15 +466,9 @@ LONG = Plan(
     lease_timeout=120.0,
 )
 GONE = plan(replace(TWO, quorum_size=3), 3, at(12.0, "crash", 2, 1.0, again=False), seconds=200.0)
-AWAY_AT_THE_END = Plan(
-    DiLoCo(200, 2, total_samples=8000, flush_on_close=True),
-    (NodePlan("n0", step_seconds=0.1), NodePlan("n1", step_seconds=0.1)),
-    (at(35.0, "pause", 1, 100.0),),
-    seconds=40.0,
-)
 
 BREAKAGES = [
-    Breakage("commits after the end", ignores_the_gate, "end", AWAY_AT_THE_END),
+    Breakage("leaves before the end", leaves_before_the_last_round, "end", ending_plan(3)),
     Breakage("sweeps the best state", sweeps_the_best_state, "deletes", plan(evaluate_every=1)),
     Breakage("commits without put-if-absent", commits_over_a_record, "told", RACE),
     Breakage("sweeps one round too early", sweeps_a_round_early, "deletes", TAKEOVER),
