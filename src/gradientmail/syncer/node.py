@@ -12,7 +12,7 @@ from typing import override
 
 from gradientmail.algorithm.commit_storage import ThinStorage
 from gradientmail.backend.base import Parameters
-from gradientmail.clock import Signal
+from gradientmail.clock import Flag, Signal
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Joined, MailboxCaution, TaskFailed
 from gradientmail.events.reporting import called, in_words
@@ -73,7 +73,10 @@ class Node:
         )
         context.announce(joined)
         presence.tasks.start_endless(self.watch.run(context.failures))
-        self._closing = presence.tasks.start_finite(self.closer.run())
+        self._closer_ended = Flag()
+        """In place of the closer's task, whose frames hold buffers once it is cancelled."""
+        closing = presence.tasks.start_finite(self.closer.run())
+        closing.add_done_callback(lambda _: self._closer_ended.set())
         if isinstance(presence.mailbox, Cautious):
             self.advise(partial(self._tell_cautions, presence.mailbox))
 
@@ -115,7 +118,7 @@ class Node:
 
         async def work() -> None:
             self.presence.stop_closing.set()
-            await asyncio.wait([self._closing])
+            await self._closer_ended.wait()
             try:
                 await self.presence.give_up_lease()
                 if early_stop is not None:
