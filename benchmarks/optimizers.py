@@ -1,6 +1,6 @@
 """Pretraining on many nodes: what they gain with AdamW and with Muon as the inner optimizer.
 
-    uv run benchmarks/optimizers.py    about 20 minutes of a core for each seed
+    uv run benchmarks/optimizers.py    10 minutes of a core with --steps 200 --seeds 0
 
 The model, the optimizers and the schedule are those of ``examples/pretrain.py --tiny``, with one
 batch in a step. The nodes run the library itself, with no options, in virtual time on a quick link.
