@@ -127,6 +127,10 @@ def is_key(key: str) -> bool:
         return False
 
 
+class Throttled(MailboxUnavailable):
+    """The store asks for fewer requests, as with the status 429 or 503."""
+
+
 class Unreadable(MailboxUnavailable):
     """The store has tried to read an object, and failed. That may be damage or an outage."""
 
