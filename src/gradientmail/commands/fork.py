@@ -172,7 +172,7 @@ async def _copy(
 
 
 async def _copy_finished(source: Exchange, target: Exchange, number: int) -> None:
-    """Mark the units of shared queues that the commits up to round ``number`` hold."""
+    """Mark the units of shared queues that the samples of round ``number`` count."""
     is_newest = await source.readable_round(number + 1) is None
 
     async def copy(key: str) -> None:

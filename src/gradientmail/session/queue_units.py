@@ -40,6 +40,7 @@ class PendingUnits:
         self._handoff = life.handoff
         self._counts = life.handoff.counts
         self._notify = notify
+        self._joined_at = life.handoff.rounds_seen
         self._prefix = layout.notes_prefix(node.settings.learner, node.token)
         self._last_steps: dict[Marker, int] = {}
         """For each unit, the last step that may train on it."""
@@ -141,19 +142,30 @@ class PendingUnits:
                 if marker not in self._last_steps:
                     self._note_read(marker, self._counts.step, ahead)
 
+    def _round_counting(self, step: int) -> int:
+        """The first round whose ``samples`` count this node's ``step``.
+
+        A fork counts on from its round's samples. If it read that step's unit again, it would reach
+        its length before the last units.
+        """
+        for record in self._handoff.records:
+            part = record.part_of(self._settings.learner)
+            if part and record.round > self._joined_at and part.local_step >= step:
+                return record.round
+        return self._handoff.rounds_seen
+
     async def _settle(self) -> None:
         """Mark units as finished or free, then delete the markers and notes that have served."""
         async with self._lock:
             committed_step = self._counts.committed()
-            round_number = self._handoff.rounds_seen
             read = self._last_steps
             dropped = set(filter(self._is_dropped, read))
             done = {marker for marker, last in read.items() if last <= committed_step} - dropped
             put = self._mailbox.put_if_absent
-            body = str(round_number).encode()
+            bodies = {marker: str(self._round_counting(read[marker])).encode() for marker in done}
             settled = done | dropped
             await asyncio.gather(
-                *(put(layout.done_key(marker.unit), body) for marker in done),
+                *(put(layout.done_key(marker.unit), bodies[marker]) for marker in done),
                 *(put(layout.marker_key(marker, free=True), b"") for marker in dropped),
             )
             gone = {note.reader for note in self._notes if note.state == "left"}

@@ -99,6 +99,7 @@ class Publisher:
             return  # after Ctrl-C it may be posted twice
         self._last_taken = round_number, outgoing.started
         context.measurements.began_snapshot()
+        context.watch.note_snapshot(round_number, outgoing.local_step)
         if outgoing.final:
             if not self._commits.holds_back_finals:
                 self._own_deltas.finals_sent.clear()
@@ -192,7 +193,7 @@ class Publisher:
             self._own_deltas.cached[round_number] = payload
         if record is not None:
             context.watch.snapshots.add(round_number, context.learner, record)
-        context.watch.hurry(round_number)
+        context.watch.note_published(round_number)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
         """Tell the closer that a round has closed before this link was done, so it can adapt."""

@@ -1,8 +1,10 @@
 """Passes news between the learner and the watch."""
 
+import math
+
 from gradientmail.clock import Signal, wait_or_sleep
 from gradientmail.events import StopRequested, TakenOut
-from gradientmail.learner.handoff import Handoff
+from gradientmail.learner.handoff import Handoff, PublishPlan
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
@@ -35,7 +37,7 @@ class Relay:
         """Work until cancelled."""
         context = self._context
         handoff = self._handoff
-        planned_round = None
+        planned = None
         planned_at = 0.0
         while True:
             woken = self._woken.next
@@ -43,29 +45,42 @@ class Relay:
             while handoff.events:
                 context.announce(handoff.events.popleft())
             self._publisher.release_used()  # it may be busy with a long upload
-            round_number, due_in = self._next_round()
+            plan = self._plan()
             now = context.clock.now()
-            if round_number != planned_round:
-                planned_round = round_number
+            if plan != planned:
+                planned = plan
                 planned_at = now
-            poll = context.watch.poll
-            pause = polls.seeking_pause(poll, due_in=due_in, waited=now - planned_at)
-            context.watch.seek("learner", None if pause else round_number)
-            self._update_handoff(round_number)
-            await wait_or_sleep(context.clock, pause or polls.LONGEST_PAUSE, woken, changed)
+            due_in = planned_at + plan.due_seconds - now
+            pause = self._seeking_pause(plan.step_seconds, due_in)
+            context.watch.seek("learner", None if pause else plan.round)
+            self._update_handoff(plan.round)
+            until_about_due = due_in - plan.step_seconds
+            if not pause and until_about_due > context.watch.poll / 100:
+                pause = until_about_due
+            pause = min(pause or math.inf, polls.LONGEST_PAUSE)
+            await wait_or_sleep(context.clock, pause, woken, changed)
 
-    def _next_round(self) -> tuple[int | None, float]:
+    def _seeking_pause(self, step_seconds: float, due_in: float) -> float:
+        watch = self._context.watch
+        usual_at = watch.agenda.usual_snapshot_at if watch.keeps_up else -math.inf
+        usual_in = usual_at - self._context.clock.now()
+        return polls.seeking_pause(watch.poll, step_seconds, usual_in=usual_in, due_in=due_in)
+
+    def _plan(self) -> PublishPlan:
         """The round that the learner publishes next, and in how many seconds.
 
         A commit that waits in the handoff counts as seen, because one step may both apply it and
-        publish the next round. By then, the learner must know how many others have published.
+        publish the next round. By then, the learner must know how many others have published,
+        unless rounds go out in bursts anyway.
         """
         plan = self._handoff.plan
-        if self._handoff.arrivals:
-            after_arrivals = self._snapshot_buffers.next_round()
-            if after_arrivals != plan.round:
-                return after_arrivals, plan.step_seconds
-        return plan.round, plan.due_seconds
+        after_arrivals = self._snapshot_buffers.next_round()
+        if not self._handoff.arrivals or after_arrivals == plan.round:
+            return plan
+        latest = self._context.watch.progress.latest
+        has_bursts = latest is not None and latest.period is not None and latest.period.bursts
+        due_seconds = plan.step_seconds if has_bursts else math.inf
+        return PublishPlan(after_arrivals, due_seconds, plan.step_seconds)
 
     def _update_handoff(self, round_number: int | None) -> None:
         context = self._context

@@ -1,21 +1,30 @@
 """How often a node asks the mailbox, as formulas. All times are seconds on that node's clock.
 
-Requests cost money, and a LIST costs as much as twelve GETs.
+A request takes CPU time from the training and costs money, and a LIST costs as much as twelve GETs.
 """
 
+import math
+from collections import deque
 from dataclasses import dataclass, replace
 
 from gradientmail.timing.waits import RECENT, usual
 
 POLLS_A_ROUND = 8
-"""The default poll interval grows, so that a round has about this many polls at most. Each
-costs a request, and takes the interpreter's lock from the training."""
+"""The default poll interval grows, so that a round lasts about this many polls at most."""
 LONGEST_PAUSE = 30.0
 """Polls are at most this far apart, unless ``poll_interval`` is longer."""
 REQUESTS_A_POLL = 2
 """A poll makes about this many requests in turn, so a distant store allows no quicker polls."""
 TIMED_REQUESTS = 15
 """A store's latency is the median of this many requests."""
+EAGER_SHARE = 1 / 3
+"""While an object is expected at any moment, a node asks again after this share of a poll."""
+SOONER = 0.75
+"""An object that is there when it is expected is taken to have come after this share of the wait."""
+LEASE_ROUNDS = 3
+"""While the commits are on time, a node lists the leases once in so many rounds."""
+LEASE_POLLS = 2
+"""However quick the rounds are, such listings are this many times ``poll_interval`` apart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,48 +47,77 @@ class CommitTimes:
 
     @property
     def length(self) -> float:
-        """The usual time from commit to commit; one poll until two rounds have been timed."""
+        """The longest usual time between commits; one poll until two rounds have been timed.
+
+        It is the second longest of the last ones. So it covers the wait between bursts of rounds,
+        but not a single pause.
+        """
         if self.lengths is None or len(self.lengths) < 2:
             return self.poll
-        return usual(self.lengths) or self.poll
+        return sorted(self.lengths)[-2]
 
     @property
-    def margin(self) -> float:
-        """A commit that is this much early or late is on time."""
-        return max(2 * self.poll, 2 * (self.length - min(self.lengths or (0.0,))))
+    def late_at(self) -> float:
+        """The time from which the next commit counts as late."""
+        return self.since + self.length + 2 * self.poll
 
-    def quiet(self, now: float) -> float:
-        """The time for which no commit is expected yet."""
-        return max(self.since + self.length - self.margin - now, 0.0)
+
+class Wait:
+    """A wait for an object that another node creates, which learns from the waits before it."""
+
+    def __init__(self, began: float, lags: deque[float]) -> None:
+        """``lags`` says how long the object was missing in the last waits. This one adds to it."""
+        self._began = began
+        self._lags = lags
+        self._lag = min(lags, default=0.0)
+        self._missed = -math.inf
+        """The time of the last request that did not find the object."""
+
+    def next_request(self, poll: float) -> float:
+        """When to ask next: hardly until the object is expected, then often, then at each poll."""
+        expected = self._began + self._lag
+        overdue = self._missed - expected
+        if overdue < -poll / 100:  # a few requests notice if the lag has become shorter
+            pause = max(2 * poll, min(self._lag / 4, LONGEST_PAUSE))
+            return min(expected, max(self._missed, self._began) + pause)
+        return self._missed + min(max(overdue / 2, EAGER_SHARE * poll), poll)
+
+    def answered(self, asked: float, *, is_found: bool) -> None:
+        """Note the answer to the request that was made at the time ``asked``."""
+        if is_found:
+            sooner = SOONER * min(asked - self._began, self._lag)
+            self._lags.append(max(self._missed - self._began, sooner))
+        else:
+            self._missed = asked
 
 
 def poll(commits: CommitTimes, now: float, *, quick: float, slow: float) -> float:
     """The poll interval: ``quick`` while the rounds are, and up to ``slow`` when they are not."""
     seconds = max(usual(commits.lengths or ()) or 0.0, now - commits.since)
-    return min(max(quick, seconds / POLLS_A_ROUND), slow)
-
-
-def poll_pause(commits: CommitTimes, now: float) -> float:
-    """The time until the next poll: up to an eighth of a round while no commit is expected."""
-    return max(min(commits.quiet(now), commits.length / 8, LONGEST_PAUSE), commits.poll)
+    return max(quick, min(seconds / POLLS_A_ROUND, slow))
 
 
 def closer_poll_pause(commits: CommitTimes) -> float:
-    """The time between an undisputed closer's requests for the record that it is making itself."""
+    """The time between a closer's requests for a late record that it means to create itself."""
     return max(4 * commits.poll, min(commits.length / 3, LONGEST_PAUSE))
 
 
 def are_leases_due(
-    commits: CommitTimes, now: float, *, listed: float, lease_timeout: float
+    commits: CommitTimes,
+    now: float,
+    *,
+    listed: float,
+    rounds: int,
+    slow_poll: float,
+    lease_timeout: float,
 ) -> bool:
-    """Whether to list the leases: every other round, and more often once a round is late."""
-    late_at = commits.since + commits.length + min(commits.margin, commits.length / 2)
-    if now < late_at:
-        pause = 2 * commits.length
-    elif listed < late_at:
+    """Whether to list the leases, ``rounds`` after the last listing. A late round needs more."""
+    if now < commits.late_at:
+        return rounds >= LEASE_ROUNDS and now - listed >= LEASE_POLLS * slow_poll
+    if listed < commits.late_at:
         return True
-    else:  # the lease book would take a longer pause for an outage, and extend all leases
-        pause = min(max(commits.length / 2, (now - commits.since) / 16), lease_timeout / 4)
+    # The lease book would take a longer pause for an outage, and extend all leases.
+    pause = min(max(commits.length / 2, (now - commits.since) / 16), lease_timeout / 4)
     return now - listed >= max(pause, commits.poll)
 
 
@@ -90,10 +128,14 @@ def listing_pause(commits: CommitTimes, now: float, *, many_missing: bool) -> fl
     return max(1.5 * commits.length, 4 * commits.poll, min((now - commits.since) / 16, 60.0))
 
 
-def seeking_pause(poll: float, *, due_in: float, waited: float) -> float:
+def seeking_pause(poll: float, step: float, *, usual_in: float, due_in: float) -> float:
     """The time until a learner looks for others' snapshots, which can make its round due sooner.
 
-    If the round is due within a poll anyway, the learner looks only once that poll has passed.
+    It publishes ``usual_in`` seconds from now if it does as it lately did, and ``due_in`` seconds
+    from now by its plan. Either is negative once that time has passed. The learner looks from a
+    step before the usual time. It does not look if the next step or poll brings the round anyway.
     """
-    left = poll - waited
-    return left if due_in <= poll and left > poll / 100 else 0.0
+    slack = step + poll
+    is_about_due = due_in <= max(step, poll)
+    pause = max(usual_in - slack, due_in + slack if is_about_due else 0.0)
+    return pause if pause > poll / 100 else 0.0

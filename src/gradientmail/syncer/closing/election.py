@@ -2,7 +2,7 @@
 
 The holder of the newest claim closes the round. A closer that commits a round claims the next one
 at once, so it keeps the role unless it names a successor. The other nodes wait for the round's
-record, and read the claims once to learn who the claimant is. A node takes over if the claimant's
+record, and read the claims only if it is late, or they know of no live closer. A node takes over if the claimant's
 lease is gone or stale, or if no record has appeared within the takeover timeout, measured on its
 own clock.
 
@@ -15,6 +15,7 @@ from typing import NamedTuple
 from gradientmail.clock import Clock, Flag, wait_any, wait_or_sleep
 from gradientmail.events import Callback, HandedOver, RoundClaimed, TookOver
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.layout import is_merger
 from gradientmail.syncer.measurements import Measurements
 from gradientmail.syncer.watch.watch import Watch
 from gradientmail.timing import waits
@@ -161,10 +162,15 @@ class Election:
             await wait_or_sleep(self._clock, pause, changed, self._stopping)
             if is_idle:
                 began = self._clock.now()
-            if self._watch.next_round == round_number and claim is None:
+            if self._watch.next_round == round_number and claim is None and self._has_doubts():
                 claim = await self._exchange.last_claim(round_number)
                 has_read_claims = True
         return None
+
+    def _has_doubts(self) -> bool:
+        """Whether the role may have changed hands. A merger always expects to be given it."""
+        is_late = self._clock.now() >= self._watch.late_at
+        return is_late or is_merger(self._learner) or not self._watch.roster.lives(self._closer)
 
     def _timeout(self) -> float:
         return waits.takeover(self._measurements.slowest())

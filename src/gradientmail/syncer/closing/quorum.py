@@ -166,8 +166,16 @@ class SnapshotWaiter:
         if len(collector.accepted) < self._quorum_size or self._is_new(round_number):
             await watch.list_snapshots(round_number)
             await watch.refresh_leases()
-        else:
+        elif self._were_all_in_time():
+            await watch.look_for_newcomers()
+        else:  # the listing finds late snapshots, which tell what their learners need
             await all_ended((watch.list_snapshots(round_number), watch.look_for_newcomers()))
+
+    def _were_all_in_time(self) -> bool:
+        """Whether the last round has merged the deltas of all live learners."""
+        latest = self._watch.progress.latest
+        merged = {part.learner for part in latest.participants} if latest else set[str]()
+        return self._watch.roster.live <= merged
 
     def _is_new(self, round_number: int) -> bool:
         """Whether this node has seen too few rounds to know the run's timing."""

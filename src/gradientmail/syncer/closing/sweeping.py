@@ -73,6 +73,7 @@ class Sweeper:
             raise
         is_due = round_number - (self._listed or 0) >= 4 * self._fragments
         if (is_due or context.watch.snapshots.were_late) and not self._is_catching_up():
+            context.watch.snapshots.were_late = False
             await self._sweep_thoroughly(round_number)
         if beats := context.watch.roster.silent_beats():
             await sweep_beats(context.exchange.mailbox, beats)

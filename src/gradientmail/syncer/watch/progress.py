@@ -53,8 +53,10 @@ class Progress:
         self._check(record, self.next_round)
         self._take_in(record)
 
-    async def read_next(self) -> bool:
-        """Poll once for the next record, and return whether it exists. Catch up if more follow.
+    async def read_next(self, *, expects_one: bool = False) -> bool:
+        """Poll once for the next record, and return whether it exists.
+
+        Catch up if more follow, unless the caller ``expects_one`` and this saves the request.
 
         Raises ``ProtocolError`` while an invalid object occupies the next record's key. If later
         rounds exist, that object is a damaged record, and this node skips it as soon as it can.
@@ -74,7 +76,7 @@ class Progress:
         self.blocked = None
         if not found:
             return False
-        if await self._read_one():  # one more has come already
+        if not expects_one and await self._read_one():  # one more has come already
             await self.catch_up()
         return True
 

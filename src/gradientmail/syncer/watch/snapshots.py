@@ -38,7 +38,7 @@ class Snapshots:
         self._turns: Counter[int] = Counter()
         """By round, the place in the rotation over its missing learners."""
         self.were_late = False
-        """Whether the last listing held snapshots of rounds that were already committed."""
+        """Whether a listing has shown snapshots that only a thorough sweep deletes."""
         self._late: dict[str, SnapshotRecord] = {}
 
     def of(self, round_number: int) -> dict[str, bytes]:
@@ -99,7 +99,8 @@ class Snapshots:
                 report = SnapshotRecord.from_bytes(raw or b"")
                 self._late[report.learner] = report
         # Only now, since it makes the sweep delete them.
-        self.were_late = any(listed_round < self._progress.next_round for listed_round, _ in listed)
+        swept_round = self._progress.next_round - 2  # the newest commit's sweep may be under way
+        self.were_late = bool(late) or any(number <= swept_round for number, _ in listed)
         seen = self.of(round_number)
         await self._ask(
             round_number,

@@ -1,6 +1,6 @@
 """Polls the mailbox for one node: new records, leases, and the snapshots of open rounds.
 
-The watch requests objects by key where it can, and polls rarely until the next commit is due. The
+The watch requests objects by key where it can, and only when it expects them (``agenda.py``). The
 formulas for its pauses are in ``timing.polls``.
 """
 
@@ -23,6 +23,7 @@ from gradientmail.run import Run
 from gradientmail.syncer.facts import LeasesRead, Observe, RoundRead
 from gradientmail.syncer.failures import Failures
 from gradientmail.syncer.settings import Settings
+from gradientmail.syncer.watch.agenda import Agenda
 from gradientmail.syncer.watch.ending import Ending
 from gradientmail.syncer.watch.identity import RunIdentity
 from gradientmail.syncer.watch.progress import Progress
@@ -31,8 +32,6 @@ from gradientmail.syncer.watch.snapshots import ASKED_BY_KEY, SHARE, Snapshots
 from gradientmail.syncer.watch.stopping import StopRequests
 from gradientmail.timing import polls
 
-HURRIED_POLLS = 4
-"""After this node has published, it polls more often for this many poll intervals at most."""
 LISTING_SHARE = 0.1
 """The closer spends at most this share of its time on looking for new learners."""
 
@@ -86,9 +85,11 @@ class Watch:
         self._sought: dict[Seeker, int | None] = {}
         self._undisputed: int | None = None
         """The round that this node closes, if no other node has claimed it."""
-        self._hurried = -1, -math.inf
-        """The round whose commit is expected soon, and until when."""
+        self.agenda = Agenda()
         self._leases_listed_at = -math.inf
+        self._leases_listed_in = 0
+        """The round that was open at the last listing of the leases."""
+        self._snapshots_asked_at: dict[int, float] = {}
         self._snapshots_listed_at = -math.inf
         self._record_asked_at = -math.inf
         self._listing_seconds = 0.0
@@ -116,6 +117,18 @@ class Watch:
     def _commit_times(self) -> polls.CommitTimes:
         return polls.CommitTimes(self.poll, self._commits.since, self._commits.lengths)
 
+    @property
+    def late_at(self) -> float:
+        """The time from which the next commit counts as late."""
+        return self._commit_times.late_at
+
+    @property
+    def keeps_up(self) -> bool:
+        """Whether the last round has merged this node's delta, so that the next will await it."""
+        latest = self.progress.latest
+        is_in_latest = latest is not None and latest.part_of(self._settings.learner) is not None
+        return is_in_latest and not self.ending.is_due
+
     async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
         """Wait a poll, or up to ``seconds`` while ``round_number`` is open. A flag ends it."""
         poll = self.poll
@@ -134,12 +147,21 @@ class Watch:
         if self._sought.get(seeker) != round_number:
             self._sought[seeker] = round_number
             self._snapshots_listed_at = self._clock.now()
+            if round_number is not None and layout.is_merger(self._settings.learner):
+                self.agenda.await_snapshots(round_number, self._clock.now())
             self._poke.set()
 
-    def hurry(self, round_number: int) -> None:
-        """Poll more often, because the commit of ``round_number`` is expected soon."""
+    def note_snapshot(self, round_number: int, step: int) -> None:
+        """The learner has taken a snapshot, so the others' are expected soon."""
         if round_number >= self.next_round:
-            self._hurried = round_number, self._clock.now() + HURRIED_POLLS * self.poll
+            self.agenda.took_snapshot(round_number, step, self._clock.now())
+            self._poke.set()
+
+    def note_published(self, round_number: int) -> None:
+        """This node's snapshot is stored, so the commit is expected soon."""
+        if round_number >= self.next_round:
+            is_next = round_number == self.next_round
+            self.agenda.published(round_number, self._clock.now(), is_next=is_next)
             self._poke.set()
 
     # Leases
@@ -164,14 +186,19 @@ class Watch:
     async def look_for_newcomers(self) -> None:
         """List the leases if their last listing was over a poll before the open round began."""
         now = self._clock.now()
-        fresh = now - self._commit_times.since + self.poll
-        if now - self._leases_listed_at > max(fresh, self._listing_seconds / LISTING_SHARE):
+        pause = max(
+            now - self._commits.since + self.poll,
+            self._listing_seconds / LISTING_SHARE,
+            polls.LEASE_POLLS * self._settings.poll_interval,
+        )
+        if now - self._leases_listed_at > pause:
             await self.refresh_leases()
 
     def observe_leases(self, keys: Sequence[str]) -> None:
         """Update the live learners and the requests to stop from a fresh listing of all leases."""
         is_first = math.isinf(self._leases_listed_at)
         self._leases_listed_at = self._clock.now()
+        self._leases_listed_in = self.next_round
         self.stops.observe(keys, self.progress.latest)
         if layout.END in keys:
             self.ending.note_request()
@@ -203,28 +230,36 @@ class Watch:
             await wait_or_sleep(self._clock, self._pause(), poke)
 
     def _pause(self) -> float:
-        now = self._clock.now()
-        hurried_round, until = self._hurried
-        if now < until and hurried_round >= self.next_round:
-            round_number = self.next_round
-            missing = (
-                len(self.snapshots.missing(round_number)) if self._is_closing(round_number) else 0
-            )
-            # A closer that requests only one snapshot per poll can afford more polls.
-            if missing or self._undisputed != round_number:
-                return self.poll / (8 if 0 < missing <= SHARE else 4)
-        return polls.poll_pause(self._commit_times, now + self._lead())
+        """The time until a request is due. After a poll, the watch looks at the leases anyway."""
+        poll = self.poll
+        due = min([self._record_due(), *map(self._snapshots_due, self._sought_rounds())])
+        return min(max(due - self._clock.now(), poll / 100), poll)
 
-    def _lead(self) -> float:
-        """How long before the next commit a learner that has not published must look at the round.
+    def _is_due(self, due: float) -> bool:
+        return self._clock.now() >= due - self.poll / 100
 
-        It must notice when the round reaches its quorum. Once it sees the commit, it is too late.
-        """
-        latest = self.progress.latest
-        if latest is None or self._sought.get("learner") != self.next_round:
-            return 0.0
-        closing = latest.grace_seconds + (latest.estimates.sync or 0.0)
-        return closing if closing > self.poll else 0.0
+    def _record_due(self) -> float:
+        """When to ask for the next record."""
+        commits = self._commit_times
+        if self._undisputed == self.next_round:
+            return max(self._record_asked_at + polls.closer_poll_pause(commits), commits.late_at)
+        if self.agenda.record_wait is not None:
+            return self.agenda.record_wait.next_request(commits.poll)
+        next_poll = self._record_asked_at + commits.poll
+        return max(next_poll, commits.late_at) if self.keeps_up else next_poll
+
+    def _snapshots_due(self, round_number: int) -> float:
+        """When to ask for the others' snapshots of a round."""
+        next_poll = self._snapshots_asked_at.get(round_number, -math.inf) + self.poll
+        if not self._is_closing(round_number):
+            return next_poll
+        if wait := self.agenda.snapshot_waits.get(round_number):
+            return wait.next_request(self.poll)
+        is_quiet = self.keeps_up and self._sought.get("learner") != round_number
+        return max(next_poll, self.late_at) if is_quiet else next_poll
+
+    def _sought_rounds(self) -> list[int]:
+        return sorted({sought for sought in self._sought.values() if sought is not None})
 
     def _is_closing(self, round_number: int) -> bool:
         return round_number in (self._sought.get("closer"), self._sought.get("next round"))
@@ -241,16 +276,20 @@ class Watch:
             await self._poll_others()
 
     async def _poll_record(self) -> None:
+        if not (self._is_joining or self._is_due(self._record_due())):
+            return
         now = self._clock.now()
-        is_own = self._undisputed == self.next_round
-        if not is_own or now - self._record_asked_at >= polls.closer_poll_pause(self._commit_times):
-            self._record_asked_at = now
-            try:
-                was_found = await self.progress.read_next()
-            finally:
-                self._is_joining = False
-            if not was_found:  # else it took several requests
-                self._note_latency(self._clock.now() - now)
+        wait = self.agenda.record_wait
+        self._record_asked_at = now
+        was_found = False
+        try:
+            was_found = await self.progress.read_next(expects_one=wait is not None)
+        finally:
+            self._is_joining = False
+            if wait is not None:
+                wait.answered(now, is_found=was_found)
+        if not was_found:  # else it may have taken several requests
+            self._note_latency(self._clock.now() - now)
 
     def _note_latency(self, seconds: float) -> None:
         self._latencies.append(seconds)
@@ -260,18 +299,32 @@ class Watch:
     async def _poll_others(self) -> None:
         await self.ending.poll()
         now = self._clock.now()
-        timeout = self._settings.lease_timeout
         if now > self.roster.next_expiry or polls.are_leases_due(
-            self._commit_times, now, listed=self._leases_listed_at, lease_timeout=timeout
+            self._commit_times,
+            now,
+            listed=self._leases_listed_at,
+            rounds=self.next_round - self._leases_listed_in,
+            slow_poll=self._settings.poll_interval,
+            lease_timeout=self._settings.lease_timeout,
         ):
             await self.refresh_leases()
-        for round_number in sorted(
-            {sought for sought in self._sought.values() if sought is not None}
-        ):
+        for round_number in self._sought_rounds():
+            if self._is_due(self._snapshots_due(round_number)):
+                await self._poll_snapshots(round_number)
+
+    async def _poll_snapshots(self, round_number: int) -> None:
+        now = self._clock.now()
+        known = self.snapshots.others_in(round_number)
+        self._snapshots_asked_at[round_number] = now
+        try:
             if self._is_closing(round_number):
                 await self._poll_as_closer(round_number)
-            elif not self._commit_times.quiet(self._clock.now() + self._lead()):
+            else:
                 await self.snapshots.poll_as_learner(round_number)
+        finally:
+            is_over = not self.snapshots.missing(round_number)
+            is_found = is_over or self.snapshots.others_in(round_number) > known
+            self.agenda.asked_for_snapshots(round_number, now, is_found=is_found)
 
     async def _poll_as_closer(self, round_number: int) -> None:
         now = self._clock.now()
@@ -288,12 +341,15 @@ class Watch:
 
     def _on_record(self, record: RoundRecord) -> None:
         self.snapshots.forget_closed()
+        self.agenda.committed(record.round, self._clock.now())
+        self._snapshots_asked_at.clear()
         self._listeners.announce(seen(record))
         self.roster.observe_round(record)
         if not self._is_joining:
             self._commits = self._commits.after_commit(self._clock.now())
             self._listeners.observe(RoundRead(record, self.roster.present, self.roster.out))
         self.stops.decide(record)
+        self._poke.set()
         self.changed.set()
 
 
