@@ -63,6 +63,9 @@ class Parameters(ABC):
         The time of those steps then does not count as the cost of the copy.
         """
 
+    def spare_device(self) -> None:  # noqa: B027 - optional
+        """From now on, hold no device memory while the model trains. Training thread."""
+
     def end_training(self) -> None:  # noqa: B027 - most frameworks have no use for it
         """Note that no step follows, so that the user may freeze the model. Training thread."""
 

@@ -40,10 +40,13 @@ class DeviceCopies:
         # from being reused, even if nobody waits for the copy.
         self._under_way: dict[Any, Sequence[Any]] = {}
 
-    def download(self, sources: Sequence[Any], hosts: Sequence[Any]) -> Callable[[], None]:
+    def download(
+        self, sources: Sequence[Any], hosts: Sequence[Any], *, may_clone: bool = True
+    ) -> Callable[[], None]:
         """Copy the current ``sources`` into ``hosts``, asynchronously if those are pinned.
 
-        Training thread. The copy is complete when the returned function has returned.
+        Training thread. The copy is complete when the returned function has returned. Unless it
+        ``may_clone`` the sources, it takes no device memory, and the training stream waits for it.
         """
         done = self._cuda.Event(blocking=True)
         with self._cuda.device(self._device):
@@ -51,7 +54,7 @@ class DeviceCopies:
                 if event.query():
                     self._under_way.pop(event, None)
             current = self._cuda.current_stream(self._device)
-            clones = self._clones(sources)
+            clones = self._clones(sources) if may_clone else None
             self._down.wait_stream(current)
             # Register the clones and the hosts first: an error or Ctrl-C may interrupt the copies.
             self._used_on(clones or (), self._down)

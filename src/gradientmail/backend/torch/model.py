@@ -49,6 +49,7 @@ class TorchParameters(Parameters):
         self._torch = torch
         self._copies: dict[Any, DeviceCopies] = {}
         self._lock = threading.Lock()
+        self._stages_on_device = True
         self.identity = frozenset(map(id, parameters.values()))
         self._select(parameters, buffers)
 
@@ -77,13 +78,18 @@ class TorchParameters(Parameters):
         """This process's piece of each tensor. Raises ``ValueError`` as ``piece_of`` does."""
         return {spec.name: piece_of(spec.name, self._whole(spec.name)) for spec in self.schema}
 
+    def spare_device(self) -> None:
+        """Leave staged arrays on the host, and let snapshots go there without a clone."""
+        self._stages_on_device = False
+
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
         """Copy parameters into ``arrays``. On CUDA the copies overlap with training."""
         waits = []
         for device, pairs in self._by_device(arrays).items():
             parameters, hosts = map(list, zip(*pairs, strict=True))
             if device.type == "cuda":
-                waits.append(self._copies_of(device).download(parameters, hosts))
+                copies = self._copies_of(device)
+                waits.append(copies.download(parameters, hosts, may_clone=self._stages_on_device))
             elif device.type == "cpu":
                 self._torch._foreach_copy_(hosts, parameters)
             else:
@@ -104,7 +110,7 @@ class TorchParameters(Parameters):
             tensor, _ = locate(name, self._shapes)
             names_by_device[self._tensor(tensor).device].append(name)
         for device, names in names_by_device.items():
-            if device.type == "cuda":
+            if device.type == "cuda" and self._stages_on_device:
                 uploaded = self._copies_of(device).upload([arrays[name] for name in names])
                 staged.update(zip(names, uploaded, strict=True))
         return staged
