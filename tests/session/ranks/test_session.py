@@ -9,9 +9,8 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
-from tests.backend import test_gpus
 from tests.backend.devices import simulated
-from tests.session.ranks.launch import launched, on_ranks, until
+from tests.session.ranks.launch import launched, on_ranks
 from tests.session.ranks.models import (
     QUICK,
     Training,
@@ -93,15 +92,6 @@ def test_a_rank_whose_gpu_is_full_carries_over_like_the_others():
     assert late > 0
     assert set(found) == {len(seen)}
     assert other[:2] == (found, seen)
-
-
-def paused_on_gpus(folder):
-    return test_gpus.paused(folder, dist.group.WORLD)
-
-
-@pytest.mark.full_size
-def test_each_rank_of_a_paused_node_holds_one_commit_and_its_origin_on_its_gpu(tmp_path):
-    assert on_ranks(2, paused_on_gpus, tmp_path) == [(2, 2, {4, 6, 8, 10})] * 2
 
 
 def half_carried():
@@ -315,41 +305,6 @@ def many_tensors(folder):
 @pytest.mark.full_size
 def test_ranks_exchange_half_precision_and_messages_longer_than_a_frame(tmp_path):
     assert on_ranks(2, many_tensors, tmp_path) == [[4, 5, 6, 7, 8, 9] * 60] * 2
-
-
-def paused(folder):
-    """Another node commits round after round while this one evaluates."""
-    training = Training("fsdp")
-    with training.session(folder) as session:
-        training.train(session, 4)
-        part = session._member._rank.part
-        until(lambda: not part._staged and not part._snapshots)
-        dist.barrier()
-        if dist.get_rank() == 0:
-            other = Training("plain")
-            with other.session(folder, learner_id="other") as other_session:
-                other.train(other_session, 20)
-            arrivals = session._member._host.handoff.arrivals
-            until(
-                lambda: any(
-                    arrival.record.round == other_session.rounds_seen for arrival in list(arrivals)
-                )
-            )
-        dist.barrier()
-        until(lambda: len(part._staged) == 2)
-        held = sum(tensor.numel() for staged in part._staged.values() for tensor in staged.values())
-    return (
-        held,
-        sum(piece(parameter).numel() for parameter in training.model.parameters()),
-        len(part._staged),
-    )
-
-
-@pytest.mark.full_size
-def test_a_rank_holds_its_own_pieces_of_the_newest_commits_and_no_more(tmp_path):
-    for held, own, afterwards in on_ranks(2, paused, tmp_path):
-        assert held == own < len(values(net()))
-        assert afterwards == 0
 
 
 def in_two_groups(folder):

@@ -13,7 +13,6 @@ from gradientmail.backend.torch.shards import resharding
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import Announcer
 from gradientmail.learner.metrics import add_metrics
-from gradientmail.runtime.buffers import HOST
 from gradientmail.schema import BITS
 from gradientmail.session.arguments import bound
 from gradientmail.session.ranks.layout import Hop, Layout, RankPieces
@@ -86,8 +85,7 @@ class Part:
         """Release all copies."""
         self._snapshots.clear()
         self._staged.clear()
-        for pool in (self.backend.pool(), HOST):
-            pool.trim()
+        self.backend.pool().trim()
 
     def release_model(self) -> None:
         """Drop the model. It fills a device, and its wrapper may keep a process group alive."""
@@ -158,19 +156,16 @@ class Part:
             view.copy_(slot)
         return {name: (float(total), count) for name, (total, count) in sums.items()}
 
-    def scatter(
-        self, number: int, names: Sequence[str], on_host: bool, whole: Arrays | None = None
-    ) -> None:
-        """Stage this rank's pieces of ``whole``. Those that wait ``on_host`` are not pinned."""
+    def scatter(self, number: int, names: Sequence[str], whole: Arrays | None = None) -> None:
+        """Stage this rank's pieces of ``whole``."""
         hops = list(self._layout.scattering(names, self._link.index))
         own = [(name, self._piece(name)) for name in names]
         routed = [(hop.name, hop.piece) for hop in hops]
-        slots = self._slots(own + routed, whole, unpinned=on_host)
+        slots = self._slots(own + routed, whole)
         for view, slot in _strided(slots, whole):
             slot.copy_(view)
         self._move(hops, slots)
-        stage = self.own.stage_on_host if on_host else self.own.stage
-        self._staged[number] = stage({name: slots[name, piece] for name, piece in own})
+        self._staged[number] = self.own.stage({name: slots[name, piece] for name, piece in own})
 
     def ping(self) -> int | None:
         """The signal of ``stop_on`` that this rank got. The answer also shows that it is alive."""
@@ -190,9 +185,7 @@ class Part:
             [Transfer(hop.tag, slots[hop.name, hop.piece], hop.source, hop.target) for hop in hops]
         )
 
-    def _slots(
-        self, keys: Sequence[tuple[str, Piece]], whole: Arrays | None, unpinned: bool = False
-    ) -> Slots:
+    def _slots(self, keys: Sequence[tuple[str, Piece]], whole: Arrays | None) -> Slots:
         """A slot for each key: a view of ``whole`` if that is contiguous, else new memory.
 
         All new slots share one buffer.
@@ -206,8 +199,7 @@ class Part:
         }
         aligned_sizes = (math.ceil(size / ALIGNMENT) * ALIGNMENT for size in sizes.values())
         *starts, end = accumulate(aligned_sizes, initial=0)
-        pool = HOST if unpinned else self.backend.pool()
-        buffer = pool.take(end) if end else memoryview(b"")
+        buffer = self.backend.pool().take(end) if end else memoryview(b"")
         for ((name, piece), size), start in zip(sizes.items(), starts, strict=True):
             memory = buffer[start : start + size]
             slots[name, piece] = self.backend.array(memory, self._dtype(name), piece.shape)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import count
-from typing import Any, cast
+from typing import Any
 
 from gradientmail.backend.base import Array, Parameters, Sums
 from gradientmail.backend.torch.module import ModuleParameters
@@ -77,6 +77,10 @@ class WholeParameters(Parameters):
         """Note on every rank that no step follows, so that the user may freeze the model."""
         self._order(Part.call, ModuleParameters.end_training)
 
+    def spare_device(self) -> None:
+        """Have all ranks keep commits and snapshots off their devices."""
+        self._order(Part.call, ModuleParameters.spare_device)
+
     def fingerprints(self) -> Mapping[str, str]:
         """The fingerprints of the leader's model. This needs no meeting."""
         return self._part.own.fingerprints()
@@ -125,29 +129,36 @@ class WholeParameters(Parameters):
         return gather
 
     def stage(self, arrays: Arrays) -> Arrays:
-        """Send every rank its pieces, and have it stage them on its device."""
-        return self._scatter(arrays, on_host=False)
+        """Send every rank its pieces, and have it stage them."""
+        return self._scattered(arrays)
 
     def stage_on_host(self, arrays: Arrays) -> Arrays:
-        """Send every rank its pieces, which it keeps in host memory."""
-        return self._scatter(arrays, on_host=True)
+        """Leave the arrays with the leader until they are written.
 
-    def _scatter(self, arrays: Arrays, *, on_host: bool) -> Arrays:
+        Otherwise each replica would collect a copy of all commits that arrive during a pause.
+        """
+        return dict(arrays)
+
+    def _scattered(self, arrays: Arrays) -> _Staged:
+        """Have the ranks stage their pieces of ``arrays``, unless they have done so."""
+        if isinstance(arrays, _Staged):
+            return arrays
         staged = _Staged(arrays)
         staged.number = next(self._numbers)
         weakref.finalize(staged, self._unused.append, staged.number)
-        self._order_in_background(Part.scatter, staged.number, list(staged), on_host, whole=staged)
+        self._order_in_background(Part.scatter, staged.number, list(staged), whole=staged)
         return staged
 
     def apply(self, staged: Arrays, *, mixing: float = 0.0) -> None:
         """Have every rank write its pieces."""
-        self._order(Part.apply, cast("_Staged", staged).number, mixing)
+        commit = self._scattered(staged)
+        self._order(Part.apply, commit.number, mixing)
 
     def carry_over(self, staged: Arrays, origin: Arrays, share: float) -> bool:
         """Have every rank write ``Θ + share·(θ − origin)`` into its pieces."""
-        commit_number = cast("_Staged", staged).number
-        origin_number = cast("_Staged", origin).number
-        carried = self._order(Part.carry_over, commit_number, origin_number, share)
+        commit = self._scattered(staged)
+        start = self._scattered(origin)
+        carried = self._order(Part.carry_over, commit.number, start.number, share)
         return all(carried)
 
     def ping(self) -> int | None:
