@@ -117,6 +117,7 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
     add = partial(group.add_argument, action=_DescribesRun)
     for flag, kind, default, what in (
         ("--nodes", amount, usual.nodes, "machines that train"),
+        ("--ranks", amount, 1, "processes of a node on one machine, one for each GPU"),
         ("--params", amount, usual.parameters, "parameters of the model, such as 350M"),
         ("--step-seconds", _positive, usual.step_seconds, "how long an optimizer step takes"),
     ):
@@ -169,7 +170,7 @@ async def run(arguments: argparse.Namespace) -> int:
     if url is None:
         if not arguments.given:  # a script whose $URL is empty must not report success
             raise ValueError("pass the url of a store, or describe a run, such as --params 7B")
-        fields, lines = _estimated(plan, prices, scratch, link)
+        fields, lines = _estimated(plan, prices, scratch, link, arguments.ranks)
         lines += ["", "No store was examined: pass its address for that."]
         print(json.dumps(fields) if arguments.json else "\n".join(lines))
         return FINE
@@ -194,7 +195,7 @@ async def run(arguments: argparse.Namespace) -> int:
         if url.partition("://")[0].lower() in CLOUD_OPTIONS:
             found.findings.append(_soft_delete(url, bill.over_a_month(plan), prices))
 
-    fields, lines = _estimated(plan, prices, scratch, link)
+    fields, lines = _estimated(plan, prices, scratch, link, arguments.ranks)
     if arguments.json:
         findings = [asdict(finding) for finding in found.findings]
         latency = {timed.operation: asdict(timed) for timed in found.latency}
@@ -385,11 +386,11 @@ def _link(arguments: argparse.Namespace) -> LinkRates:
 
 
 def _estimated(
-    plan: Workload, prices: Prices, scratch: Where, link: LinkRates
+    plan: Workload, prices: Prices, scratch: Where, link: LinkRates, ranks: int
 ) -> tuple[dict[str, object], list[str]]:
     """The estimates as the fields of ``--json``, and as text."""
     dollars = bill.monthly_dollars(bill.over_a_month(plan), prices)
-    memory = _memory(plan, scratch)
+    memory = _memory(plan, scratch, ranks)
     fields = estimates.as_fields(plan, dollars, memory)
     lines = list(estimates.as_lines(plan, dollars, memory))
     if link is not None:
@@ -399,9 +400,9 @@ def _estimated(
     return fields, lines
 
 
-def _memory(plan: Workload, scratch: Where) -> MemoryPlanned:
+def _memory(plan: Workload, scratch: Where, ranks: int) -> MemoryPlanned:
     """The host memory that a node of this run would take on this machine."""
-    budget = Budget.of_run(plan.costs, THREADS)
+    budget = Budget.of_run(plan.costs, THREADS, ranks=ranks)
     available = available_memory()
     folder = default_folder(budget, available) if scratch == "auto" else scratch
     if folder is not None:

@@ -17,12 +17,16 @@ class MemoryPlanned(Event):
     scratch_bytes: int
     """The disk space that a scratch folder needs."""
     scratch_lacks_bytes: int = 0
+    other_ranks_bytes: int = 0
+    """The part of either estimate that is for the node's other ranks on this machine."""
 
     def __str__(self) -> str:
         text = (
             f"beside the model this node takes about {shown_bytes(self.follower_bytes)} of host "
             f"memory, {shown_bytes(self.closer_bytes)} while it closes rounds"
         )
+        if self.other_ranks_bytes:
+            text += f" (its other ranks take up to {shown_bytes(self.other_ranks_bytes)} of that)"
         if self.scratch is not None:
             text += f", and up to {shown_bytes(self.scratch_bytes)} of disk in {self.scratch}"
         if self.scratch_lacks_bytes:

@@ -109,6 +109,26 @@ SEVEN_BILLION = ["--params", "7B", "--dtype", "BF16", "--sync-every", "100"]
 SEVEN_BILLION += ["--precision", "none", "--commit-precision", "none"]
 
 
+def test_doctor_counts_two_fragments_for_each_further_rank(monkeypatch, capsys):
+    def memory(*flags):
+        assert main(["doctor", *SEVEN_BILLION, "--scratch", "none", "--json", *flags]) == 0
+        return json.loads(capsys.readouterr().out)["memory"]
+
+    one = memory()
+    eight = memory("--ranks", "8")
+    for role in ("follower_bytes", "closer_bytes"):
+        assert eight[role] - one[role] == pytest.approx(7 * 2 * 14e9 / 24)
+
+    monkeypatch.setattr(
+        "gradientmail.commands.doctor.available_memory", lambda: one["closer_bytes"]
+    )
+    for ranks, is_short in (("1", False), ("8", True)):
+        assert main(["doctor", *SEVEN_BILLION, "--scratch", "none", "--ranks", ranks]) == 0
+        out = capsys.readouterr().out
+        assert ("warning: on this machine" in out) == is_short
+        assert ("other ranks take up to 7.6 GiB" in out) == is_short
+
+
 def test_doctor_says_what_the_links_must_carry_and_names_a_new_scratch_folder(
     tmp_path, monkeypatch, capsys
 ):

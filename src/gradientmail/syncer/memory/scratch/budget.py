@@ -47,11 +47,20 @@ class Budget:
     staging: int = 0
     """What the pool's threads take for the pieces that they work on."""
     is_thin: bool = False
+    ranks: int = 1
+    """The number of the node's ranks that run on this machine."""
     rounded: Self | None = None
     """The same sizes in memory, where an allocator may round them up. Files are not rounded."""
 
     @classmethod
-    def of_run(cls, costs: Costs, threads: int = 1, footprint: Callable[[int], int] = int) -> Self:
+    def of_run(
+        cls,
+        costs: Costs,
+        threads: int = 1,
+        footprint: Callable[[int], int] = int,
+        *,
+        ranks: int = 1,
+    ) -> Self:
         """The budget of a node in a run with these costs; see ``BufferPool.footprint``."""
         fragments = costs.parts
         counts = [
@@ -74,6 +83,7 @@ class Budget:
                 ),
                 staging=STAGING * busy_elements,
                 is_thin=costs.is_thin,
+                ranks=ranks,
                 prefetches=costs.options.adaptive and costs.options.delta_dtype in QUANTIZED,
             )
 
@@ -91,6 +101,14 @@ class Budget:
         """Bytes in the closer's scratch folder."""
         return self.anchors + self.outer + self.working
 
+    @property
+    def other_ranks(self) -> int:
+        """Bytes that all ranks but the first take: each a commit, and the origin for its carry.
+
+        That is for replicas. A rank with a shard takes only its share, and that of the snapshots.
+        """
+        return (self.ranks - 1) * 2 * (self.rounded or self).theta
+
     def follower(self, files: MappedFiles | None) -> int:
         """Bytes of unevictable memory that this node needs while another node is the closer."""
         if self.rounded is not None:
@@ -98,8 +116,8 @@ class Budget:
         # Each round in flight holds a copy of its fragment and a delta. A commit may also arrive.
         transit = self.in_flight * (self.theta + self.delta) + self.theta + self.staging
         if files is None:
-            return transit + self.anchors
-        return max(transit, min(DOWNLOADS * self.theta, self.anchors))
+            return transit + self.anchors + self.other_ranks
+        return max(transit, min(DOWNLOADS * self.theta, self.anchors)) + self.other_ranks
 
     def closer(self, files: MappedFiles | None) -> int:
         """Bytes of unevictable memory that this node needs while it is the closer."""
@@ -151,6 +169,7 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
         scratch=None if files is None else str(files.folder),
         scratch_bytes=budget.disk,
         scratch_lacks_bytes=lacking,
+        other_ranks_bytes=budget.other_ranks,
     )
 
 
