@@ -123,6 +123,8 @@ class Host:
             suggest_group(request.model)
         else:
             backend, self.parameters = leader.bind()
+        if not settings.stage_on_device:
+            self.parameters.spare_device()
         self.identity |= self.parameters.identity
         thread = LoopThread(f"gradientmail-{settings.learner}", settings.threads or 1)
         handoff = Handoff(
@@ -153,7 +155,9 @@ class Host:
         settings = Settings.from_arguments(options)
         has_own_threads = settings.merge_backend is not None and settings.merge_backend.has_threads
         threads = settings.threads or (1 if has_own_threads else spare_cores(cores(), local_ranks))
-        return replace(settings, processes=tuple(processes), threads=threads)
+        return replace(
+            settings, processes=tuple(processes), threads=threads, local_ranks=local_ranks
+        )
 
     # Training
 

@@ -191,8 +191,9 @@ class Joiner:
         if not self._machine.has_disk:
             return
         threads = self._settings.threads or 1
+        costs = costs_of(fragments, algorithm)
         opening = open_scratch(
-            Budget.of_run(costs_of(fragments, algorithm), threads, self._pool.footprint),
+            Budget.of_run(costs, threads, self._pool.footprint, ranks=self._settings.local_ranks),
             self._settings.scratch,
             memory=self._pool.take,
             gives_way=lambda: self._handoff.is_copying,

@@ -89,6 +89,8 @@ class Session:
             rank trains on; 1 to 8.
         billed: whether the store's traffic costs money, so that a long run should lengthen its
             period. Default: yes, except in a folder or on a server with a private address.
+        stage_on_device: whether commits and snapshots may wait in a CUDA device's free memory.
+            False leaves that memory to the training, which then waits for their copies.
 
     Raises:
         SchemaMismatch: the run there trains a model with other parameters.
@@ -128,6 +130,7 @@ class Session:
         stop_timeout: float | None = None,
         threads: int | None = None,
         billed: bool | None = None,
+        stage_on_device: bool = True,
     ) -> None:
         """Join the run. Blocks until the model holds its newest parameters."""
         require_posix()
@@ -144,6 +147,7 @@ class Session:
             "stop_timeout": stop_timeout,
             "threads": threads,
             "billed": billed,
+            "stage_on_device": stage_on_device,
         }
 
         request = Request(

@@ -53,6 +53,12 @@ def _is_compressed(name: str, value: object) -> bool:
     return value == "zstd"
 
 
+def _bool(name: str, value: object) -> bool:
+    if not isinstance(value, bool):
+        raise TypeError(f"{name} must be True or False, not {value!r}")
+    return value
+
+
 def _optional_bool(name: str, value: object) -> bool | None:
     if not isinstance(value, bool | None):
         raise TypeError(f"{name} must be True, False or None, not {value!r}")
@@ -113,6 +119,9 @@ class Settings:
     byte_scale: float = 1.0
     """The bytes that each byte of a payload stands for, where a small model simulates a large one.
     It counts wherever the node compares a payload's size with a constant."""
+    local_ranks: int = 1
+    """The number of the node's ranks that run on this machine."""
+    stage_on_device: Annotated[bool, Argument(_bool)] = True
 
     @classmethod
     def from_arguments(cls, arguments: Mapping[str, object]) -> Self:
