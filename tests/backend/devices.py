@@ -105,6 +105,8 @@ class OnGpu(torch.Tensor):
                     [tensor.nan_to_num(0, math.inf) for tensor in arguments[0]],
                     *arguments[1:],
                 )
+            if name == "new_empty":
+                return cls.gpu.upload(function(*arguments, **options))
             if name == "_foreach_mul_":  # unlike the CPU's, it does not round the factor
                 return [tensor.copy_(tensor.float() * arguments[1]) for tensor in arguments[0]]
 

@@ -133,6 +133,43 @@ def test_a_paused_node_holds_one_commit_and_its_origin_on_the_gpu(tmp_path):
     assert paused(tmp_path) == (2, 2, {4, 6, 8, 10})
 
 
+def filling_the_gpu(group=None, **options):
+    """Trains with a pass that needs all free memory of the GPU, while a commit has arrived.
+
+    Returns the session's own peak on the GPU, in tensors, and the model's values.
+    """
+    tensor = torch.zeros(100)
+    options |= QUICK | {"algorithm": CARRYING, "carry": 1, "group": group}
+    with simulated("cuda") as gpu:
+        model = gpu.model(*[tensor] * 8)
+        gpu.room = 8 * tensor.nbytes
+        with gm.Session(model, gm.MemoryMailbox(), **options) as session:
+            count_up(model, session, 2)
+            if group is None or not group.rank():
+                host = getattr(session._member, "_host", session._member)
+                while not host.handoff.arrivals:
+                    time.sleep(0.01)
+            if group is not None:
+                torch.distributed.barrier(group)
+            before_the_pass = gpu.most
+            tensor.repeat(8).to("cuda")
+            gpu.most = before_the_pass
+            count_up(model, session, 7)
+            found = values(model)
+        return gpu.most / tensor.nbytes, found
+
+
+def test_a_job_that_just_fits_its_gpu_trains_if_nothing_is_staged_there():
+    with pytest.raises(torch.cuda.OutOfMemoryError):
+        filling_the_gpu()
+    assert filling_the_gpu(stage_on_device=False) == (2, {9})
+
+
+def test_stage_on_device_is_true_or_false():
+    with pytest.raises(TypeError, match="stage_on_device must be True or False, not 'no'"):
+        filling_the_gpu(stage_on_device="no")
+
+
 def large(gpu):
     """Each payload and each accumulator is a little over a power of two."""
     return gpu.model(*(torch.zeros(2**16 + 8) for _ in range(2)))
