@@ -15,7 +15,7 @@ from gradientmail.runtime.lanes import Lanes
         pytest.param(1.0, 0.5, 0.0, id="never stalls"),
         pytest.param(0.0, 0.5, 0.0, id="waits for a device"),
         pytest.param(0.9, 0.5, 0.18, id="stalls beside the background"),
-        pytest.param(0.5, 0.02, 0.01, id="stalls for its data"),
+        pytest.param(0.5, 0.02, 0.02, id="stalls for its data"),
         pytest.param(-3.0, 0.5, 0.0, id="changes its thread"),
     ],
 )

@@ -1,5 +1,6 @@
 """The formulas of the timing rules, and the step time that they start from."""
 
+from collections import deque
 from dataclasses import replace
 
 import pytest
@@ -48,23 +49,42 @@ def rhythm_of(*times):
     return rhythm
 
 
-def test_polls_are_rare_until_a_commit_is_due():
-    assert polls.poll_pause(rhythm_of(10, 70), 71) == 1.0  # one round is no basis
-    rhythm = rhythm_of(10, 70, 130)
-    assert [polls.poll_pause(rhythm, now) for now in (130, 183, 188, 500)] == [7.5, 5, 1, 1]
-    assert polls.poll_pause(rhythm_of(0, 36_000, 72_000), 72_001) == polls.LONGEST_PAUSE
+def requests_until(lags, appears):
+    """The times of the requests of a wait, with polls of 1 s."""
+    wait = polls.Wait(0.0, lags)
+    times = []
+    while not times or times[-1] < appears:
+        times.append(wait.next_request(1.0))
+        wait.answered(times[-1], is_found=times[-1] >= appears)
+    return times
 
 
-def test_one_pause_or_a_burst_of_commits_does_not_change_the_polls():
-    rhythm = rhythm_of(0, 60, 60, 60, 120, 1020)
-    assert (rhythm.length, rhythm.quiet(1020)) == (60, 58)
+def test_a_wait_learns_to_ask_rarely_and_yet_in_time():
+    lags = deque(maxlen=3)
+    assert len(requests_until(lags, 40.0)) > 40
+    for _ in range(3):
+        times = requests_until(lags, 40.0)
+    assert len(times) <= 8
+    assert times[-1] <= 40.0 + polls.EAGER_SHARE
+    assert requests_until(lags, 2.0) == [pytest.approx(10, abs=0.5)]
+    assert requests_until(lags, 2.0) == [pytest.approx(2, abs=0.1)]
+
+
+def test_a_commit_is_late_after_the_wait_between_bursts_but_not_only_after_a_pause():
+    assert rhythm_of(0, 1, 60, 61, 120, 1020).late_at == 1020 + 59 + 2
 
 
 @pytest.mark.parametrize(
-    ("due_in", "waited", "expected"), [(5.0, 0.0, 0.0), (0.9, 0.75, 0.25), (0.9, 1 - 1e-9, 0.0)]
+    ("usual_in", "due_in", "expected"),
+    [
+        pytest.param(9.0, 9.0, 6.0, id="a step and a poll before its usual time"),
+        pytest.param(1.0, 9.0, 0.0, id="others usually make it publish early"),
+        pytest.param(1.0, 1.5, 4.5, id="the next step brings the round"),
+        pytest.param(-3.0, -3.0, 0.0, id="that step has not come"),
+    ],
 )
-def test_a_learner_looks_for_snapshots_unless_its_round_is_about_due(due_in, waited, expected):
-    assert polls.seeking_pause(1.0, due_in=due_in, waited=waited) == expected
+def test_a_learner_looks_for_snapshots_only_if_they_can_hasten_it(usual_in, due_in, expected):
+    assert polls.seeking_pause(1.0, 2.0, usual_in=usual_in, due_in=due_in) == expected
 
 
 @pytest.mark.parametrize("paused", range(1, 5))

@@ -109,9 +109,17 @@ def test_many_nodes_take_a_longer_period_for_the_same_delay():
     assert limit(32).seconds > 1.5 * limit(2).seconds
 
 
-@pytest.mark.parametrize(("nodes", "expected"), [("a", 12 * 8), ("ab", (2 * 8 * 1500 / 24) ** 0.5)])
-def test_only_nodes_that_gain_from_rounds_give_them_much_time(nodes, expected):
-    learners = dict.fromkeys(nodes, Capacity(step=1.0, overhead=1.0))
+@pytest.mark.parametrize(
+    ("nodes", "overhead", "expected"),
+    [
+        ("a", 1.0, 12 * 8),
+        ("ab", 0.5, 12 * 4),
+        ("ab", 1.0, 1500 / 24),  # the period that gives half of the possible gain
+        ("ab", 8.0, (2 * 64 * 1500 / 24) ** 0.5),
+    ],
+)
+def test_rounds_take_a_twelfth_of_a_loop_unless_that_costs_half_the_gain(nodes, overhead, expected):
+    learners = dict.fromkeys(nodes, Capacity(step=1.0, overhead=overhead))
     assert choose(EIGHT, learners, (), shortest=None).limit.seconds == pytest.approx(expected)
 
 

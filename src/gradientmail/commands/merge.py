@@ -39,6 +39,9 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         choices=("yes", "no"),
         help="whether the store's traffic costs money; default: as for a Session",
     )
+    parser.add_argument(
+        "--max-requests-per-minute", type=amount, metavar="N", help="the budget that the nodes have"
+    )
     return parser
 
 
@@ -52,5 +55,12 @@ async def run(arguments: argparse.Namespace) -> int:
     threads = arguments.threads or cores()
     billed = {"yes": True, "no": False}.get(arguments.billed)
     with cancelled_by_signals():
-        await merge(store, backend, Announcer((log_events,)), threads, billed=billed)
+        await merge(
+            store,
+            backend,
+            Announcer((log_events,)),
+            threads,
+            billed=billed,
+            max_requests_per_minute=arguments.max_requests_per_minute,
+        )
     return FINE

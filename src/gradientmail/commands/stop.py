@@ -25,7 +25,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
 
 NOTICE_ROUNDS = 4
-"""Nodes get at least this many rounds to find a request. They look for one every second round."""
+"""Nodes get at least this many rounds to find a request. They look for one every third round."""
 NOTICE_SECONDS = 3.0
 """Nodes get at least this long to find a request, however quick the rounds are."""
 TOO_NEAR = (

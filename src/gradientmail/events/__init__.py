@@ -77,6 +77,7 @@ from gradientmail.events.resources import (
     MemoryPlanned,
     MemoryShort,
     ScratchFailed,
+    StoreThrottled,
     Uploading,
 )
 from gradientmail.events.restarts import (
@@ -149,6 +150,7 @@ __all__ = [
     "StopRequested",
     "StoreAvailable",
     "StoreOverdue",
+    "StoreThrottled",
     "StoreUnavailable",
     "TakenOut",
     "TaskFailed",

@@ -1,4 +1,4 @@
-"""Events about a node's memory, its scratch folder, and the transfers when it joins."""
+"""Events about a node's memory, its scratch folder, its requests, and the transfers when it joins."""
 
 from logging import DEBUG, INFO, WARNING
 
@@ -100,3 +100,16 @@ def _under_way(doing: str, done: int, total: int, seconds: float) -> str:
         return text
     rate = done / seconds
     return f"{text}, {shown_bytes(round(rate))}/s, about {(total - done) / rate:.0f} s left"
+
+
+@event_class(WARNING)
+class StoreThrottled(Event):
+    """The store has asked for fewer requests, so the period grows. Reported once."""
+
+    error: str
+
+    def __str__(self) -> str:
+        return (
+            f"the store asks for fewer requests, so rounds become rarer while it does. If it has a "
+            f"known limit, state it with max_requests_per_minute. {self.error}"
+        )

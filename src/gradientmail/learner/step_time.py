@@ -9,7 +9,7 @@ STRETCHES = 3
 """The step time is the median over this many stretches of steps, so one pause does not count."""
 LOST_PER_STALL = 2.0
 """Work beside a busy loop costs it about twice the time for which it stalls the loop's thread,
-because the two also share caches and memory."""
+because the two also share caches and memory, and often the store's own work is on the same cores."""
 
 
 class _Moment(NamedTuple):
@@ -64,8 +64,8 @@ class LoopLoad(NamedTuple):
 
         They cost nothing if the loop never stalls, or if it mostly waits anyway, as for a device.
         """
-        lost = min(LOST_PER_STALL * self.stalled_seconds, max(background_seconds, 0.0))
-        return self.copy_seconds + self.busy_share * lost
+        explained = min(self.stalled_seconds, max(background_seconds, 0.0))
+        return self.copy_seconds + self.busy_share * LOST_PER_STALL * explained
 
 
 class _Totals(NamedTuple):

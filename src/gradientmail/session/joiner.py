@@ -337,7 +337,8 @@ class Joiner:
         self._exchange.run_id = run.manifest.run_id
         listeners = Listeners(self._announce, observe, self.presence.renewer.look_for_own)
         identity = self.presence.identity
-        watch = Watch(self._exchange, self._clock, run, self._settings, identity, listeners)
+        paced = self.presence.paced
+        watch = Watch(self._exchange, self._clock, run, self._settings, identity, listeners, paced)
         await watch.progress.find_end()
         return watch
 

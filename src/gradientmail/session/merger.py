@@ -94,6 +94,7 @@ async def merge(
     threads: int,
     *,
     billed: bool | None = None,
+    max_requests_per_minute: int | None = None,
 ) -> None:
     """Be the merger of the run in ``store`` until cancelled."""
     name = layout.merger_id()
@@ -104,6 +105,7 @@ async def merge(
         quick_poll=QUICK_POLL,  # in any store, so that the learners alone set the pace
         threads=threads,
         is_billed=billed,
+        max_requests_per_minute=max_requests_per_minute,
     )
     machine = Machine(offload=Pool(threads, f"gradientmail-{name}").offload)
     merger = Merger(store, settings, backend, machine, announce)

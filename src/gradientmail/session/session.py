@@ -91,6 +91,8 @@ class Session:
             period. Default: yes, except in a folder or on a server with a private address.
         stage_on_device: whether commits and snapshots may wait in a CUDA device's free memory.
             False leaves that memory to the training, which then waits for their copies.
+        max_requests_per_minute: a budget for the requests of all nodes together. Give each node
+            the same. The period grows to fit it. A node makes at least eight requests a minute.
 
     Raises:
         SchemaMismatch: the run there trains a model with other parameters.
@@ -131,6 +133,7 @@ class Session:
         threads: int | None = None,
         billed: bool | None = None,
         stage_on_device: bool = True,
+        max_requests_per_minute: int | None = None,
     ) -> None:
         """Join the run. Blocks until the model holds its newest parameters."""
         require_posix()
@@ -148,6 +151,7 @@ class Session:
             "threads": threads,
             "billed": billed,
             "stage_on_device": stage_on_device,
+            "max_requests_per_minute": max_requests_per_minute,
         }
 
         request = Request(

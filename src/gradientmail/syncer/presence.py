@@ -27,15 +27,19 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease import Lease
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.learner.handoff import Handoff
-from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.base import Mailbox, Throttled
 from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.syncer.failures import Failures
+from gradientmail.syncer.pacing import PacedMailbox
 from gradientmail.syncer.renewing import LeaseRenewer
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.tasks import Tasks
 from gradientmail.syncer.watch.identity import REPLACED, RunIdentity
 from gradientmail.syncer.watch.watch import Watch
+
+THROTTLED_DELAY_SECONDS = 2.0
+"""A store that asks for fewer requests counts as unavailable once a retry waits longer."""
 
 
 class NodePresence:
@@ -59,7 +63,8 @@ class NodePresence:
         self._handoff = handoff
         self._clock = clock
         self._announce = announce
-        self._retrying = self._guarded(mailbox, random)
+        self.paced = PacedMailbox(self._watched(mailbox), settings, clock, announce)
+        self._retrying = self._retried(self.paced, random)
         self.exchange = Exchange(self._retrying)
         self.payloads = PayloadCache(
             self._retrying, offload=hashing, take=take, compressed=settings.compressed
@@ -92,25 +97,30 @@ class NodePresence:
         self._watch: Watch | None = None
         """The node's view of its run; None until it holds the run's parameters."""
 
-    def _guarded(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
-        """Wrap the mailbox, so that failing calls are retried, and hanging ones are reported."""
-        clock = self._clock
+    def _watched(self, mailbox: Mailbox) -> OverdueMailbox:
+        """Wrap the mailbox, so that hanging calls are reported."""
         announce = self._announce
-        watched = OverdueMailbox(
+        return OverdueMailbox(
             mailbox,
-            clock=clock,
+            clock=self._clock,
             slow_prefixes=(layout.BLOBS,),
             on_overdue=lambda call, wait: announce(StoreOverdue(operation=call, seconds=wait)),
         )
+
+    def _retried(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
+        """Wrap the mailbox, so that failing calls are retried."""
+        announce = self._announce
         return RetryingMailbox(
-            watched,
-            clock=clock,
+            mailbox,
+            clock=self._clock,
             random=random,
             on_unavailable=self._on_unavailable,
             on_available=lambda call, wait: announce(StoreAvailable(operation=call, seconds=wait)),
         )
 
     def _on_unavailable(self, operation: str, error: MailboxUnavailable, delay: float) -> None:
+        if isinstance(error, Throttled) and delay <= THROTTLED_DELAY_SECONDS:
+            return
         answered = self._retrying.answered
         event = StoreUnavailable(
             operation=operation, error=str(error), retry_seconds=delay, answered=answered

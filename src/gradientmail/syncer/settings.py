@@ -122,6 +122,8 @@ class Settings:
     local_ranks: int = 1
     """The number of the node's ranks that run on this machine."""
     stage_on_device: Annotated[bool, Argument(_bool)] = True
+    max_requests_per_minute: Annotated[int | None, Argument(_optional(count_of))] = None
+    """The budget of all nodes together, of which this one takes its share."""
 
     @classmethod
     def from_arguments(cls, arguments: Mapping[str, object]) -> Self:

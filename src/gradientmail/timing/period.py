@@ -37,8 +37,8 @@ MOST_LATE = 32
 """The delay counts for at most this many learners: the largest fleet that was measured."""
 DELAY_POLLS = 2
 """Finding a round's snapshots, storing its record and finding that takes about so many polls."""
-LONE_OVERHEAD = 1 / 12
-"""With S = 1 a short period gains nothing, so rounds take at most this share of a lone loop."""
+MOST_OVERHEAD = 1 / 12
+"""Rounds take at most this share of a loop's time, unless that costs half of the possible gain."""
 FILE_SECONDS = 0.001
 """A round's record, which is never deleted, counts in C with this time. A run of a day then leaves
 about 100,000."""
@@ -213,9 +213,9 @@ def choose(
     needed: dict[str, float] = {}
     for learner, capacity in learners.items():
         overhead = traffic.fragments * capacity.overhead
-        for_overhead = _best_period(overhead, halving_period)
-        if len(learners) == 1:
-            for_overhead = max(for_overhead, overhead / LONE_OVERHEAD)
+        affordable = halving_period if len(learners) > 1 else math.inf  # alone, there is no gain
+        for_share = min(overhead / MOST_OVERHEAD, affordable)
+        for_overhead = max(_best_period(overhead, halving_period), for_share)
         own_limits[learner] = [
             *limits(traffic, capacity, learner),
             Limit(min(traffic.fragments, shortest) * capacity.step, "steps", learner),

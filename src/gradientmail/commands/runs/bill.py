@@ -23,7 +23,7 @@ from gradientmail.schema import BITS, Schema, TensorSpec
 from gradientmail.slices import whole_schema
 from gradientmail.syncer.settings import REMOTE_POLL
 from gradientmail.timing import period
-from gradientmail.timing.polls import POLLS_A_ROUND
+from gradientmail.timing.polls import LEASE_POLLS, LEASE_ROUNDS
 
 MONTH_HOURS = 730
 MONTH_SECONDS = MONTH_HOURS * 3600.0
@@ -32,18 +32,10 @@ OPTIONS = ("sync_every", "fragments", "delta_dtype", "commit_dtype", "full_every
 
 OLDER_VERSIONS = 3
 """A run keeps this many older versions by default. With ``keep_every`` they grow without end."""
-SNAPSHOT_POLLS = 4.0
-"""A follower polls this many times per round for others' snapshots, once a commit is due."""
-CLAIM_POLLS = 2
-"""A follower polls this many times per round for claims."""
-CLOSER_POLLS = 3.0
-"""A closer polls this many times per round for the record that it will create itself."""
-SOONER_POLLS = 2
-"""Polls are sparse until this many intervals before a commit is due."""
-LONGEST_PAUSE_SECONDS = 30.0
-"""Sparse polls are at most this far apart."""
-HURRIED_POLLS = 4.0
-"""Between its snapshot and the commit, a node polls this many times, ``poll / 4`` apart."""
+FOLLOWER_MISSES = 3.0
+"""In a round, a follower asks this many times for a record or a snapshot that is not there yet."""
+CLOSER_MISSES = 1.5
+"""The closer polls this many times in vain, each time for a third of the snapshots."""
 
 
 @dataclass(frozen=True)
@@ -211,20 +203,19 @@ def _round_puts(plan: Workload, part: Sizes) -> float:
 
 
 def _round_lists(plan: Workload) -> float:
-    before_closing = 1
     sweeps = 3 / (4 * plan.fragments)  # a thorough sweep lists three times in four periods
-    leases = plan.nodes / 2 if 2 * plan.round_seconds < plan.lease_every else 0
-    return before_closing + sweeps + leases
+    pause = max(LEASE_ROUNDS * plan.round_seconds, LEASE_POLLS * plan.poll)
+    leases = plan.nodes * plan.round_seconds / pause if pause < plan.lease_every else 0
+    return sweeps + leases
 
 
 def _round_gets(plan: Workload, part: Sizes) -> float:
     followers = plan.nodes - 1
-    polls = polls_of_round(plan)
-    per_follower = polls + SNAPSHOT_POLLS + CLAIM_POLLS + _gets(part.read)
-    # The closer polls for a third of the snapshots. It then reads all of them, and their deltas.
-    closer_polls = CLOSER_POLLS + polls * math.ceil(followers / 3)
-    closer_reads = followers * (2 + _gets(part.delta))
-    return followers * per_follower + closer_polls + closer_reads
+    per_follower = FOLLOWER_MISSES + 1 + _gets(part.read)
+    closer_misses = CLOSER_MISSES * math.ceil(followers / 3)
+    # It reads each snapshot and delta, and an old record to see that the run is still its own.
+    closer_reads = followers * (1 + _gets(part.delta)) + 1
+    return followers * per_follower + closer_misses + closer_reads
 
 
 def _stored_bytes(plan: Workload, part: Sizes) -> float:
@@ -238,15 +229,6 @@ def _stored_bytes(plan: Workload, part: Sizes) -> float:
     initial = part.theta
     older = 0 if plan.keep_every == 0 else OLDER_VERSIONS * version
     return (initial + older + newest) * plan.fragments + 2 * plan.nodes * part.delta
-
-
-def polls_of_round(plan: Workload) -> float:
-    """A follower's polls per round for the next record."""
-    seconds = plan.round_seconds
-    poll = min(max(plan.shortest_poll, seconds / POLLS_A_ROUND), plan.poll)
-    pause = max(poll, min(seconds / 8, LONGEST_PAUSE_SECONDS))
-    sparse = max(seconds - SOONER_POLLS * poll, 0.0) / pause
-    return sparse + min(SOONER_POLLS, seconds / poll) + HURRIED_POLLS
 
 
 def uploaded_bytes(plan: Workload) -> float:

@@ -2,9 +2,9 @@
 
 The holder of the newest claim closes the round. A closer that commits a round claims the next one
 at once, so it keeps the role unless it names a successor. The other nodes wait for the round's
-record, and read the claims only if it is late, or they know of no live closer. A node takes over if the claimant's
-lease is gone or stale, or if no record has appeared within the takeover timeout, measured on its
-own clock.
+record, and read the claims only if it is late, or they know of no live closer. A node takes over
+if the claimant's lease is gone or stale, or if no record has appeared within the takeover timeout,
+measured on its own clock.
 
 Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
 """

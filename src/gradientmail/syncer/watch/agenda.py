@@ -62,7 +62,7 @@ class Agenda:
             self.snapshot_waits[round_number] = rest
 
     def published(self, round_number: int, now: float, *, is_next: bool) -> None:
-        """Note that this node's snapshot is stored. Its round ``is_next`` to be committed, or not."""
+        """Note that this node's snapshot is stored. Its round ``is_next`` if no other is open."""
         self._published.add(round_number)
         if is_next:
             self.record_wait = Wait(now, self._lags_after_snapshot)

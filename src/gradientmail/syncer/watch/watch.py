@@ -9,7 +9,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import Literal
 
 from gradientmail.clock import Clock, Flag, Signal, wait_or_sleep
@@ -22,6 +22,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
 from gradientmail.syncer.facts import LeasesRead, Observe, RoundRead
 from gradientmail.syncer.failures import Failures
+from gradientmail.syncer.pacing import Pace, PacedMailbox
 from gradientmail.syncer.settings import Settings
 from gradientmail.syncer.watch.agenda import Agenda
 from gradientmail.syncer.watch.ending import Ending
@@ -60,12 +61,15 @@ class Watch:
         settings: Settings,
         identity: RunIdentity,
         listeners: Listeners,
+        paced: PacedMailbox,
     ) -> None:
         self._exchange = exchange
         self._clock = clock
         self._settings = settings
         self._identity = identity
         self._listeners = listeners
+        self._paced = paced
+        self._fragments = len(run.fragments)
         self.changed = Signal()
         """Set whenever a record, a snapshot or a live learner is new, or a learner is gone."""
         self.progress = Progress(exchange, len(run.fragments), self._on_record)
@@ -79,7 +83,7 @@ class Watch:
         self._latencies = deque([0.0] * 2, maxlen=polls.TIMED_REQUESTS)
         """The seconds of the last requests for a record. The zeros outvote a slow start."""
         self.shortest_poll = settings.shortest_poll
-        """The shortest time between polls that the settings and the store's latency allow."""
+        """The shortest time between polls that the settings and the store allow."""
         self._poke = Signal()
         """Set to end the pause before the next poll."""
         self._sought: dict[Seeker, int | None] = {}
@@ -241,7 +245,7 @@ class Watch:
     def _record_due(self) -> float:
         """When to ask for the next record."""
         commits = self._commit_times
-        if self._undisputed == self.next_round:
+        if self._undisputed is not None:
             return max(self._record_asked_at + polls.closer_poll_pause(commits), commits.late_at)
         if self.agenda.record_wait is not None:
             return self.agenda.record_wait.next_request(commits.poll)
@@ -251,7 +255,7 @@ class Watch:
     def _snapshots_due(self, round_number: int) -> float:
         """When to ask for the others' snapshots of a round."""
         next_poll = self._snapshots_asked_at.get(round_number, -math.inf) + self.poll
-        if not self._is_closing(round_number):
+        if not (self._is_closing(round_number) and self.snapshots.missing(round_number)):
             return next_poll
         if wait := self.agenda.snapshot_waits.get(round_number):
             return wait.next_request(self.poll)
@@ -265,6 +269,7 @@ class Watch:
         return round_number in (self._sought.get("closer"), self._sought.get("next round"))
 
     async def _poll(self) -> None:
+        self._update_pace()
         was_blocked = self.progress.blocked is not None
         try:
             await self._poll_record()
@@ -288,13 +293,19 @@ class Watch:
             self._is_joining = False
             if wait is not None:
                 wait.answered(now, is_found=was_found)
-        if not was_found:  # else it may have taken several requests
-            self._note_latency(self._clock.now() - now)
+        if wait is not None or not was_found:  # else it may have taken several requests
+            self._latencies.append(self._clock.now() - now)
 
-    def _note_latency(self, seconds: float) -> None:
-        self._latencies.append(seconds)
-        poll_seconds = polls.REQUESTS_A_POLL * median_low(self._latencies)
-        self.shortest_poll = max(self._settings.shortest_poll, poll_seconds)
+    def _update_pace(self) -> None:
+        self._paced.pace = Pace(
+            nodes=len(self.roster.live) + len(self.roster.merger_beats()),
+            is_closer=self._sought.get("closer") is not None,
+            periods=self.next_round // self._fragments,
+            round_seconds=fmean(self._commits.lengths or (0.0,)),
+        )
+        for_latency = polls.REQUESTS_A_POLL * median_low(self._latencies)
+        least = max(self._settings.shortest_poll, self._paced.shortest_poll)
+        self.shortest_poll = max(least, for_latency)
 
     async def _poll_others(self) -> None:
         await self.ending.poll()
@@ -322,8 +333,7 @@ class Watch:
             else:
                 await self.snapshots.poll_as_learner(round_number)
         finally:
-            is_over = not self.snapshots.missing(round_number)
-            is_found = is_over or self.snapshots.others_in(round_number) > known
+            is_found = self.snapshots.others_in(round_number) > known
             self.agenda.asked_for_snapshots(round_number, now, is_found=is_found)
 
     async def _poll_as_closer(self, round_number: int) -> None:
