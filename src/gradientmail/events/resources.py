@@ -1,4 +1,4 @@
-"""Events about a node's memory, its scratch folder, its requests, and the transfers when it joins."""
+"""Events about a node's memory, scratch folder and requests, and its transfers when it joins."""
 
 from logging import DEBUG, INFO, WARNING
 

@@ -9,7 +9,7 @@ STRETCHES = 3
 """The step time is the median over this many stretches of steps, so one pause does not count."""
 LOST_PER_STALL = 2.0
 """Work beside a busy loop costs it about twice the time for which it stalls the loop's thread,
-because the two also share caches and memory, and often the store's own work is on the same cores."""
+because the two also share caches and memory, and a local store works on the same cores."""
 
 
 class _Moment(NamedTuple):

@@ -20,7 +20,7 @@ TIMED_REQUESTS = 15
 EAGER_SHARE = 1 / 3
 """While an object is expected at any moment, a node asks again after this share of a poll."""
 SOONER = 0.75
-"""An object that is there as soon as expected is taken to have come after this share of that time."""
+"""An object that is there when expected is taken to have come after this share of that time."""
 LEASE_ROUNDS = 3
 """While the commits are on time, a node lists the leases once in so many rounds."""
 LEASE_POLLS = 2
