@@ -27,6 +27,7 @@ THIRD_PARTY = {
     "ml_dtypes": {"backend/numpy/chunks.py"},
     "boto3": {"mailbox/s3/client.py"},
     "botocore": {"mailbox/s3/client.py"},
+    "urllib3": {"mailbox/s3/server.py"},  # comes with botocore
     "obstore": {"mailbox/cloud/bucket.py"},
     "zstandard": {"exchange/compression.py"},
 }
