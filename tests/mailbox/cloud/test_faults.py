@@ -12,7 +12,7 @@ from tests.mailbox.s3.fault_proxy import Fault, FaultProxy
 
 import gradientmail as gm
 from gradientmail import MailboxRefused, MailboxUnavailable, ProtocolError
-from gradientmail.mailbox.base import get_at_most
+from gradientmail.mailbox.base import Throttled, get_at_most
 from gradientmail.mailbox.cloud import bucket
 from gradientmail.mailbox.download import Download, downloading
 from gradientmail.mailbox.urls import cloud_address
@@ -66,8 +66,17 @@ def test_a_store_that_overwrites_gets_no_record(url, google):
 def test_every_operation_tells_an_outage_from_a_refusal(box, proxy, fault, error):
     proxy.decide = always(fault)
     for call, *arguments in (put, "new", b"x"), (get, "known"), (keys,), (delete, "known"):
-        with pytest.raises(error, match="tests/deep/run-"):
+        with pytest.raises(error, match="tests/deep/run-") as caught:
             call(box, *arguments)
+        assert isinstance(caught.value, Throttled) is (fault.status in (429, 503))
+
+
+@only_google
+def test_a_throttled_second_write_of_the_probe_is_repeated(url_at, proxy):
+    faults = [None, Fault("answer", 429)]
+    proxy.decide = lambda request: faults.pop(0) if faults and request.method == "PUT" else None
+    assert put(gm.open_mailbox(url_at(proxy.endpoint)), "a", b"x")
+    assert proxy.struck["answer"] == 1
 
 
 @only_google

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.base import Throttled
 from gradientmail.mailbox.redacting import redacted
 
 STATUS = re.compile(r"(?:status |\()code: (\d{3})")
@@ -63,4 +64,6 @@ class CloudFailure:
         message = f"{doing}: {self.words}"
         if self.status in HINTS:
             message += f"; {HINTS[self.status]}"
+        if self.status in (429, 503) and not NO_TOKEN.search(self.words):
+            return Throttled(message)
         return MailboxUnavailable(message) if is_outage else MailboxRefused(message)

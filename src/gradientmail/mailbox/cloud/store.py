@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
-from gradientmail.errors import GradientMailError, MailboxRefused
+from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import POOLED_BYTES, RESERVED, Abandoned, flat, is_key
 from gradientmail.mailbox.cloud.bucket import Address, CloudBucket
 from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
@@ -23,7 +23,7 @@ from gradientmail.runtime.fork_safety import unshare_epolls
 from gradientmail.runtime.lanes import Lanes
 
 APART_SECONDS = 1.1
-"""Seconds between two writes of one key: Google allows one per second."""
+"""Seconds to wait if a key's second write fails: Google allows one a second."""
 
 
 class CloudMailbox:
@@ -131,9 +131,7 @@ class CloudMailbox:
             name = f"{RESERVED}/create-once-{secrets.token_hex(8)}"
             self._bucket.create(name, b"1")
             try:
-                time.sleep(APART_SECONDS)
-                is_replaced = self._bucket.create(name, b"2")
-                self._creates_once = not is_replaced
+                self._creates_once = not self._create_again(name)
             finally:
                 with suppress(GradientMailError):
                     self._bucket.delete(name)
@@ -142,6 +140,13 @@ class CloudMailbox:
                     f"{self._bucket.where} overwrites an object that it should only create, so two "
                     "nodes could commit one round. Use a store with conditional writes"
                 )
+
+    def _create_again(self, name: str) -> bool:
+        try:
+            return self._bucket.create(name, b"2")
+        except MailboxUnavailable:
+            time.sleep(APART_SECONDS)
+            return self._bucket.create(name, b"2")
 
     def _send(self, name: str, view: memoryview, abandoned: threading.Event) -> bool:
         """Create a large object. Blocking.
