@@ -99,7 +99,7 @@ async def _fetch(
         bucket.fill(name, found, whole[: found.stop])
         return whole
 
-    first = asyncio.ensure_future(lanes.run(fetch_first, bulk=bulk))
+    first = asyncio.wrap_future(lanes.submit(fetch_first, bulk=bulk))
     try:
         await asyncio.wait((first, announced), return_when=asyncio.FIRST_COMPLETED)
         if announced.done():

@@ -11,7 +11,7 @@ from tests.mailbox.s3.fault_proxy import TRANSIENT, Fault
 from gradientmail import MailboxRefused, MailboxUnavailable
 from gradientmail.clock import MonotonicClock
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.mailbox.base import Unreadable
+from gradientmail.mailbox.base import Throttled, Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.s3 import probe
 
@@ -26,12 +26,14 @@ CALLS = (
 
 
 def test_a_busy_store_is_unavailable(box, proxy):
-    for status, code in [*TRANSIENT, (400, "RequestTimeout"), (307, "TemporaryRedirect")]:
+    others = [(503, "ServiceUnavailable"), (400, "KMS.ThrottlingException")]
+    for status, code in [*TRANSIENT, (400, "RequestTimeout"), (307, "TemporaryRedirect"), *others]:
         region = ("x-amz-bucket-region: us-east-1",)
         proxy.decide = always(Fault("answer", status, code, headers=region))
         for call in CALLS:
-            with pytest.raises(MailboxUnavailable, match=f"{status} {code}"):
+            with pytest.raises(MailboxUnavailable, match=f"{status} {code}") as caught:
                 call(box)
+            assert isinstance(caught.value, Throttled) is (status in (429, 503) or "KMS" in code)
     proxy.decide = lambda _: None
     assert [call(box) for call in CALLS] == [True, b"x", ["known", "new"], None, None]
 
@@ -137,11 +139,26 @@ def test_an_object_may_contain_a_web_page(box):
     assert get(box, "page.html") == PAGE.encode()
 
 
-def test_a_redirect_to_another_region_is_followed(box, proxy):
-    moved = Fault("answer", 301, "PermanentRedirect", headers=("x-amz-bucket-region: eu-west-1",))
-    proxy.decide = always(moved, "/us-east-1/s3/")
-    assert put(box, "new", b"1")
-    assert get(box, "new") == b"1"
+THERE = ("x-amz-bucket-region: eu-west-1",)
+MALFORMED = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>"
+
+
+@pytest.mark.parametrize(
+    "moved",
+    [
+        Fault("answer", 301, "PermanentRedirect", headers=THERE),
+        Fault("answer", 301, "PermanentRedirect"),
+        Fault("answer", 400, body=MALFORMED),
+    ],
+    ids=["header", "when asked", "body"],
+)
+def test_a_redirect_to_another_region_is_followed_once(box, proxy, moved):
+    asked = always(Fault("answer", 301, headers=THERE), "HEAD")
+    elsewhere = always(moved, "/us-east-1/s3/")
+    proxy.decide = lambda request: asked(request) or elsewhere(request)
+    assert put(box, "new", bytes(100_000))
+    proxy.requests.clear()
+    assert (get(box, "new"), len(proxy.requests)) == (bytes(100_000), 1)
 
 
 # The test of create-once
@@ -184,6 +201,11 @@ def test_a_mailbox_tests_the_store_once_and_leaves_nothing(proxy, prefix):
     asyncio.run(main())
     probes = [line.split()[0] for line in proxy.requests if "/.tmp/create-once" in line]
     assert probes == ["PUT", "PUT", "DELETE"]
+
+
+def test_the_test_of_the_store_waits_only_if_it_must(proxy, prefix, monkeypatch):
+    monkeypatch.setattr(probe, "APART_SECONDS", -1.0)  # ``sleep`` would raise
+    assert put(mailbox(proxy.endpoint, prefix), "a", b"1")
 
 
 def test_a_store_may_take_only_one_write_a_second_to_a_key(proxy, prefix, monkeypatch):

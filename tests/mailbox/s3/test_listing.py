@@ -68,6 +68,8 @@ def test_a_directory_bucket_is_asked_only_for_whole_folders(proxy):
     def decide(request):
         if "?session" in request.path:
             return Fault("answer", 200, body=f"<Result>{session}</Result>")
+        if request.header("x-amz-s3session-token") != "x":
+            return Fault("answer", 403, "AccessDenied")
         query = parse_qs(urlsplit(request.path).query)
         if "start-after" in query or not query["prefix"][0].endswith("/"):
             return Fault("answer", 400, "InvalidRequest")

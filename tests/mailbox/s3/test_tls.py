@@ -1,15 +1,18 @@
-"""A store behind TLS."""
+"""A store behind TLS, or behind a proxy that the environment names."""
 
+import select
 import shutil
+import socket
 import ssl
 import subprocess
 import threading
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from tests.mailbox.s3.boxes import get, mailbox, put
 
-from gradientmail import MailboxRefused
+from gradientmail import MailboxRefused, MailboxUnavailable
 
 
 class Full(BaseHTTPRequestHandler):
@@ -43,9 +46,44 @@ class Full(BaseHTTPRequestHandler):
         pass
 
 
+class Tunnel(Full):
+    """A proxy that wants a password. It opens tunnels, and answers plain requests itself."""
+
+    def is_allowed(self):
+        return self.headers["Proxy-Authorization"] == "Basic bWU6aHVudGVyMg=="  # me:hunter2
+
+    def do_GET(self):
+        if self.is_allowed() and self.path == "http://127.0.0.1:1/tests/run/a":
+            super().do_GET()
+        else:
+            self.answer(407)
+
+    def do_CONNECT(self):
+        if not self.is_allowed():
+            self.answer(407)
+            return
+        self.close_connection = True
+        self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        port = int(self.path.removeprefix("127.0.0.1:"))
+        with socket.create_connection(("127.0.0.1", port)) as store, suppress(OSError):
+            other = {store: self.connection, self.connection: store}
+            while data := (ready := select.select(other, [], [])[0][0]).recv(2**16):
+                other[ready].sendall(data)
+
+
+@contextmanager
+def serving(behaviour, context):
+    with HTTPServer(("127.0.0.1", 0), behaviour) as server:
+        if context:
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield f"127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
 @pytest.fixture
-def secure(tmp_path):
-    """The endpoint of a server with the certificate ``cert.pem``."""
+def context(tmp_path):
+    """A server's context, with the certificate ``cert.pem``."""
     if shutil.which("openssl") is None:
         pytest.skip("needs openssl")
     command = (
@@ -55,11 +93,38 @@ def secure(tmp_path):
     subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
-    with HTTPServer(("127.0.0.1", 0), Full) as server:
-        server.socket = context.wrap_socket(server.socket, server_side=True)
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        yield f"https://127.0.0.1:{server.server_port}"
-        server.shutdown()
+    return context
+
+
+@pytest.fixture
+def secure(context):
+    """The endpoint of a server with that certificate."""
+    with serving(Full, context) as address:
+        yield f"https://{address}"
+
+
+@pytest.mark.parametrize("to_proxy", ["http", "https"])
+@pytest.mark.parametrize("to_store", ["http", "https"])
+def test_requests_go_through_a_proxy(secure, context, tmp_path, monkeypatch, to_proxy, to_store):
+    monkeypatch.delenv("AWS_CA_BUNDLE", raising=False)
+    monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(tmp_path / "cert.pem"))
+    monkeypatch.setenv("no_proxy", "")
+    endpoint = secure if to_store == "https" else "http://127.0.0.1:1"
+    with serving(Tunnel, context if to_proxy == "https" else None) as address:
+        monkeypatch.setenv(f"{to_store}_proxy", f"{to_proxy}://me:hunter2@{address}")
+        assert get(mailbox(endpoint, "run"), "a") is None
+        monkeypatch.setenv(f"{to_store}_proxy", f"{to_proxy}://me:hunter3@{address}")
+        with pytest.raises((MailboxRefused, MailboxUnavailable), match="407") as caught:
+            get(mailbox(endpoint, "run"), "a")
+        assert "hunter3" not in str(caught.value)
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        assert get(mailbox(secure, "run"), "a") is None
+
+
+def test_a_certificate_for_another_name_is_refused(secure, tmp_path, monkeypatch):
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "cert.pem"))
+    with pytest.raises(MailboxRefused, match="mismatch"):
+        get(mailbox(secure.replace("127.0.0.1", "localhost"), "run"), "a")
 
 
 def test_a_refusal_before_the_end_of_an_upload_is_read(secure, tmp_path, monkeypatch):

@@ -4,6 +4,7 @@ The message quotes the store. A hint follows where the store's words do not say 
 """
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.base import Throttled
 from gradientmail.mailbox.redacting import redacted
 
 # The codes of failures that are not the store's answers.
@@ -16,15 +17,20 @@ ARGUMENTS = "arguments"
 NO_ANSWER = 0
 """The status of a request that nobody has answered."""
 
-TRANSIENT_STATUSES = {307, 408, 409, 423, 425, 429, 499, *range(500, 600)} - {501, 507}
-TRANSIENT_CODES = {
-    NETWORK,
+THROTTLING_CODES = {
     "SlowDown",
     "Throttling",
     "ThrottlingException",
     "KMS.ThrottlingException",
-    "RequestTimeout",
     "RequestLimitExceeded",
+}
+"""With such a code, a store asks for fewer requests, whatever the status."""
+
+TRANSIENT_STATUSES = {307, 408, 409, 423, 425, 429, 499, *range(500, 600)} - {501, 507}
+TRANSIENT_CODES = {
+    *THROTTLING_CODES,
+    NETWORK,
+    "RequestTimeout",
     "IDPCommunicationError",
     "IncompleteBody",
     "BadDigest",
@@ -84,9 +90,14 @@ class Failure(Exception):
     """A failed request: the HTTP status (0 if nobody answered), the error's code, and its words."""
 
     def __init__(self, status: int, code: str, words: str) -> None:
-        super().__init__(redacted(words))
+        super().__init__()
         self.status = status
         self.code = code
+        self._words = words
+
+    def __str__(self) -> str:
+        """The words, without credentials. Most failures are misses, which nobody shows."""
+        return redacted(self._words)
 
     @property
     def is_transient(self) -> bool:
@@ -97,6 +108,8 @@ class Failure(Exception):
 
 def translate(failure: Failure, doing: str, *, answered: bool) -> GradientMailError:
     """The error for ``failure``. ``answered`` says whether the store has ever served a request."""
+    if failure.status in (429, 503) or failure.code in THROTTLING_CODES:
+        return Throttled(f"{doing}: {failure}")
     if failure.is_transient:
         return MailboxUnavailable(f"{doing}: {failure}")
     hint = HINTS.get(failure.code) or HINTS.get(failure.status, "check the mailbox's arguments")
