@@ -1,10 +1,13 @@
-"""Put and get of large payloads through S3Mailbox, beside plain boto3, on SeaweedFS.
+"""Small requests and large payloads through S3Mailbox, beside plain boto3, on SeaweedFS.
 
 Each figure comes from processes of their own, which keep one object in memory and move it several
 times. The two take turns on a store made anew for each pair of them, and begin it by turns, too.
 ``seconds`` and ``cpu`` are medians over all moves, ``spread`` the least and the greatest ratio of
 a pair; ``memory`` is the peak over what the process had before, divided by the object: for a put,
 the source included. ``--folder /dev/shm`` keeps the disk out of it.
+
+For a small request, ``cpu ms`` is the median CPU time of the whole process. The mailbox's includes
+the hand-over between an event loop and its threads; boto3 is called directly.
 
 Like with like: both send checksums as they do by default, CRC-32 with every part. This package's
 payloads of up to 32 MiB carry the sha256 that is in their key instead, and larger ones are not
@@ -16,6 +19,7 @@ import asyncio
 import contextlib
 import hashlib
 import io
+import itertools
 import json
 import os
 import random
@@ -37,6 +41,9 @@ BUCKET = "bench"
 # The credentials that tests/mailbox/s3/servers.py gives its servers.
 KEY = "testing"
 SECRET = "testing-secret"
+RECORD = bytes(400)
+BURST = 50
+"""Small requests that are timed together."""
 
 
 def main() -> None:
@@ -59,23 +66,26 @@ def main() -> None:
         return
     from measure import show  # it imports torch, which the processes above do without
 
-    rows = []
+    os.environ.update(AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=SECRET)
+    with _store(args.endpoint, args.folder) as endpoint:
+        rows = asyncio.run(small_requests(endpoint, args.repeats))
     for size in args.mib:
         for operation in ("put", "get"):
             pairs = []
             for number in range(args.repeats):
                 order = ("mailbox", "boto3") if number % 2 else ("boto3", "mailbox")
                 # Deleting frees nothing at once: a store of its own for each pair is never full.
-                with (
-                    contextlib.nullcontext(args.endpoint) if args.endpoint else _server(args.folder)
-                ) as endpoint:
+                with _store(args.endpoint, args.folder) as endpoint:
                     pairs.append(measured(operation, size * MIB, endpoint, order))
             rows.append(compared(f"{operation} {size} MiB", pairs))
     show("s3", rows, as_json=args.json)
 
 
 @contextlib.contextmanager
-def _server(folder: str | None) -> Generator[str]:
+def _store(given: str | None, folder: str | None) -> Generator[str]:
+    if given:
+        yield given
+        return
     sys.path.insert(0, str(ROOT))
     from tests.mailbox.s3 import servers
 
@@ -85,6 +95,54 @@ def _server(folder: str | None) -> Generator[str]:
     ):
         servers.make_bucket(endpoint, BUCKET)
         yield endpoint
+
+
+async def small_requests(endpoint: str, repeats: int) -> list[dict[str, object]]:
+    """A row for each kind of small request. The mailbox and boto3 take turns."""
+    import boto3
+
+    prefix = f"small-{time.time_ns()}"
+    box = gm.S3Mailbox(BUCKET, prefix, endpoint_url=endpoint, region="us-east-1")
+    client = boto3.client("s3", endpoint_url=endpoint, region_name="us-east-1")
+    for number in range(4):
+        await box.put_if_absent(f"known/{number}", RECORD)
+    new_keys = (f"new/{number}" for number in itertools.count())
+
+    async def plain(operation: str, key: str = "", **params: object) -> None:
+        params |= {"Key": f"{prefix}/{key}"} if key else {}
+        with contextlib.suppress(client.exceptions.NoSuchKey):
+            answer = getattr(client, operation)(Bucket=BUCKET, **params)
+            if "Body" in answer:
+                answer["Body"].read()
+
+    kinds = {
+        "read": (lambda: box.get("known/0"), lambda: plain("get_object", "known/0")),
+        "miss": (lambda: box.get("absent"), lambda: plain("get_object", "absent")),
+        "conditional write": (
+            lambda: box.put_if_absent(next(new_keys), RECORD),
+            lambda: plain("put_object", next(new_keys), Body=RECORD, IfNoneMatch="*"),
+        ),
+        "listing of 4": (
+            lambda: box.list("known/"),
+            lambda: plain("list_objects_v2", Prefix=f"{prefix}/known/"),
+        ),
+        "deletion": (lambda: box.delete(["absent"]), lambda: plain("delete_object", "absent")),
+    }
+    rows: list[dict[str, object]] = []
+    for what, pair in kinds.items():
+        turns = [[await _cpu_ms(request) for request in pair] for _ in range(repeats)]
+        ours, theirs = map(statistics.median, zip(*turns, strict=True))
+        rows.append({"what": what, "cpu ms": round(ours, 2), "boto3 cpu ms": round(theirs, 2)})
+    await box.delete(await box.list(""))
+    return rows
+
+
+async def _cpu_ms(request: Callable[[], Coroutine[Any, Any, object]]) -> float:
+    await request()  # warms up connections and code
+    began = time.process_time()
+    for _ in range(BURST):
+        await request()
+    return (time.process_time() - began) / BURST * 1000
 
 
 type _Figures = dict[str, list[float]]
@@ -98,10 +156,7 @@ def measured(
     for kind in order:
         command = [sys.executable, __file__, "--endpoint", endpoint]
         command += ["--one", kind, operation, str(nbytes)]
-        secrets = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
-        shown = subprocess.run(
-            command, env=os.environ | secrets, capture_output=True, text=True, check=False
-        )
+        shown = subprocess.run(command, capture_output=True, text=True, check=False)
         if shown.returncode:
             raise SystemExit(shown.stderr)
         found[kind] = json.loads(shown.stdout)
