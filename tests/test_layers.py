@@ -145,6 +145,7 @@ def test_the_environment_is_read_only_for_credentials() -> None:
         "commands/base.py: environ",
         "mailbox/cloud/azure.py: environ",
         "mailbox/redacting.py: environ",
+        "mailbox/s3/client.py: environ",  # REQUESTS_CA_BUNDLE, which boto3 honours too
     }
 
 
