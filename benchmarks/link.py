@@ -16,9 +16,9 @@ nodes have joined. The loss is that of the first node's own model, saved on the 
 afterwards. The rate falls to 0 with the clock, since at a constant rate mere averaging would look
 like progress. So a method passes one machine's final loss before its own rate has fallen.
 
-Steps are paced by the clock, at about half of a core's speed. That stands for a GPU, beside which
-the host has time for exchanges, and it hides the drift of a shared machine's speed. With --pace 0,
-all background work slows the training.
+Steps run as quickly as they can, so all background work slows the training. With --pace 0.2 they
+take about half of a core. That stands for a GPU, beside which the host has time for exchanges.
+With --width 512 --depth 2 --mbit 100, the model is large enough for 4-bit deltas and slices.
 
 --rivals names the Python of an environment with the same Python and torch, and with numpy,
 safetensors, torchft==0.2.0, opentelemetry-sdk==1.39.1 and hivemind==1.1.12.
@@ -303,9 +303,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--down", type=positive, help="Mbit/s to each node (default: as --mbit)")
     parser.add_argument("--traffic", action="store_true", help="steps paced by the clock")
     parser.add_argument("--parameters", type=positive, default=60_000_000, help="with --traffic")
-    parser.add_argument("--seconds", type=positive, default=130, help="of a case (default: 130)")
+    parser.add_argument("--seconds", type=positive, default=100, help="of a case (default: 100)")
     parser.add_argument("--steps", type=positive, help="the length of a case, instead of seconds")
-    parser.add_argument("--pace", type=float, default=0.2, help="seconds a step (default: 0.2)")
+    parser.add_argument("--pace", type=float, default=0.0, help="the least seconds of a step")
     parser.add_argument("--marks", type=positive, default=10, help="evaluations in a case")
     parser.add_argument("--width", type=int, choices=(32, 64, 128, 256, 512, 1024), default=128)
     parser.add_argument("--depth", type=positive, default=4)
@@ -314,7 +314,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--picture", type=Path, metavar="SVG", help="default: beside the results")
     parser.add_argument("--verbose", action="store_true", help="show the output of the nodes")
     if parser.parse_args().short:
-        parser.set_defaults(seconds=4, pace=0.0, marks=2, width=32, depth=1)
+        parser.set_defaults(seconds=4, marks=2, width=32, depth=1)
         parser.set_defaults(results=Path("runs/link-short.jsonl"))
     if parser.parse_args().traffic:
         parser.set_defaults(nodes=4, down=100)

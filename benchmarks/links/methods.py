@@ -78,7 +78,7 @@ def torchft(loop: Loop) -> None:
     """Use Streaming DiLoCo, as in https://docs.pytorch.org/torchft/local_sgd.html.
 
     The outer optimizer, the two fragments and the overlap of half a round are those of torchft's
-    example, train_diloco.py. At the default pace, so is the period of 20 steps.
+    example, train_diloco.py. With --pace 0.2, so is the period of 20 steps.
     Its quantization needs a GPU, so deltas travel in float32. Local and merged parameters are mixed
     in equal parts.
     """

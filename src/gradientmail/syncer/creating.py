@@ -139,7 +139,7 @@ async def find_run(
         if beats and unseen:
             search.seen.add(min(unseen))
             return min(unseen)
-        await clock.sleep(min(settings.steady_poll * polls, poll_interval))
+        await clock.sleep(min(settings.shortest_poll * polls, poll_interval))
     return None
 
 
