@@ -203,6 +203,19 @@ def test_no_line_bridges_an_absence_and_the_last_commit_has_a_ring(cli, tmp_path
     assert "last commit: 2.25" in found["text"]
 
 
+def test_no_line_passes_through_a_period_without_values(cli, tmp_path):
+    history(
+        cosine=lambda number: None if number in (10, 11, 25) else 0.5,
+        loss=lambda number: None if 20 <= number < 24 or number == 30 else 2.0,
+    )
+    cli("report run")
+    strokes = drawn(Path("run.html").read_text("utf-8"), tmp_path, 1400)["strokes"]
+    charts = [chart for chart, _ in strokes]
+    assert charts.count("Agreement") == 2
+    assert charts.count("Training loss") == 3 * 2  # of both nodes, and of all
+    assert charts.count("accuracy") == 1
+
+
 def test_a_restart_of_all_nodes_breaks_every_line(cli):
     history(made=lambda number: number % 25 + 1)
     cli("report run")

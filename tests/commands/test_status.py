@@ -14,6 +14,7 @@ from gradientmail.commands.base import find_run
 from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
 from gradientmail.exchange import layout
+from gradientmail.exchange.catalog import Catalog, CatalogEntry, DataDescription
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.testing.virtual_time import run_virtual
 
@@ -69,7 +70,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop(x) for x in ("passed_stop", "progress", "seconds_left")] == [None] * 3
     assert len(status.pop("kept_rounds")) == len(status["kept"])
     assert status.pop("data_differences") == []
-    assert status.pop("is_cut_short") is False
+    assert [status.pop("is_cut_short"), status.pop("deals_data")] == [False, False]
     times = {"created_at", "committed_at", "joined_at"}
     assert status.keys() == {
         "options",
@@ -142,24 +143,45 @@ def test_each_learner_is_shown_in_its_state(rounds, beat, state, share, is_probl
 
 
 @pytest.mark.parametrize(
-    ("run", "fact", "is_labelled"),
+    ("run", "fact"),
     [
-        ({"live": ""}, "all learners have left", False),
-        ({"ago": lambda back: 100 + 10 * back}, "No round was committed", True),
-        ({"loss": lambda number: None if number > 30 else 2.0}, "a, b is not a finite", True),
-        ({"learners": lambda _: "a", "rejected": (("b", "stale"),)}, "rejected (stale)", True),
-        ({"steps": {"a": 10, "b": 1}.get, "grace_seconds": 8.0}, "80% of their time for b", True),
-        ({"cosine": lambda _: 0.995}, "0.995", True),
-        ({"cosine": lambda number: 1.0 if number < 3 else 0.5}, "1.000 in the first", True),
-        ({"cosine": lambda _: 0.95}, "0.950", False),
+        ({"live": "", "total": 16_000}, "paused: all nodes have left"),
+        ({"ago": lambda back: 100 + 10 * back}, "No round was committed"),
+        ({"loss": lambda number: None if number > 30 else 2.0}, "a, b is not a finite"),
+        ({"learners": lambda _: "a", "rejected": (("b", "stale"),)}, "rejected (stale)"),
+        ({"steps": {"a": 10, "b": 1}.get, "grace_seconds": 8.0}, "80% of their time for b"),
+        ({"cosine": lambda _: 0.995}, "0.995"),
+        ({"cosine": lambda number: 1.0 if number < 3 else 0.5}, "1.000 in the first"),
     ],
 )
 @pytest.mark.one_case
-def test_each_problem_is_one_line_and_an_exit_status(run, fact, is_labelled, seen, cli):
+def test_each_problem_is_one_line_and_an_exit_status(run, fact, seen, cli):
     history(**run)
     (problem,) = seen()[2]
     assert fact in problem
-    assert ("PROBLEM" in cli("status run").out) == is_labelled
+    assert "PROBLEM" in cli("status run").out
+
+
+@pytest.mark.parametrize(
+    ("run", "fact"),
+    [({"live": ""}, "finished: all nodes have left"), ({"cosine": lambda _: 0.95}, "0.950")],
+)
+def test_a_notice_is_shown_and_is_no_failure(run, fact, cli):
+    history(**run)
+    as_json = cli("status run --json")
+    as_text = cli("status run")
+    (notice,) = as_json.json["notices"]
+    assert (as_json.status, as_text.status, as_json.json["problems"]) == (0, 0, [])
+    assert fact in notice
+    assert notice in as_text.out
+
+
+def test_nodes_that_are_dealt_their_data_may_move_alike(cli):
+    history(cosine=lambda _: 0.995)
+    entry = CatalogEntry("a", DataDescription("shuffled", 100, ()), cursor="0" * 32)
+    asyncio.run(Catalog(gm.FilesystemMailbox("run")).append(entry))
+    ended = cli("status run")
+    assert (ended.status, "same direction" in ended.out) == (0, False)
 
 
 @pytest.mark.parametrize(("joined_ago", "is_labelled"), [(5, False), (500, True)])
@@ -167,7 +189,7 @@ def test_a_restart_is_labelled_once_its_first_round_is_overdue(joined_ago, is_la
     history(ago=lambda back: 1000 + 10 * back, live="")
     lease("a", joined_ago=joined_ago)
     ended = cli("status run")
-    assert (ended.status, "PROBLEM" in ended.out) == (1, is_labelled)
+    assert (ended.status, "PROBLEM" in ended.out) == (is_labelled, is_labelled)
 
 
 @pytest.mark.parametrize(("joined_ago", "seconds"), [(100, 10), (1e6, 10 + 2300 / 23)])
@@ -185,7 +207,7 @@ def test_rates_count_the_pauses_of_a_job_but_not_the_time_between_jobs(joined_ag
 )
 @pytest.mark.one_case
 def test_a_run_that_has_ended_on_request_is_fine(stop, counts, seen):
-    history(live="")
+    history(live="", total=16_000)
     plant(layout.stop_key(*stop), b"{}")
     status, _, problems = seen()
     assert (status["stop"], len(problems)) == ((stop, 0) if counts else (None, 1))
@@ -210,7 +232,7 @@ def test_stale_leases_do_not_fill_the_screen(seen, cli):
 def test_the_runs_of_releases_have_a_status(recorded, cli):
     newest = json.loads((recorded / "reached.json").read_text())["newest"][0]
     ended = cli(f"status {recorded / 'run'}")
-    assert (ended.status, f"round {newest}" in ended.out) == (1, True)
+    assert (ended.status, f"round {newest}" in ended.out) == (0, True)
 
 
 @pytest.fixture
@@ -277,7 +299,7 @@ def test_watching_ends_if_the_keys_never_worked(watch):
         (16_000, "ab", 0, "40% of total_samples, about 10 min left"),
         (16_000, "", 1, "paused"),
         (6_000, "", 0, "finished"),
-        (None, "", 1, "finished"),
+        (None, "", 0, "finished"),
     ],
 )
 @pytest.mark.one_case

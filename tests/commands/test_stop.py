@@ -104,7 +104,7 @@ def test_by_default_nodes_get_four_rounds_and_three_seconds(ago, step_seconds, r
         ("--at-round 11", "--cancel", None, True),
         ("--at-round 11", "--at-round 500", ("round", 500), True),
         ("--at-round 500", "", ("round", 15), False),
-        ("--at-round 500", "--at-tokens 1M", ("samples", 10**6), False),
+        ("--at-round 500", "--at-samples 1M", ("samples", 10**6), False),
         ("--at-round 500", "--cancel", None, False),
     ],
 )
@@ -117,7 +117,7 @@ def test_a_request_replaces_the_one_before(first, second, request_left, is_late,
     assert requests() == ([request_left] if request_left else [])
 
 
-@pytest.mark.parametrize("flag", ["--at-round 9", "--at-tokens 1600", "--at-tokens 1e40"])
+@pytest.mark.parametrize("flag", ["--at-round 9", "--at-samples 1600", "--at-tokens 1e40"])
 def test_a_stop_that_the_run_cannot_reach_is_refused(flag, cli):
     history(10)
     assert (cli(f"stop run {flag}").status, requests()) == (2, [])

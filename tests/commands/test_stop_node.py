@@ -75,7 +75,7 @@ def test_the_only_node_ends_with_the_commit_and_stays_out_after_a_restart(cli):
     events = []
     options = {"algorithm": gm.DiLoCo.auto(sync_every=2, overlap_steps=0), "learner_id": "a"}
     with gm.Session(model, "run", callbacks=[events.append], **options) as session:
-        assert "No other learner" in cli("stop run --node a").out
+        assert "No other node" in cli("stop run --node a").out
         while not session.stopping:
             model["w"] += 1
             session.step(samples=1)

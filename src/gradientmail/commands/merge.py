@@ -25,10 +25,10 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser = subcommands.add_parser(
         "merge",
         help="close the rounds of a run, without training",
-        description="Merge the rounds of a run until Ctrl-C or SIGTERM, so that no learner has to "
+        description="Merge the rounds of a run until Ctrl-C or SIGTERM, so that no node has to "
         "upload commits. Start it on a small machine beside the bucket, before or during the run. "
         "It needs only NumPy, and the extras of the run's store and compression. If it dies, a "
-        "learner takes over.",
+        "node takes over.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(

@@ -35,10 +35,10 @@ from gradientmail.exchange.layout import is_merger
 
 WATCH_SECONDS = 10.0
 MOST_ABSENT = 20
-"""The table shows at most this many learners that are silent, unknown or have left."""
+"""The table shows at most this many nodes that are silent, unknown or have left."""
 COLORS = {"live": "green", "late": "yellow", "silent": "red"}
 HEADINGS = (
-    "learner",
+    "node",
     "state",
     "rounds",
     "steps merged",
@@ -63,12 +63,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "status",
         help="show who trains in a run, how fast, and what is wrong",
         description=(
-            "Read the newest records of a run and show its evaluations, learners, pace and loss, "
+            "Read the newest records of a run and show its evaluations, nodes, pace and loss, "
             "and what is wrong. "
             "It takes about forty requests, however long the run is. Without a held-out loss, "
-            f"each kept round adds {MEAN_ROUNDS}. Exit status: 0 if "
-            "nothing is wrong, 2 for a wrong command line, and 1 if something is wrong, no run is "
-            "there, or all learners have left before total_samples or a gradientmail stop."
+            f"each kept round adds {MEAN_ROUNDS}. Exit status: 1 if a PROBLEM is shown, "
+            "such as that no run is there, or that all nodes have left before total_samples or a "
+            "gradientmail stop; 2 for a wrong command line; otherwise 0."
         ),
     )
     parser.add_argument("url", help=URL_HELP).required = False  # ``--watch URL`` takes it
@@ -101,16 +101,21 @@ async def run(arguments: argparse.Namespace) -> int:
             if seconds is None or (isinstance(error, MailboxRefused) and not exchange.run_id):
                 raise
             problems = [Problem(str(error))]
+        faults = [problem.text for problem in problems if not problem.is_notice]
         if arguments.json:
-            texts = [problem.text for problem in problems]
-            found = {"url": url, "status": status and asdict(status), "problems": texts}
+            found = {
+                "url": url,
+                "status": status and asdict(status),
+                "problems": faults,
+                "notices": [problem.text for problem in problems if problem.is_notice],
+            }
             print(json.dumps(found), flush=True)
         else:
             lines = list(_lines(url, status, now)) if status else []
             lines += _verdict(problems)
             _print(lines, in_place=seconds is not None and sys.stdout.isatty())
         if seconds is None:
-            return FAULTY if problems else FINE
+            return FAULTY if faults else FINE
         await asyncio.sleep(seconds)
 
 

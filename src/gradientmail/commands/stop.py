@@ -1,4 +1,4 @@
-"""``gradientmail stop URL``: all learners end their training at the same round, or one does."""
+"""``gradientmail stop URL``: all nodes end their training at the same round, or one does."""
 
 import argparse
 import math
@@ -29,31 +29,38 @@ NOTICE_ROUNDS = 4
 NOTICE_SECONDS = 3.0
 """Nodes get at least this long to find a request, however quick the rounds are."""
 TOO_NEAR = (
-    ". The change comes so late that some learners may miss it, and end with different models; "
+    ". The change comes so late that some nodes may miss it, and end with different models; "
     "gm.align then loads the last commit"
 )
 
 type StopRequest = tuple[str, int]
-"""``round`` or ``samples``, and the number after which the learners end."""
+"""``round`` or ``samples``, and the number after which the nodes end."""
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "stop",
-        help="have all learners of a run end at one round, or take one out",
-        description="Ask all learners to end at the same round. session.stopping turns true there, "
+        help="have all nodes of a run end at one round, or take one out",
+        description="Ask all nodes to end at the same round. session.stopping turns true there, "
         "and the training loop should leave then. A run that is started again goes on.",
     )
     parser.add_argument("url", help=URL_HELP)
     when = parser.add_mutually_exclusive_group()
     when.add_argument("--at-round", type=round_number, metavar="N", help="after this round")
     when.add_argument(
-        "--at-tokens",
+        "--at-samples",
         type=amount,
         metavar="N",
-        help="after this many samples in total over all learners, counting the samples passed to "
-        "session.step",
+        help="after this many samples of all nodes, as status shows them. They are tokens only if "
+        "the run counts tokens, as with run --total-tokens",
+    )
+    when.add_argument(
+        "--at-tokens",
+        dest="at_samples",
+        type=amount,
+        metavar="N",
+        help="the older name of --at-samples",
     )
     when.add_argument(
         "--cancel",
@@ -73,13 +80,13 @@ async def run(arguments: argparse.Namespace) -> int:
     exchange = await open_exchange(arguments.url)
     found = await find_run(exchange, arguments.url)
     if arguments.node is not None:
-        if arguments.at_round is not None or arguments.at_tokens is not None:
-            raise ValueError("--node ends a node now: leave out --at-round and --at-tokens")
+        if arguments.at_round is not None or arguments.at_samples is not None:
+            raise ValueError("--node ends a node now: leave out --at-round and --at-samples")
         print(await stop_node(exchange, found, arguments.node, cancel=arguments.cancel))
     elif arguments.cancel:
         print(await cancel(exchange, found))
     else:
-        print(await stop(exchange, found, arguments.at_round, arguments.at_tokens))
+        print(await stop(exchange, found, arguments.at_round, arguments.at_samples))
     return FINE
 
 
@@ -88,7 +95,7 @@ async def stop(
 ) -> str:
     """Write a request in place of any older one, and say when the run ends.
 
-    By default it ends once all learners can have read the request, or at an older request's round
+    By default it ends once all nodes can have read the request, or at an older request's round
     if that comes sooner. Raises ``ValueError`` for a point that the run has passed or cannot see.
     """
     record, notice = await _newest_and_notice(exchange, run)
@@ -101,12 +108,12 @@ async def stop(
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so that a request always exists
     await exchange.delete(old for old in leases if old.startswith(layout.STOPS) and old != key)
     if all(layout.is_merger(who) for who, _ in layout.beats_among(leases)):
-        text += ". No learner is in the run now, so this ends the next job; --cancel withdraws it"
+        text += ". No node is in the run now, so this ends the next job; --cancel withdraws it"
     elif record is not None and record.closed_at is None:
         text += ". A node of version 0.1.0 closed the newest round; such nodes ignore the request"
     elif _any_near(run, record, notice, older ^ {request}):
         text += TOO_NEAR
-    return f"the learners end {text}"
+    return f"the nodes end {text}"
 
 
 async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = False) -> str:
@@ -126,7 +133,7 @@ async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = F
         return f"{name} may take part again" if name in out else f"{name} was not taken out"
     await exchange.mailbox.put_if_absent(layout.out_key(name), b"{}")
     is_last = all(map(layout.is_merger, holders - out - {name}))
-    rest = "No other learner is in the run now" if is_last else "The others go on"
+    rest = "No other node is in the run now" if is_last else "The others go on"
     return f"{name} ends within a few rounds, and stays out until --cancel. {rest}"
 
 

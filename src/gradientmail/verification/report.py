@@ -19,7 +19,7 @@ INVARIANTS: Mapping[str, str] = MappingProxyType(
         "theta": "the published parameters are what master or update make of them, rounded once",
         "end": "no round is committed once a node has left with the finished run's result",
         "leftovers": "what commits made unnecessary is swept within 4·P rounds",
-        "leases": "a learner has no more beats than a renewal needs",
+        "leases": "a node has no more beats than a renewal needs",
     }
 )
 """The invariants that can be read from a mailbox, by name."""

@@ -74,9 +74,9 @@ def run_data(history: History) -> dict[str, object]:
     records = history.records
     attendance = Counter(part.learner for record in records for part in record.participants)
     names = sorted(name for name, _ in attendance.most_common(MOST_LEARNERS))
-    presence_note = "A line for each learner"
+    presence_note = "A line for each node"
     if len(names) < len(attendance):
-        presence_note = f"The {len(names)} of {len(attendance)} learners in the most rounds"
+        presence_note = f"The {len(names)} of {len(attendance)} nodes in the most rounds"
     times = [record.closed_at for record in records]
     samples = [record.samples for record in records]
     cosines = [record.cosine for record in records]
@@ -89,6 +89,7 @@ def run_data(history: History) -> dict[str, object]:
         f"{counted(len(run.fragments), 'fragment')}, created by {run.manifest.created_by}",
         "facts": _facts(history, learners=len(attendance)),
         "rounds": [record.round for record in records],
+        "fragments": len(run.fragments),
         "times": None if None in times else times,
         "samples": None if None in samples else samples,
         "breaks": _breaks([stint for own in stints.values() for stint in own]),
@@ -127,7 +128,7 @@ def _facts(history: History, learners: int) -> list[tuple[str, str]]:
         *((f"{found.name}, {found.source}", shown_value(found.value)) for found in headlines),
         *([(f"best: {in_words(best)}", shown_value(best.value))] if best else []),
         ("rounds", f"{history.rounds:,}"),
-        ("learners", f"{learners:,}"),
+        ("nodes", f"{learners:,}"),
         (time_label, shown_seconds(seconds) if times else "-"),
         ("last loss", "-" if last_loss is None else shown_value(last_loss)),
         ("traffic", shown_bytes(round(uploaded + downloaded))),

@@ -29,7 +29,7 @@ class Problem:
 
     text: str
     is_notice: bool = False
-    """Whether healthy runs pass through this stage too."""
+    """Whether a healthy run may show this too. A notice does not make ``status`` fail."""
 
 
 def problems_of(status: Status, now: float) -> list[Problem]:
@@ -43,7 +43,8 @@ def problems_of(status: Status, now: float) -> list[Problem]:
         *_guarded(status),
         *_stragglers(status),
         *_stall(status, now),
-        *_training(status),
+        *_divergence(status),
+        *_same_direction(status),
     ]
 
 
@@ -69,11 +70,12 @@ def expected(status: Status) -> list[LearnerStatus]:
 def _attendance(status: Status) -> Iterator[Problem]:
     present = expected(status)
     if not present and not status.stop_reached:
-        state = "finished" if status.progress is None else "paused"
+        has_length = status.progress is not None
         yield Problem(
-            f"The run is {state}: all learners have left. gradientmail export writes its model. "
-            "To train on, start its script again with the same address",
-            is_notice=True,
+            f"The run is {'paused' if has_length else 'finished'}: all nodes have left. "
+            "gradientmail export writes its model. To train on, start its script again with the "
+            "same address",
+            is_notice=not has_length,
         )
     if silent := [node for node in present if node.state == "silent"]:
         least = shown_seconds(min(node.seen_seconds or 0.0 for node in silent))
@@ -114,7 +116,7 @@ def _stragglers(status: Status) -> Iterator[Problem]:
     if slow and status.grace_share > 0.5:
         yield Problem(
             f"Rounds wait {min(status.grace_share, 1):.0%} of their time for {_named(slow)}. "
-            "Unless that was a pause, give a slow learner smaller batches, or take it out with "
+            "Unless that was a pause, give a slow node smaller batches, or take it out with "
             "gradientmail stop URL --node NAME"
         )
 
@@ -127,7 +129,7 @@ def _stall(status: Status, now: float) -> Iterator[Problem]:
     longest = max(STALL_ROUNDS * usual, STALL_SECONDS)
     if waited > longest:
         age = max(now - status.joined_at, 0.0)
-        restarted = f"The learners started only {shown_seconds(age)} ago"
+        restarted = f"The nodes started only {shown_seconds(age)} ago"
         yield Problem(
             f"No round was committed for {shown_seconds(waited)}, although one used to come every "
             f"{shown_seconds(usual)}. {restarted if age < longest else 'Look at the logs'}",
@@ -135,18 +137,24 @@ def _stall(status: Status, now: float) -> Iterator[Problem]:
         )
 
 
-def _training(status: Status) -> Iterator[Problem]:
+def _divergence(status: Status) -> Iterator[Problem]:
     training = [node for node in status.learners if node.is_training]
     if diverged := [node for node in training if node.metrics.get("loss", 0.0) is None]:
         yield Problem(
             f"The loss of {_named(diverged)} is not a finite number: lower the learning rate, and "
             "reset the optimizer"
         )
+
+
+def _same_direction(status: Status) -> Iterator[Problem]:
+    """A sign that the nodes read the same examples. They cannot if these are dealt to them."""
+    if status.deals_data:
+        return
     recent = (status.cosine or 0.0) if status.round >= FIRST_JUDGED else 0.0
     first = status.first_cosine or 0.0
     if recent > NEARLY_PARALLEL or first > PARALLEL:
         yield Problem(
-            f"All learners move in the same direction (cosine {max(recent, first):.3f} in the "
+            f"All nodes move in the same direction (cosine {max(recent, first):.3f} in the "
             f"{'first' if first > recent else 'newest'} rounds). That is harmless unless they "
             "read the same examples. session.batches(loader) deals the data out among them, and "
             "so do the callbacks of transformers and Lightning with total_samples",

@@ -97,6 +97,8 @@ class Status:
     """The state that the run keeps for its lowest held-out loss."""
     is_cut_short: bool = False
     """Whether a script, or the early stopping of all nodes, has ended the run for good."""
+    deals_data: bool = False
+    """Whether the nodes let the run deal their data out among them."""
 
     @property
     def is_finished(self) -> bool:
@@ -131,7 +133,7 @@ async def read_status(
     round_seconds = _round_seconds(records, joined_at)
     graces = [record.grace_seconds for record in records[1:]]
     speed = sum(learner.tokens_per_second or 0.0 for learner in learners if learner.is_training)
-    progress, seconds_left = _progress(run, records, speed)
+    progress, seconds_left = progress_of(run, records, speed)
     request = next(filter(None, map(layout.parse_stop_key, leases)), None)
     stop = await _pending_stop(exchange, run, request, newest, len(learners))
 
@@ -175,6 +177,7 @@ async def read_status(
         evaluations=tuple(newest_values(evaluations)),
         best=best_of(run, records[-1] if records else None, stored),
         is_cut_short=layout.END in leases,
+        deals_data=bool(await exchange.keys(layout.CATALOG)),
     )
 
 
@@ -199,7 +202,7 @@ async def _period(
     return period_steps([*before, *records], len(run.fragments))
 
 
-def _progress(
+def progress_of(
     run: Run, records: Sequence[RoundRecord], speed: float
 ) -> tuple[float | None, float | None]:
     """The share of the run that is done, and the seconds that the rest takes at ``speed``."""
