@@ -4,12 +4,14 @@ import csv
 import gzip
 import io
 import json
+import tempfile
 import tracemalloc
 from datetime import date
 from pathlib import Path
 
+import pandas as pd
 import pytest
-from datasets import Dataset
+from datasets import Dataset, DatasetDict
 from tests.integrations import kit
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
@@ -81,6 +83,8 @@ SAME_PAIRS = {
     "lines.json": lines(*ROWS),
     "array.json": json.dumps(ROWS, indent=1),
     "alpaca.json": json.dumps([{"instruction": q, "input": "", "output": a} for q, a in PAIRS]),
+    "response.csv": table(("prompt", "response"), *PAIRS),
+    "dolly.jsonl": lines(*({"instruction": q, "context": "", "response": a} for q, a in PAIRS)),
     "faq [v2].CSV": CSV,
     "excel.csv": CSV.encode("cp1252"),
     "excel_utf8.csv": CSV.encode("utf-8-sig"),
@@ -99,6 +103,49 @@ SAME_PAIRS = {
 @pytest.mark.parametrize("name", SAME_PAIRS)
 def test_a_file_gives_the_same_examples_however_it_is_saved(name):
     assert read(write(name, SAME_PAIRS[name])) == chats(*PAIRS)
+
+
+SAVERS = {
+    "pandas.json": lambda rows, path: pd.DataFrame(rows).to_json(path),
+    "pandas.jsonl": lambda rows, path: pd.DataFrame(rows, index=[10, 9]).to_json(path, indent=1),
+    "pandas.csv": lambda rows, path: pd.DataFrame(rows).to_csv(path),
+    "pandas.parquet": lambda rows, path: pd.DataFrame(rows).to_parquet(path),
+    "datasets.json": lambda rows, path: Dataset.from_list(rows).to_json(path),
+    "datasets.csv": lambda rows, path: Dataset.from_list(rows).to_csv(path),
+    "lists.json": lambda rows, path: write(path, json.dumps(Dataset.from_list(rows).to_dict())),
+    "saved": lambda rows, path: Dataset.from_list(rows).save_to_disk(path),
+    "splits": lambda rows, path: DatasetDict(
+        test=Dataset.from_list(rows[:1]), train=Dataset.from_list(rows)
+    ).save_to_disk(path),
+}
+
+
+@pytest.mark.parametrize("name", SAVERS)
+def test_what_pandas_and_datasets_save_by_default_is_read(name):
+    def saved(*rows):
+        path = f"{tempfile.mkdtemp(dir='.')}/{name}"
+        SAVERS[name](list(rows), path)
+        return read(path)
+
+    dolly = {"instruction": "a", "context": "b", "response": "007", "about": {"id": 1}}
+    assert saved(dolly, dolly | {"context": None}) == chats(("a\n\nb", "007"), ("a", "007"))
+    awkward = 'it\'s "{1} {2}",\n3 4'
+    long_chat = [CHAT[0] | {"content": awkward}, CHAT[1]]
+    assert saved({"messages": CHAT}, {"messages": long_chat}) == chats(("a", "b"), (awkward, "b"))
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        lines({"input_ids": [3, 4, 5], "labels": [-100, -100, 5]}),
+        lines({"input_ids": [[3, 4, 5]], "labels": [[-100, -100, 5]]}),
+        lines({"input_ids": "[3 4 5]", "labels": "[-100 -100    5]"}),
+    ],
+    ids=["row", "columns", "printed by NumPy"],
+)
+def test_a_list_of_tokens_is_one_example(content):
+    (row,) = load_training_data(write("a.json", content), byte_tokenizer()).dataset
+    assert (row["input_ids"], row["labels"]) == ([3, 4, 5], [-100, -100, 5])
 
 
 def test_a_json_value_is_trained_on_as_written():
@@ -227,6 +274,8 @@ BROKEN = {
     "chat.csv": (table(["text"], [json.dumps(CHAT)[:-5]]), "line 2: .*not JSON"),
     "cut.jsonl": (lines(*ROWS)[:-5], "line 3 is not JSON"),
     "comma.json": ('[\n{"text": "a"}\n{"text": "b"}]', "line 3 is not JSON"),
+    "uneven.json": (lines({"prompt": ["a", "b"], "completion": ["c"]}), "'completion': 1"),
+    "shortened.csv": ("input_ids\n[3 4 5 ... 7 8 9]\n", "line 2: .*not JSON"),
     "number.jsonl": (lines(ROWS[0], 5), "line 2 is 5"),
     "role.jsonl": (
         lines({"messages": CHAT}, {"messages": [{"from": "Bob", "value": "a"}]}),
@@ -264,6 +313,21 @@ def test_an_answer_to_no_question_and_a_chat_without_an_answer_are_left_out():
     assert read(write("a.csv", table(HEADER, ("", "c"), ("a", "b")))) == chats(("a", "b"))
     write("a.jsonl", lines({"messages": CHAT[:1]}, {"messages": []}, {"messages": CHAT}))
     assert read("a.jsonl") == chats(("a", "b"))
+
+
+@pytest.mark.parametrize("blank", ["", " \n", None])
+def test_a_row_with_an_empty_message_of_the_user_is_left_out_in_every_layout(blank):
+    silent = [{"role": "user", "content": blank}]
+    layouts = [
+        ("messages", [*CHAT, *silent, CHAT[1]], CHAT, {}),
+        ("conversations", [{"from": "human", "value": blank}, SHAREGPT[1]], SHAREGPT, {}),
+        ("prompt", silent, CHAT[:1], {"completion": CHAT[1:]}),
+        ("prompt", blank, "a", {"response": "b"}),
+        ("instruction", blank, "a", {"context": blank, "response": "b"}),
+    ]
+    for column, empty, whole, rest in layouts:
+        write("a.jsonl", lines({column: empty, **rest}, {column: whole, **rest}))
+        assert read("a.jsonl") == chats(("a", "b"))
 
 
 def test_another_file_or_template_is_not_served_from_the_cache():

@@ -18,6 +18,8 @@ KNOWN_LAYOUTS = (
     ("text",),
     ("instruction", "input", "output"),
     ("instruction", "output"),
+    ("prompt", "response"),
+    ("instruction", "context", "response"),
 )
 """The columns that need no naming. The first layout that a file has is taken."""
 CHAT_EXTRAS = ("system", "tools", "chat_template_kwargs")

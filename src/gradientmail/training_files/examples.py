@@ -20,6 +20,14 @@ ROLES = {
 MESSAGE_KEYS = (("role", "content"), ("role", "tool_calls"), ("from", "value"))
 """An object is a message if it has one of these pairs. One key alone may be part of an answer."""
 LIST_OF_OBJECTS = re.compile(r"\s*\[\s*\{")
+STRING_OR_GAP = re.compile(
+    r"""
+    (?P<string> '(?:[^'\\]|\\.)*+' | "(?:[^"\\]|\\.)*+" )
+    | (?<=[}\d]) \s+ (?=[{\d-])
+    """,
+    re.VERBOSE,
+)
+"""Matches a quoted string, or else the gap that NumPy prints between two objects or numbers."""
 
 
 class RowLeftOut(Exception):
@@ -53,23 +61,23 @@ def to_example(row: Row, columns: Columns, *, pairs_as_chats: bool) -> TextExamp
     system = as_text(extras.get("system"))
     if _is_blank(answer) or (not prompt_cells and answer == []):
         raise RowLeftOut(f"nothing in {columns.main[-1]!r}")
-    # Without a template, an empty prompt is the usual way to train on a completion alone.
-    if pairs_as_chats and prompt_cells and all(map(_is_blank, prompt_cells)):
-        raise RowLeftOut(f"nothing in {columns.main[0]!r}")
 
     prompt: list[Message] = []
     if not prompt_cells:
-        if columns.layout not in CHATS and not _is_chat(answer):
+        if columns.layout not in CHATS and not is_chat(answer):
             return TextExample("", as_text(answer))
         completion = _with_system(system, _messages(answer))
-    elif pairs_as_chats or any(map(_is_chat, [*prompt_cells, answer])):
+    elif pairs_as_chats or any(map(is_chat, [*prompt_cells, answer])):
         prompt = _with_system(system, _turns(prompt_cells, "user"))
         completion = _turns([answer], "assistant")
     else:
+        # Without a template, an empty prompt is the usual way to train on a completion alone.
         return TextExample(_joined([system, *prompt_cells]), as_text(answer))
 
     if not any(map(_is_answer, completion)):
         raise RowLeftOut("no answer of the assistant")
+    if any(map(_is_empty_question, [*prompt, *completion])):
+        raise RowLeftOut("an empty message of the user")
     return ChatExample(prompt, completion, _template_options(extras))
 
 
@@ -85,7 +93,10 @@ def as_text(cell: object) -> str:
 
 
 def structured(cell: object) -> Any:
-    """A cell's list or object. A table holds it as JSON, or as pandas prints it. None if blank."""
+    """A cell's list or object; None if it is blank.
+
+    A table holds it as JSON, as Python prints it (pandas), or as NumPy does (``datasets``).
+    """
     if _is_blank(cell):
         return None
     if not isinstance(cell, str):
@@ -93,8 +104,9 @@ def structured(cell: object) -> Any:
     try:
         return DECODER.decode(cell)
     except ValueError as json_error:
+        with_commas = STRING_OR_GAP.sub(lambda found: found["string"] or ", ", cell)
         try:
-            return ast.literal_eval(cell.strip())
+            return ast.literal_eval(with_commas.strip())
         except (SyntaxError, ValueError):
             raise ValueError(f"{cell!r:.60} is not JSON (within the cell: {json_error})") from None
 
@@ -107,7 +119,8 @@ def _joined(cells: list[Any]) -> str:
     return "\n\n".join(as_text(cell) for cell in cells if not _is_blank(cell))
 
 
-def _is_chat(cell: object) -> bool:
+def is_chat(cell: object) -> bool:
+    """Whether a cell holds a list of messages, or the text of one."""
     if isinstance(cell, str) and LIST_OF_OBJECTS.match(cell):
         # Not parsed here, so that a chat with broken JSON is refused, and not trained on as text.
         return _has_message_keys(re.findall(r"""["'](\w+)["']\s*:""", cell))
@@ -125,10 +138,14 @@ def _is_answer(message: Message) -> bool:
     return message["role"] == "assistant" and bool(has_content)
 
 
+def _is_empty_question(message: Message) -> bool:
+    return message["role"] == "user" and not message["content"].strip()
+
+
 def _turns(cells: list[Any], role: str) -> list[Message]:
     """The messages of the cells that hold chats, then one of ``role`` with the other cells."""
-    messages = [message for cell in cells if _is_chat(cell) for message in _messages(cell)]
-    text = _joined([cell for cell in cells if not _is_chat(cell)])
+    messages = [message for cell in cells if is_chat(cell) for message in _messages(cell)]
+    text = _joined([cell for cell in cells if not is_chat(cell)])
     if text or not messages:
         messages.append({"role": role, "content": text})
     return messages

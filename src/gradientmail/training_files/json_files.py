@@ -33,7 +33,7 @@ def to_json(value: object) -> str:
 
 def json_rows(file: TextFile) -> Rows:
     """Yield the objects of a file. Anything else in it is a ``ValueError``."""
-    for place, value in _values(file):
+    for place, value in json_values(file):
         if isinstance(value, list):
             members = [(f"row {number}", row) for number, row in enumerate(value, 1)]
         else:
@@ -44,7 +44,8 @@ def json_rows(file: TextFile) -> Rows:
             yield member_place, row
 
 
-def _values(file: TextFile) -> Iterator[tuple[str, object]]:
+def json_values(file: TextFile) -> Iterator[tuple[str, object]]:
+    """Yield the outermost values of a file, each after the line where it begins."""
     if _is_line_by_line(file):
         for number, line in enumerate(file.lines(), 1):
             yield from _decode(line.rstrip(), number)

@@ -47,7 +47,7 @@ def load_training_data(
         source: a file, a folder of files, a name on the Hugging Face hub, or a ``Dataset``.
         tokenizer: the model's tokenizer, from transformers.
         columns: one column of texts or chats, or those of the prompt and then that of the answer.
-            The columns of OpenAI's, ShareGPT's, Alpaca's and TRL's formats need no naming.
+            Those of OpenAI's, ShareGPT's, Alpaca's, Dolly's and TRL's formats need no naming.
         max_length: the number of tokens after which an example is cut.
         encoding: the encoding of files without a byte order mark, if it is not UTF-8 or cp1252.
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from gradientmail.training_files.columns import Columns, Rows, choose_columns, find_layout
 from gradientmail.training_files.json_files import json_rows
+from gradientmail.training_files.json_tables import column_rows, holds_columns
 from gradientmail.training_files.tables import SEPARATORS, find_header, table_rows
 from gradientmail.training_files.text import TextFile, format_of, open_text
 
@@ -57,10 +58,7 @@ def open_sources(source: Any, wanted: Sequence[str], encoding: str | None) -> li
         files = [path]
     if files:
         return [_open_file(file, wanted, encoding) for file in files]
-
-    from datasets import load_dataset
-
-    return [_open_dataset(str(source), load_dataset(str(source), split="train"), wanted)]
+    return [_open_dataset(str(source), _training_split(str(source)), wanted)]
 
 
 def unread_files(source: object, opened: Sequence[RowSource]) -> list[str]:
@@ -72,6 +70,16 @@ def unread_files(source: object, opened: Sequence[RowSource]) -> list[str]:
     if folder.resolve() in read:  # it was opened as a whole
         return []
     return [str(name) for name in _visible_files(folder) if (folder / name).resolve() not in read]
+
+
+def _training_split(name: str) -> Any:
+    """The split ``train`` of a name on the hub, or of a folder that ``datasets`` can read."""
+    from datasets import config, load_dataset, load_from_disk
+
+    for folder in (Path(name), Path(name, "train")):
+        if (folder / config.DATASET_STATE_JSON_FILENAME).is_file():  # from save_to_disk
+            return load_from_disk(str(folder))
+    return load_dataset(name, split="train")
 
 
 def _training_files(folder: Path) -> list[Path]:
@@ -133,9 +141,10 @@ def _open_file(path: Path, wanted: Sequence[str], encoding: str | None) -> RowSo
 def _names_and_rows(file: TextFile, wanted: Sequence[str]) -> tuple[list[str], Callable[[], Rows]]:
     suffix = format_of(file.path)
     if suffix in JSON_FORMATS:
+        rows = partial(column_rows if holds_columns(file) else json_rows, file)
         # A key may first appear in the last row.
-        keys = dict.fromkeys(key for _, row in json_rows(file) for key in row)
-        return list(keys), partial(json_rows, file)
+        keys = dict.fromkeys(key for _, row in rows() for key in row)
+        return list(keys), rows
 
     header = find_header(file, SEPARATORS[suffix], wanted)
     names_columns = header and header.filled > 1 and find_layout(header.names, wanted)
