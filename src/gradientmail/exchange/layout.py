@@ -56,6 +56,22 @@ QUEUE = "queue/"
 QUEUE_OPEN = "queue/open/"
 QUEUE_DONE = "queue/done/"
 BARRIERS = "barriers/"
+FOLDERS = (
+    ROUNDS,
+    SNAPSHOTS,
+    CLAIMS,
+    LEASES,
+    GATES,
+    "evaluations/",
+    BLOBS,
+    STARTS,
+    SEEDS,
+    CURSORS,
+    UNITS,
+    QUEUE,
+    BARRIERS,
+)
+"""Every key of a run but ``MANIFEST`` lies in one of these."""
 
 RAW_EXT = ".safetensors"
 """The extension of an uncompressed payload."""
@@ -95,6 +111,18 @@ _MARKER = re.compile(rf"queue/open/{_READER}/{_GENERATION}(-free)?/([^/]+)")
 _NOTE = re.compile(
     rf"queue/open/_/{_LEARNER}/([^/]+)/{_READER}/(open|idle|left|read)(?:/{_GENERATION}/([^/]+))?"
 )
+_UNPARSED = re.compile(
+    rf"""
+    {STARTS}[0-9]{{3}}\.json
+    | {STARTS}samples/[0-9a-f]{{32}}\.json
+    | {JOBS}[0-9a-f]{{32}}
+    | {UPLOADS}{_THREE_DIGITS}
+    | {CATALOG}[0-9]{{4}}\.json
+    | ({UNITS}|{QUEUE_DONE}|{QUEUE}(claims|starts)/{_GENERATION}/)[^/]+
+    """,
+    re.VERBOSE,
+)
+"""Matches the keys that no function here parses."""
 
 
 # Names
@@ -519,3 +547,27 @@ def newest_commit(keys: Iterable[str]) -> int:
     """The last round with a commit's payload among ``keys``, or −1. All earlier ones closed."""
     blobs = filter(None, map(parse_blob_key, keys))
     return max((blob.index for blob in blobs if blob.kind == "round"), default=-1)
+
+
+def is_run_key(key: str) -> bool:
+    """Whether a node or a command could have written ``key``."""
+    parsers = (
+        parse_round_key,
+        parse_blob_key,
+        parse_snapshot_key,
+        parse_claim_key,
+        parse_beat_key,
+        parse_swept_key,
+        parse_stop_key,
+        parse_gate_key,
+        parse_seed_key,
+        parse_cursor_key,
+        parse_marker_key,
+        parse_note_key,
+        parse_arrival_key,
+        _OUT.fullmatch,
+        _EVALUATIONS.fullmatch,
+        _UNPARSED.fullmatch,
+    )
+    is_fixed = key in (MANIFEST, END, SCALE, WANTED)
+    return is_fixed or any(parse(key) is not None for parse in parsers)

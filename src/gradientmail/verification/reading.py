@@ -27,15 +27,6 @@ VERIFIED_PREFIXES = (
     layout.BLOBS,
 )
 """The prefixes of all keys that are verified."""
-UNVERIFIED_PREFIXES = (
-    layout.UNITS,
-    layout.QUEUE,
-    layout.BARRIERS,
-    layout.STARTS,
-    layout.SEEDS,
-    layout.CURSORS,
-)
-"""The prefixes of the keys on which no round depends. These are not verified."""
 
 
 class FrozenMailbox:
@@ -113,25 +104,6 @@ async def all_keys(mailbox: Mailbox) -> Sequence[str]:
     for prefix in VERIFIED_PREFIXES:
         found.update(await mailbox.list(prefix))
     return sorted(found)
-
-
-def is_known(key: str) -> bool:
-    """Whether a node of this protocol could have written ``key``."""
-    return (
-        key == layout.MANIFEST
-        or key.startswith(UNVERIFIED_PREFIXES)
-        or layout.parse_round_key(key) is not None
-        or layout.parse_snapshot_key(key) is not None
-        or layout.parse_claim_key(key) is not None
-        or layout.parse_beat_key(key) is not None
-        or layout.parse_swept_key(key) is not None
-        or layout.parse_stop_key(key) is not None
-        or layout.parse_gate_key(key) is not None
-        or key == layout.END
-        or bool(layout.out_among([key]))
-        or layout.is_evaluations_key(key)
-        or layout.parse_blob_key(key) is not None
-    )
 
 
 async def read_round(exchange: Exchange, number: int) -> RoundRecord | None:

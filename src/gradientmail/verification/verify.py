@@ -18,7 +18,6 @@ from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
     FrozenMailbox,
     all_keys,
-    is_known,
     read_concurrently,
     read_round,
     read_snapshot,
@@ -102,7 +101,7 @@ class Verification:
         self, keys: Sequence[str], since: int, on_progress: Callable[[int, int], object] | None
     ) -> Report:
         """Make the pass over the listed ``keys``. Call it once."""
-        self._strays += [key for key in keys if not is_known(key)]
+        self._strays += [key for key in keys if not layout.is_run_key(key)]
         self._violations += copy_violations(self._strays)
         self._violations += lease_violations(keys)
         run = await self._run(keys)
