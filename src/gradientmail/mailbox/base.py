@@ -80,6 +80,18 @@ class Cautious(Protocol):
         ...
 
 
+@runtime_checkable
+class Browsable(Protocol):
+    """A mailbox that can name folders without listing their keys. ``Mailbox`` need not."""
+
+    async def folders(self, prefix: str, /) -> Sequence[str]:
+        """The names of the folders directly in ``prefix``, which is empty or ends in ``/``.
+
+        They are in any order. A folder that holds no object may be among them.
+        """
+        ...
+
+
 MAX_KEY_BYTES = 1024
 """A key may have at most this many bytes in UTF-8. This is S3's limit."""
 

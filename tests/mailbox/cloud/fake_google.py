@@ -89,6 +89,8 @@ class Google(ThreadingHTTPServer):
     def _list(self, query):
         after = query.get("continuation-token") or query.get("start-after", "")
         names = sorted(x for x in self.objects if x.startswith(query.get("prefix", "")))
+        if "delimiter" in query:
+            return self._list_folders(names, query.get("prefix", ""))
         names = [name for name in names if name > after]
         page = "".join(
             f"<Contents><Key>{escape(name)}</Key><Size>{len(self.objects[name][1])}</Size>"
@@ -97,6 +99,15 @@ class Google(ThreadingHTTPServer):
         )
         if names[PAGE:]:
             page += f"<NextContinuationToken>{escape(names[PAGE - 1])}</NextContinuationToken>"
+        return 200, {}, f"<ListBucketResult>{page}</ListBucketResult>".encode()
+
+    def _list_folders(self, names, prefix):
+        below = (name.removeprefix(prefix).partition("/") for name in names)
+        folders = sorted({f"{prefix}{folder}/" for folder, slash, _ in below if slash})
+        page = "".join(
+            f"<CommonPrefixes><Prefix>{escape(folder)}</Prefix></CommonPrefixes>"
+            for folder in folders
+        )
         return 200, {}, f"<ListBucketResult>{page}</ListBucketResult>".encode()
 
     def _upload(self, method, name, query, body):

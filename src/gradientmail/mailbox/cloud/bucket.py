@@ -174,6 +174,13 @@ class CloudBucket:
         )
         return [entry["path"] for entry in found]
 
+    def list_folders(self, folder: str) -> list[str]:
+        """The paths of the folders directly in ``folder``, in any order."""
+        found = self._call(
+            f"listing {folder!r}", lambda store: store.list_with_delimiter(folder or None)
+        )
+        return found["common_prefixes"]
+
     def delete(self, name: str) -> None:
         """Remove an object, if it exists. obstore's batches end at the first missing one."""
         doing = f"deleting {name!r}"

@@ -114,6 +114,11 @@ class CloudMailbox:
             lambda name: lanes.run(self._bucket.delete, name), names, lanes.bulk_width
         )
 
+    async def folders(self, prefix: str, /) -> Sequence[str]:
+        """The names of the folders directly in ``prefix``, which is empty or ends in ``/``."""
+        found = await self._usable_lanes().run(self._bucket.list_folders, prefix.removesuffix("/"))
+        return [name.removeprefix(prefix) for name in found]
+
     def _usable_lanes(self) -> Lanes:
         """Return the mailbox's threads. Raises if obstore would hang in this process."""
         if _first_process() != os.getpid():

@@ -64,6 +64,12 @@ def list_keys(root: str, prefix: str, after: str) -> Sequence[str]:
     return keys
 
 
+def list_folders(root: str, prefix: str) -> Sequence[str]:
+    """The names of the folders directly in ``prefix``, without symbolic links."""
+    children = _children(root, prefix, prefix, after="")
+    return [child[len(prefix) : -1] for child in children if child.endswith("/")]
+
+
 def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
     """Return the matching objects and subfolders in the folder ``base``, sorted.
 

@@ -42,7 +42,7 @@ from gradientmail.mailbox.filesystem.cautions import (
     synchronized_cautions,
     unwritable_cautions,
 )
-from gradientmail.mailbox.filesystem.listing import list_keys, located, path_of_key
+from gradientmail.mailbox.filesystem.listing import list_folders, list_keys, located, path_of_key
 from gradientmail.mailbox.filesystem.os_errors import NOTHING_THERE, translate, translated
 from gradientmail.mailbox.filesystem.permissions import Sharing, make_folder, make_root, once_shared
 from gradientmail.mailbox.filesystem.placing import discard, look_again
@@ -151,6 +151,10 @@ class FilesystemMailbox:
         """Validate all ``keys``, then remove their objects and any folders left empty."""
         await self._in_thread(self._delete, tuple(keys))
 
+    async def folders(self, prefix: str, /) -> Sequence[str]:
+        """The names of the folders directly in ``prefix``, which is empty or ends in ``/``."""
+        return await self._in_thread(self._folders_in, prefix)
+
     async def cautions(self) -> Sequence[Caution]:
         """Cautions about unwritable folders, synchronization programs and mounted buckets."""
         return await asyncio.to_thread(
@@ -229,6 +233,14 @@ class FilesystemMailbox:
             if not keys:
                 self._check_root()
             return keys
+
+    def _folders_in(self, prefix: str) -> Sequence[str]:
+        if prefix and not is_key(prefix[:-1]):
+            return ()
+        folder = path_of_key(self.path, prefix)
+        with translated("listing", folder):
+            self._check_folders(folder)
+            return list_folders(self.path, prefix)
 
     def _delete(self, keys: Sequence[str]) -> None:
         paths = [self._path(key) for key in keys]

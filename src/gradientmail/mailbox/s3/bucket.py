@@ -8,7 +8,7 @@ import re
 import threading
 import time
 import zlib
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 from io import BytesIO
 from typing import Any
@@ -220,14 +220,22 @@ class Bucket:
         params = {"Prefix": prefix}
         if start_after:
             params["StartAfter"] = start_after
+        return [entry["Key"] for page in self._pages(params) for entry in page.get("Contents", ())]
+
+    def list_folders(self, prefix: str) -> list[str]:
+        """The folders directly in ``prefix``, each with that prefix and a final ``/``."""
+        pages = self._pages({"Prefix": prefix, "Delimiter": "/"})
+        return [entry["Prefix"] for page in pages for entry in page.get("CommonPrefixes", ())]
+
+    def _pages(self, params: dict[str, str]) -> Iterator[Any]:
+        prefix = params["Prefix"]
         request = partial(self.call, f"listing {prefix!r}", "list_objects_v2", **params)
-        names: list[str] = []
         spent_tokens = {None, ""}
         page = request()
         while True:
-            names += (entry["Key"] for entry in page.get("Contents", ()))
+            yield page
             if not page["IsTruncated"]:
-                return names
+                return
             token = page.get("NextContinuationToken")
             if token in spent_tokens:
                 raise MailboxUnavailable(f"listing {prefix!r} in {self.where}: its pages never end")

@@ -178,6 +178,13 @@ class S3Mailbox:
         for batch in batched(names, BATCH):
             await connections.delete(batch)
 
+    async def folders(self, prefix: str, /) -> Sequence[str]:
+        """The names of the folders directly in ``prefix``, which is empty or ends in ``/``."""
+        connections = self._connections()
+        start = self._base + prefix
+        found = await connections.lanes.run(connections.bucket.list_folders, start)
+        return [name[len(start) : -1] for name in found]
+
     async def cautions(self) -> Sequence[Caution]:
         """Warnings if the bucket would bill deleted objects, or delete a run's objects itself."""
         connections = await self._tested_connections()
