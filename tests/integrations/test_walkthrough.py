@@ -96,7 +96,7 @@ def test_two_nodes_turn_a_file_into_a_model_that_generates(save, monkeypatch):
     main(status[1:])
     assert [main(report[1:]), main(export[1:])] == [0, 0]
     last = kit.commit(AutoPeftModelForCausalLM.from_pretrained("out", is_trainable=True))
-    subprocess.run(delete, check=True)
+    assert main([*delete[1:], "--yes"]) == 0
     assert not Path(kit.RUN).exists()
     assert kit.same(generate(), last)
     assert not kit.same(early, last)

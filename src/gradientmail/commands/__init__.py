@@ -16,13 +16,25 @@ import sys
 from collections.abc import Sequence
 
 import gradientmail
-from gradientmail.commands import doctor, export, fork, merge, report, run, status, stop, verify
+from gradientmail.commands import (
+    delete,
+    doctor,
+    export,
+    fork,
+    listing,
+    merge,
+    report,
+    run,
+    status,
+    stop,
+    verify,
+)
 from gradientmail.commands.base import FAULTY, INTERRUPTED, MISUSED, UNREACHED, UNREAD
 from gradientmail.errors import GradientMailError, MailboxUnavailable
 from gradientmail.runtime.lanes import Lanes
 from gradientmail.runtime.systems import require_posix
 
-COMMANDS = (run, doctor, status, report, export, fork, merge, stop, verify)
+COMMANDS = (run, doctor, listing, status, report, export, fork, merge, stop, delete, verify)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

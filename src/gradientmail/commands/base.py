@@ -150,20 +150,21 @@ def cancelled_by_signals() -> Generator[None]:
 
 @contextmanager
 def progress_line() -> Generator[None]:
-    """Erase the line of ``show_progress`` at the end of the block."""
+    """Erase the line of progress at the end of the block."""
     try:
         yield
     finally:
-        _redraw("")
+        redraw("")
 
 
 def show_progress(what: str, read: int, total: int) -> None:
     """On a terminal, show how many objects have been read."""
     if read % max(total // 100, 1) == 0:
-        _redraw(f"{what} read: {read:,} of {total:,}")
+        redraw(f"{what} read: {read:,} of {total:,}")
 
 
-def _redraw(line: str) -> None:
+def redraw(line: str) -> None:
+    """On a terminal, replace the line of progress."""
     if sys.stderr.isatty():
         print(f"\r\x1b[K{line}", end="", file=sys.stderr, flush=True)
 

@@ -65,6 +65,15 @@ async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]
     return {learner: beat async for learner, beat in read_concurrently(newest, read)}
 
 
+def seconds_until_silent(beat: Beat, now: float) -> float:
+    """How much longer a beat shows that its learner may be alive; at most 0 if it has no time."""
+    return (beat.at or 0.0) + _patience(beat) - now
+
+
+def _patience(beat: Beat) -> float:
+    return SILENT_BEATS * max(beat.every or 0.0, BEAT_SECONDS)
+
+
 def learners_of(
     records: Sequence[RoundRecord],
     beats: Mapping[str, Beat],
@@ -202,10 +211,9 @@ def _state(
         return "left"
     if seen is None:
         return "unknown"
-    beats_missed = (now - seen) / max(beat.every or 0.0, BEAT_SECONDS)
     rounds_missed = len([record for record in possible if (record.closed_at or 0) > seen])
     longest_absence = max((end - start for start, end in pairwise(rounds)), default=math.inf)
-    if beats_missed > SILENT_BEATS or rounds_missed > FEW_ROUNDS * longest_absence:
+    if now - seen > _patience(beat) or rounds_missed > FEW_ROUNDS * longest_absence:
         return "silent"
     if len(possible) <= FEW_ROUNDS:
         return "live" if rounds else "starting"

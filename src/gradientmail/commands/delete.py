@@ -1,0 +1,104 @@
+"""``gradientmail delete URL``: removes a run, and nothing else."""
+
+import argparse
+import asyncio
+import sys
+import time
+from pathlib import Path
+
+from gradientmail.commands.base import (
+    FAULTY,
+    FINE,
+    URL_HELP,
+    Subcommands,
+    open_exchange,
+    progress_line,
+    redraw,
+    table,
+)
+from gradientmail.commands.runs.removal import remove_folders, remove_run
+from gradientmail.commands.runs.summary import (
+    HEADINGS,
+    cells_of,
+    holds_run,
+    read_alive,
+    read_summary,
+)
+from gradientmail.errors import GradientMailError
+from gradientmail.events.base import shown_learners, shown_seconds
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.mailbox.urls import path_of
+
+
+def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
+    """Add the parser of this subcommand."""
+    parser = subcommands.add_parser(
+        "delete",
+        help="delete a run",
+        description="Ask, and then delete what a run has written. Other files stay, and so do runs "
+        "below it. A run with live nodes is refused. If the command is interrupted, nodes refuse "
+        "what is left, and the same command deletes that.",
+    )
+    parser.add_argument("url", help=URL_HELP)
+    parser.add_argument(
+        "-y", "--yes", action="store_true", help="do not ask; needed without a terminal"
+    )
+    return parser
+
+
+async def run(arguments: argparse.Namespace) -> int:
+    """Delete the run, if it has no nodes and the user agrees."""
+    url = arguments.url
+    exchange = await open_exchange(url)
+    if not await holds_run(exchange):
+        raise GradientMailError(f"there is no run in {url}; gradientmail list shows those below it")
+    if not arguments.yes:
+        await _refuse_live_nodes(exchange, url)
+        if not await _confirm(exchange, url):
+            print("nothing is deleted")
+            return FAULTY
+    await _refuse_live_nodes(exchange, url)  # one may have joined while the question was open
+    with progress_line():
+        await remove_run(exchange.mailbox, _show_progress)
+    if folder := path_of(url):
+        await asyncio.to_thread(remove_folders, Path(folder))
+    print(f"{url}: the run is deleted")
+    return FINE
+
+
+async def _refuse_live_nodes(exchange: Exchange, url: str) -> None:
+    alive = await read_alive(exchange, time.time())
+    if alive:
+        raise GradientMailError(
+            f"{url} has live nodes: {shown_learners(list(alive))}. End them first, as with "
+            "gradientmail stop. If they were killed, try again in "
+            f"{shown_seconds(max(alive.values()))}"
+        )
+
+
+async def _confirm(exchange: Exchange, url: str) -> bool:
+    """Show the run, and ask. Raises ``ValueError`` without a terminal."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise ValueError("there is no terminal to ask on: pass --yes to delete the run")
+    now = time.time()
+    cells = cells_of(await read_summary(exchange, now), now)
+    print(*table([("run", *HEADINGS), (url, *cells)]), sep="\n", file=sys.stderr)
+    print("Delete this run and its model for good? [y/N] ", end="", file=sys.stderr, flush=True)
+    answer = await _typed_line()
+    return answer.strip().lower() in ("y", "yes")
+
+
+async def _typed_line() -> str:
+    """Read a line from the terminal. It waits on the loop, so that Ctrl-C ends the command."""
+    loop = asyncio.get_running_loop()
+    is_typed = asyncio.Event()
+    loop.add_reader(sys.stdin, is_typed.set)
+    try:
+        await is_typed.wait()
+    finally:
+        loop.remove_reader(sys.stdin)
+    return sys.stdin.readline()
+
+
+def _show_progress(deleted: int, total: int) -> None:
+    redraw(f"objects deleted: {deleted:,} of {total:,}")

@@ -1,0 +1,156 @@
+"""``gradientmail delete`` removes a run whole, nothing else, and never in a node's face."""
+
+import os
+import pty
+import shutil
+import sys
+from itertools import count
+from pathlib import Path
+
+import numpy as np
+import pytest
+from tests.commands.histories import evaluate, history, lease, plant
+from tests.promises.test_recorded_programs import every_run
+
+import gradientmail as gm
+from gradientmail.commands.runs import removal
+from gradientmail.exchange import layout
+
+
+def files(folder="run"):
+    found = (path for path in Path(folder).rglob("*") if path.is_file())
+    return {str(path.relative_to(folder)) for path in found}
+
+
+@pytest.fixture
+def typed(monkeypatch):
+    """``typed(text)`` makes the input a terminal on which this text was typed."""
+    keyboard, terminal = pty.openpty()
+    with os.fdopen(terminal) as stdin:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        yield lambda text: os.write(keyboard, text.encode())
+    os.close(keyboard)
+
+
+@every_run
+def test_nothing_is_left_of_a_run_of_a_release(recorded, cli):
+    shutil.copytree(recorded / "run", "run")
+    assert cli("delete run --yes").status == 0
+    assert list(Path().iterdir()) == []
+
+
+def test_nothing_is_left_of_any_kind_of_object(cli):
+    history(2, live="")
+    evaluate({1: 2.0})
+    lease("killed", ago=200)
+    marker = layout.Marker("a_1f", 1, "shard 1.tar")
+    keys = [
+        *(layout.END, layout.SCALE, layout.WANTED, f"{layout.UPLOADS}001", layout.JOBS + "a" * 32),
+        *(layout.start_key(0), layout.sample_key("a" * 32), layout.seed_key(7, "a")),
+        *(layout.catalog_key(0), layout.cursor_key("a" * 32, 3, "past"), layout.gate_key(2)),
+        *(layout.stop_key("round", 5), layout.out_key("a"), layout.swept_key(1)),
+        *(layout.unit_key("u"), layout.unit_key("u", 1), layout.done_key("u")),
+        *(layout.marker_key(marker), layout.unit_start_key(marker), layout.arrival_key("go", "a")),
+        layout.note_key(layout.Note("a", "1f", "a_1f", "read", marker)),
+        f".tmp/elsewhere-1-{'a' * 16}",
+    ]
+    for key in keys:
+        plant(key, b"")
+    assert cli("delete run --yes").status == 0
+    assert not Path("run").exists()
+
+
+def test_other_files_and_the_runs_below_stay(recorded, cli):
+    shutil.copytree("run", "original")
+    before = files()
+    for name in ("fork", "snapshots/best", "blobs/old", "queue", "units"):
+        shutil.copytree("original", f"run/{name}")
+    for name in ("model.safetensors", ".tmp/mine", "rounds/notes.json", "seeds/0/checkpoint"):
+        plant(name, b"my notes")
+    for folder in layout.FOLDERS:
+        plant(f"{folder}readme.txt", b"my notes")
+    others = files() - before
+    assert cli("delete run --yes").status == 0
+    assert files() == others
+    assert cli("verify run/fork --backend none").status == 0
+
+
+def test_a_folder_without_a_run_is_left_alone(recorded, cli):
+    Path(layout.MANIFEST).write_text('{"name": "my website"}')
+    before = files(".")
+    assert cli("delete . --yes").status == 1
+    assert files(".") == before
+
+
+@pytest.mark.parametrize("name", ["a", "merge--1"])
+def test_a_run_with_a_live_node_is_refused(name, cli):
+    history(2, live="")
+    lease(name, ago=100)
+    plant(layout.out_key(name), b"{}")
+    before = files()
+    ended = cli("delete run --yes")
+    assert (ended.status, f": {name}." in ended.err, files()) == (1, True, before)
+
+
+@pytest.mark.parametrize(("answer", "status"), [("Y\n", 0), ("\n", 1), ("no\n", 1), ("\x04", 1)])
+def test_only_a_yes_deletes(answer, status, recorded, typed, cli):
+    before = files()
+    typed(answer)
+    assert cli("delete run").status == status
+    assert files() == (before if status else set())
+
+
+def test_without_a_terminal_nothing_is_deleted(recorded, cli):
+    before = files()
+    ended = cli("delete run")
+    assert (ended.status, "--yes" in ended.err, files()) == (2, True, before)
+
+
+def test_a_node_that_joins_while_the_question_is_open_saves_the_run(recorded, cli, monkeypatch):
+    async def agree_slowly(*_):
+        lease("late")
+        return True
+
+    monkeypatch.setattr("gradientmail.commands.delete._confirm", agree_slowly)
+    assert cli("delete run").status == 1
+    assert layout.MANIFEST in files()
+
+
+@pytest.mark.parametrize("rounds", [0, 2])
+def test_nodes_refuse_what_an_interruption_leaves_and_a_repetition_deletes_it(
+    rounds, cli, monkeypatch
+):
+    delete = gm.FilesystemMailbox.delete
+    model = {name: np.zeros(3, np.float32) for name in "vw"}
+    history(rounds, live="")
+    plant(layout.END, b"{}")
+    whole = files()
+    monkeypatch.setattr(removal, "BATCH", 1)
+
+    for attempt in count(1):
+        calls = count()
+
+        async def once(box, keys, calls=calls):
+            if next(calls) > 1:  # the manifest, and one more
+                raise gm.MailboxRefused("interrupted")
+            await delete(box, keys)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(gm.FilesystemMailbox, "delete", once)
+            if cli("delete run --yes").status == 0:
+                break
+        assert attempt < len(whole)
+        assert cli("list run --json").json[0]["state"] == "unreadable"
+        with pytest.raises(gm.ProtocolError, match="delete again"):
+            gm.Session(model, "run")
+    assert attempt == len(whole - {layout.round_key(0)})
+    assert not Path("run").exists()
+
+
+def test_a_full_store_can_lose_a_run_without_rounds(cli, monkeypatch):
+    async def full(*_):
+        raise OSError("no space left on device")
+
+    history(0, live="")
+    monkeypatch.setattr(gm.FilesystemMailbox, "put_if_absent", full)
+    assert (cli("delete run --yes").status, files()) == (0, set())
