@@ -148,6 +148,13 @@ def test_a_list_of_tokens_is_one_example(content):
     assert (row["input_ids"], row["labels"]) == ([3, 4, 5], [-100, -100, 5])
 
 
+def test_the_cells_of_labelled_columns_are_matched_by_their_labels():
+    columns = {"prompt": {"7": "a", "3": "c", "4": "e"}, "completion": {"3": "d", "7": "b"}}
+    assert read(write("a.json", lines(columns))) == chats(("a", "b"), ("c", "d"))
+    row = {"prompt": {"x": 1}, "completion": {"y": 2}}
+    assert read(write("b.json", lines(row))) == chats(('{"x": 1}', '{"y": 2}'))
+
+
 def test_a_json_value_is_trained_on_as_written():
     texts = ["007", "2015-03-14", "null", "1.50"]
     values = ["72", "2.5", "19.90", "1e3", "0", "false", "[]", '{"é": [1.10, null]}']

@@ -1,7 +1,7 @@
 """A JSON file that is one object of columns, as from pandas' ``to_json`` or a ``to_dict``."""
 
 from itertools import islice
-from typing import Any
+from typing import Any, cast
 
 from gradientmail.training_files.columns import CHATS, TOKENS, Rows
 from gradientmail.training_files.examples import is_chat
@@ -12,7 +12,8 @@ from gradientmail.training_files.text import TextFile
 def holds_columns(file: TextFile) -> bool:
     """Whether a file is one object of columns, and not of the cells of a single row.
 
-    The columns are all lists, or all objects whose keys are the same labels of rows.
+    The columns are all lists, or all objects whose keys label the rows. Objects without a key in
+    common are cells.
     """
     match list(islice(json_values(file), 2)):
         case [(_, dict(members))] if members:
@@ -20,24 +21,24 @@ def holds_columns(file: TextFile) -> bool:
         case _:
             return False
     if all(isinstance(column, dict) for column in columns):
-        return all(column.keys() == columns[0].keys() for column in columns)
+        return bool(set(columns[0]).intersection(*columns))
     return all(_is_column(name, member) for name, member in members.items())
 
 
 def column_rows(file: TextFile) -> Rows:
-    """Yield the rows of a file that ``holds_columns``. Unequal columns are a ``ValueError``."""
-    table: Any
-    ((_, table),) = json_values(file)
-    lengths = {name: len(column) for name, column in table.items()}
+    """Yield the rows of a file that ``holds_columns``. Unequal lists are a ``ValueError``."""
+    table = cast("dict[str, Any]", next(value for _, value in json_values(file)))
+    lengths = {name: len(column) for name, column in table.items() if isinstance(column, list)}
     if len(set(lengths.values())) > 1:
         raise ValueError(
             f"it is an object of columns, but their lengths differ: {lengths!r:.200}. Give each "
             "column a cell for every row, or save a list of rows"
         )
-    first = next(iter(table.values()))
-    labels = list(first) if isinstance(first, dict) else range(len(first))
+    if lengths:
+        table = {name: dict(enumerate(column)) for name, column in table.items()}
+    labels = dict.fromkeys(label for column in table.values() for label in column)
     for number, label in enumerate(labels, 1):
-        yield f"row {number}", {name: column[label] for name, column in table.items()}
+        yield f"row {number}", {name: column.get(label) for name, column in table.items()}
 
 
 def _is_column(name: str, member: object) -> bool:
@@ -45,5 +46,5 @@ def _is_column(name: str, member: object) -> bool:
     if not isinstance(member, list) or is_chat(member):
         return False
     if (name.casefold(),) in (TOKENS, *CHATS):
-        return not any(isinstance(element, int | dict) for element in member)
+        return not any(isinstance(element, (int, dict)) for element in member)
     return True
