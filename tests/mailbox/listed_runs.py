@@ -22,7 +22,9 @@ def check_list_and_delete(url, capsys):
         await asyncio.gather(*(box.put_if_absent(key, data) for key, data in objects.items()))
 
     run = recorded("f32-default", "**/*.*")
-    needed = {key: run[key] for key in run if "snapshots/" not in key and "blobs/rounds" not in key}
+    needed = {
+        key: run[key] for key in run if key.startswith(("manifest", "rounds/", "blobs/init/"))
+    }
     kept = {f"a b/fork/{key}": data for key, data in needed.items()} | {"a b/notes.txt": b"mine"}
     objects = {f"a b/{key}": data for key, data in needed.items()} | kept
     box = gm.open_mailbox(url)
@@ -31,6 +33,7 @@ def check_list_and_delete(url, capsys):
     inner = url_below(url, "a b/fork")
     whole_bucket = "/".join(url.split("/")[:3]) + "?" + url.partition("?")[2]
 
+    assert sorted(asyncio.run(box.folders("a b/"))) == ["blobs", "fork", "rounds"]
     assert listed(url) == {outer: 8, inner: 8}
     assert listed(whole_bucket).items() >= {outer: 8, inner: 8}.items()
     assert main(["delete", outer, "--yes"]) == 0
