@@ -8,8 +8,16 @@ import pytest
 from tests.mailbox.filesystem.folders import names
 
 import gradientmail as gm
+from gradientmail.mailbox.billing import is_private
 from gradientmail.mailbox.cloud.bucket import Address
-from gradientmail.mailbox.urls import cloud_address, open_to_read, path_of, s3_arguments
+from gradientmail.mailbox.ssh.address import SshAddress
+from gradientmail.mailbox.urls import (
+    cloud_address,
+    open_to_read,
+    path_of,
+    s3_arguments,
+    ssh_address,
+)
 
 ARN = "arn:aws:s3:us-east-1:123456789012:accesspoint/ap"
 KMS = "arn:aws:kms:eu-west-1:1:key/2"
@@ -66,6 +74,20 @@ def test_urls_of_google_and_azure_open_their_stores():
         assert isinstance(gm.open_mailbox(url), gm.CloudMailbox)
 
 
+def test_an_ssh_url_names_a_folder_on_a_host():
+    for url, address in {
+        "SSH://Gpu_1/data/my%20run/": SshAddress("Gpu_1", "/data/my run"),
+        "ssh://me@example.com:2222/~/runs/a": SshAddress("example.com", "runs/a", "me", 2222),
+        "ssh://me@example.com@[::1]/a@b:c": SshAddress("::1", "/a@b:c", "me@example.com"),
+    }.items():
+        assert ssh_address(url) == ssh_address(str(address)) == address
+
+
+def test_a_host_of_ssh_is_private_by_the_rule_for_buckets():
+    for host, private in {"10.0.0.5": True, "nas": True, "me@example.com:22": False}.items():
+        assert is_private(gm.open_mailbox(f"ssh://{host}/run", create=False)) is private
+
+
 def test_a_plain_path_is_taken_literally(tmp_path):
     for path in ("run", "./run", "100% sure: x?", "10:30/run", "example.com/run", "mine:bucket/a"):
         for given in path, Path(path), f"{tmp_path}/{path}":
@@ -111,6 +133,14 @@ MALFORMED = {
         *("az://c/x?endpoint=h:1", "az://c/x?account=", "abfss://c@me.example.com/x"),
         "abfss://c@me.dfs.core.windows.net/x?account=other",
     ],
+    "ssh": [
+        f"ssh:{rest}"
+        for rest in (
+            *("//h", "//h/", "//h/~", "//h/~/", "//h/~me/x", "//h:~/x", "//h:/x", "//h:0/x", "h/x"),
+            *("//h:65536/x", "//h//x", "//h/a/../x", "//h/x?port=1", "//-v/x", "//-v@h/x"),
+            *("//a;b/x", "//$a@h/x", "/h/x", "//me:hunter2@h/x", "//h/x?password=hunter2"),
+        )
+    ],
     "secrets": [
         *(f"{start}://key:hunter2@h/x" for start in ("gs", "az", "abfss")),
         *("az://c/x?sv=1&sig=hunter2", "abfss://c/x?endpoint=http://key:hunter2@h"),
@@ -141,7 +171,7 @@ def test_an_address_that_is_not_text_is_refused(url):
 
 def test_an_address_is_a_folder_only_if_that_exists():
     for address in (
-        *map(Path, ("s3://bucket/run", "gs://bucket/run", "az://container/run")),
+        *map(Path, ("s3://bucket/run", "gs://bucket/run", "az://container/run", "ssh://h/run")),
         *map(Path, ("https://host/bucket/run", "b.s3.amazonaws.com/run")),
         *("localhost:9000/b/x", "me@host:/data/run", "127.0.0.5:/export", "r2:b/x", "$SCRATCH/run"),
     ):

@@ -32,7 +32,7 @@ MISUSED = 2  # the command line is wrong
 INTERRUPTED = 130
 UNREAD = 141  # the output's pipe was closed
 
-URL_HELP = "s3://bucket/prefix (or gs://, az://), file:///folder, or the path of a folder"
+URL_HELP = "the path of a folder, ssh://user@host/path, or s3://bucket/prefix (or gs://, az://)"
 UNREACHED = "check the address, that the store is up, and what its own log says"
 """Advice for a store that does not answer, or answers that it is unavailable."""
 

@@ -1,8 +1,9 @@
 """The stores that can hold a run, and their wrappers.
 
 ``base`` states the contract. ``MemoryMailbox``, ``FilesystemMailbox``, ``S3Mailbox`` and
-``CloudMailbox`` are the stores, and ``open_mailbox`` opens one by its URL. ``RetryingMailbox``
-retries calls while a store is unavailable. Import them from their modules or from here.
+``CloudMailbox`` are the stores, and ``open_mailbox`` opens one by its URL. The store in ``ssh`` is
+opened only in that way. ``RetryingMailbox`` retries calls while a store is unavailable. Import them
+from their modules or from here.
 """
 
 from gradientmail.mailbox.base import Mailbox, check_key

@@ -4,6 +4,7 @@
     gs://bucket/prefix?endpoint=https://…
     az://container/prefix?account=…&endpoint=https://…
     abfss://container@account.dfs.core.windows.net/prefix
+    ssh://user@host:port/absolute/path      or ssh://host/~/path, below the home folder
     file:///absolute/path      or a folder's plain path, absolute or relative
     memory://name              one store per process and name
 
@@ -28,13 +29,16 @@ from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.s3.arguments import PARAMETERS, check_place
 from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.s3.store import S3Mailbox
+from gradientmail.mailbox.ssh.address import SshAddress
+from gradientmail.mailbox.ssh.store import SshMailbox
 from gradientmail.runtime.fork_safety import lock_over_forks
 
 FORMS = (
     "write s3://bucket/prefix?endpoint=https://host&region=name, gs://bucket/prefix, "
-    "az://container/prefix?account=name, file:///folder, memory://name or the path of a folder"
+    "az://container/prefix?account=name, ssh://user@host/path, file:///folder, memory://name or "
+    "the path of a folder"
 )
-SCHEME = re.compile(r"([a-z][a-z0-9+.-]+):/|(s3|file|memory):", re.IGNORECASE)
+SCHEME = re.compile(r"([a-z][a-z0-9+.-]+):/|(s3|ssh|file|memory):", re.IGNORECASE)
 S3_URL = re.compile(
     r"s3://(?P<bucket>[\w.-]+|arn:[\w:-]+:accesspoint/[\w-]+)/(?P<prefix>[^?#]+?)/?"
     r"(\?(?P<query>[^#]*))?",
@@ -58,6 +62,12 @@ CLOUD_URL = re.compile(
     r"(\?(?P<query>[^#]*))?",
     re.ASCII,
 )
+SSH_URL = re.compile(
+    r"ssh://((?P<user>\w[\w.@-]*)@)?(?P<host>\w[\w.-]*|\[[\da-f:.]+\])(:(?P<port>\d{1,5}))?"
+    r"/(?P<home>~/)?(?P<path>[^~?#][^?#]*?)/?",
+    re.IGNORECASE | re.ASCII,
+)
+"""No user or host can pass for an option of ssh, or mean something to a shell."""
 CREDENTIALS = re.compile(
     r"(?<!^abfss)://[^/]*@|[?&;](aws|x-amz)?[_-]?(SSECustomerKey|(secret|access|secret_access)_?key(_?id)?"
     r"|(session|security)[_-]?token|credential|signature|secret|password)=",
@@ -76,11 +86,14 @@ _memory_mailboxes_lock = lock_over_forks()
 
 
 def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox:
-    """Open the store at ``url``: a folder, ``s3://``, ``gs://``, ``az://`` or ``memory://``.
+    """Open a folder, or the URL ``ssh://``, ``s3://``, ``gs://``, ``az://`` or ``memory://``.
 
     A plain path is taken literally, and may be relative to the current directory. A leading ``~``
     is refused, not expanded. Percent-encoding is decoded only in URLs. ``create=False`` is for
-    readers: a missing folder is then a ``FileNotFoundError``.
+    readers: a missing local folder is then a ``FileNotFoundError``.
+
+    ``ssh://user@host:port/path`` is a folder that the program ``ssh`` reaches without asking. User
+    and port may be left out. The path is absolute, or begins with ``/~/`` for the home folder.
 
     An ``s3://`` URL takes these options of ``S3Mailbox``. Credentials come from boto3, never from
     the URL.
@@ -110,6 +123,8 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
         return CloudMailbox(cloud_address(url))
     if _scheme(url) == "s3":
         return S3Mailbox(**s3_arguments(url))
+    if _scheme(url) == "ssh":
+        return SshMailbox(ssh_address(url), create=create)
     return _memory(url)
 
 
@@ -193,6 +208,24 @@ def cloud_address(url: str) -> Address:
     return Address("gs" if scheme == "gs" else "az", found["bucket"], prefix, **given)
 
 
+def ssh_address(url: str) -> SshAddress:
+    """The place that an ``ssh://`` URL stands for."""
+    found = SSH_URL.fullmatch(url)
+    if found is None or not 0 < int(found["port"] or 22) < 2**16:
+        raise ValueError(
+            "write ssh://user@host:port/absolute/path or ssh://user@host:port/~/path, with a "
+            "folder of its own for each run. It takes no password and no options: ssh uses your "
+            "keys and ~/.ssh/config"
+        )
+    path = check_key(_decoded(found["path"]))
+    return SshAddress(
+        host=found["host"].strip("[]"),
+        path=path if found["home"] else f"/{path}",
+        user=found["user"] or "",
+        port=int(found["port"]) if found["port"] else None,
+    )
+
+
 def _options(query: str | None, known: Sequence[str]) -> dict[str, str]:
     """The decoded values in a URL's query, by their names."""
     given: dict[str, str] = {}
@@ -219,13 +252,13 @@ def _scheme(url: str) -> str:
     if found is None and "://" not in url:
         return ""
     scheme = (found[1] or found[2]).lower() if found else ""
-    if scheme != "file" and CREDENTIALS.search(url):
+    if scheme not in ("file", "ssh") and CREDENTIALS.search(url):
         raise ValueError(
             "credentials do not belong in a URL: the store's client finds them itself, and "
             "SSECustomerKey goes into S3Mailbox's parameters or, for a command, into "
             f"{KEY_VARIABLE}"
         )
-    if scheme not in ("s3", "file", "memory", *CLOUD_OPTIONS):
+    if scheme not in ("s3", "ssh", "file", "memory", *CLOUD_OPTIONS):
         raise ValueError(f"{scheme}:// begins a link or another program's address; {FORMS}")
     return scheme
 
@@ -238,9 +271,9 @@ def _local(path: str) -> str:
         )
     if NOT_LOCAL.match(path) and not os.path.lexists(path):
         raise ValueError(
-            "this path would be a new folder on this machine alone. Mount a remote folder first, "
-            "expand variables, or write s3://bucket/prefix?endpoint=https://host. For a local "
-            "folder of this name, put ./ before it"
+            "this path would be a new folder on this machine alone. Expand variables, or write "
+            "ssh://user@host/path or s3://bucket/prefix?endpoint=https://host. For a local folder "
+            "of this name, put ./ before it"
         )
     return path
 

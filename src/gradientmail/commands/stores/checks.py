@@ -21,7 +21,7 @@ class BrokenGuarantee(Exception):
         self,
         detail: str,
         advice: str = "do not put a run here: use AWS S3, Google Cloud Storage, Azure, "
-        "Cloudflare R2, MinIO or SeaweedFS in a current version, or a shared folder",
+        "Cloudflare R2, MinIO or SeaweedFS in a current version, or a folder that ssh reaches",
     ) -> None:
         super().__init__(detail)
         self.advice = advice

@@ -64,6 +64,11 @@ def list_keys(root: str, prefix: str, after: str) -> Sequence[str]:
     return keys
 
 
+def may_hold_keys(folder: str, after: str) -> bool:
+    """Whether ``folder``, which ends in ``/``, can hold keys that are greater than ``after``."""
+    return folder > after or after.startswith(folder)
+
+
 def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
     """Return the matching objects and subfolders in the folder ``base``, sorted.
 
@@ -79,7 +84,7 @@ def _children(root: str, base: str, prefix: str, after: str) -> Sequence[str]:
                     continue
                 if entry.is_dir(follow_symlinks=False):
                     child += "/"
-                    if child > after or after.startswith(child):
+                    if may_hold_keys(child, after):
                         children.add(child)
                 elif entry.is_file(follow_symlinks=False) and child > after:
                     children.add(child)

@@ -35,6 +35,26 @@ NO_FOLDER_FLUSH = codes("EINVAL EOPNOTSUPP ENOTSUP ENOSYS EBADF ENOTTY")
 """Errors of ``fsync`` on a folder, from file systems that cannot flush one."""
 
 
+class TemporaryNames:
+    """Names this machine's temporary files, and recognizes those that any writer has left."""
+
+    def __init__(self) -> None:
+        self._host = _host()
+
+    def new(self) -> str:
+        """A name that no other writer uses."""
+        return f"{self._host}-{os.getpid()}-{secrets.token_hex(8)}"
+
+    def is_abandoned(self, name: str, modified: float) -> bool:
+        """Whether a file's writer on this host has died, or a file of any host is old."""
+        found = OWN_NAME.fullmatch(name)
+        if found is None:
+            return False
+        if found["host"] == self._host and not _is_running(int(found["pid"])):
+            return True
+        return time.time() - modified > OLD_SECONDS
+
+
 class Staging:
     """The folder of writes in progress below ``root``."""
 
@@ -44,7 +64,7 @@ class Staging:
         self.links: bool | None = None
         """Whether this writer has hard links; None until ``open`` has succeeded."""
         self._root = root
-        self._host = _host()
+        self._names = TemporaryNames()
 
     def open(self) -> None:
         """Make the folder, test whether hard links work there, and remove dead writers' files."""
@@ -91,7 +111,7 @@ class Staging:
             discard(os.unlink, source)
 
     def _new_path(self) -> str:
-        return os.path.join(self.folder, f"{self._host}-{os.getpid()}-{secrets.token_hex(8)}")
+        return os.path.join(self.folder, self._names.new())
 
     def _clean(self, folder: str) -> None:
         """Remove files whose writer on this host has died, and old files of any host."""
@@ -106,13 +126,8 @@ class Staging:
                     discard(os.unlink, entry.path)
 
     def _is_dead(self, entry: os.DirEntry[str]) -> bool:
-        found = OWN_NAME.fullmatch(entry.name)
-        if found is None:
-            return False
-        if found["host"] == self._host and not _is_running(int(found["pid"])):
-            return True
         with suppress(OSError):
-            return time.time() - entry.stat(follow_symlinks=False).st_mtime > OLD_SECONDS
+            return self._names.is_abandoned(entry.name, entry.stat(follow_symlinks=False).st_mtime)
         return False
 
 

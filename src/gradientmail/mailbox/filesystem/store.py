@@ -50,7 +50,7 @@ from gradientmail.mailbox.filesystem.presence import Presence
 from gradientmail.mailbox.filesystem.staging import Staging, flush_folder
 from gradientmail.runtime.buffers import HOST
 
-URL = re.compile(r"(s3[an]?|gs|az|abfss?|hf|https?|file|memory):/|.*://", re.IGNORECASE)
+URL = re.compile(r"(s3[an]?|gs|az|abfss?|hf|https?|ssh|file|memory):/|.*://", re.IGNORECASE)
 """Matches a URL, also one that has lost a slash in a ``pathlib.Path``."""
 LISTED_BY_ALL = "leases/_stop"
 """A command of another user may make this folder, and every node must be able to list it."""

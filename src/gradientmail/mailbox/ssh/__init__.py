@@ -1,0 +1,1 @@
+"""Stores a run in a folder of another machine, which OpenSSH reaches."""

@@ -1,0 +1,68 @@
+"""The run's folder on the host: its paths, whether it is there, and the errors of requests."""
+
+from dataclasses import dataclass
+
+from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.ssh import sftp
+from gradientmail.mailbox.ssh.address import SshAddress
+from gradientmail.mailbox.ssh.connection import Connection
+from gradientmail.mailbox.ssh.sftp import Attributes, Reply, Request, Status
+
+
+@dataclass(slots=True)
+class RemoteFolder:
+    """What a mailbox knows of its root. Safe from any thread."""
+
+    address: SshAddress
+    root: Attributes | None = None
+    """The root's attributes when it was last seen. Until then, a missing root is an empty store."""
+
+    def path(self, key: str) -> str:
+        """The path on the host of a key, or of a prefix."""
+        return f"{self.address.path}/{key}"
+
+    def look(self, connection: Connection, *requests: Request) -> list[Reply]:
+        """Ask, and check in the same round trip that the root has not gone.
+
+        Otherwise a disk that is not mounted would look like a run without objects.
+        """
+        was_seen = self.root is not None
+        root, *replies = connection.ask(sftp.stat_target(self.address.path), *requests)
+        self.check(root, "opening", "", Status.MISSING)
+        self.root = root.attributes or self.root
+        if was_seen and root.attributes is None:
+            raise MailboxUnavailable(
+                f"the mailbox folder {self.address} was deleted or is not mounted: bring it back, "
+                "and the run goes on. To begin a new run there, start all its processes again"
+            )
+        return replies
+
+    def check(self, reply: Reply, doing: str, key: str, *expected: Status) -> Reply:
+        """Return ``reply`` if it is ``OK`` or ``expected``. ``doing`` is a verb, as "reading"."""
+        status = reply.status
+        if status is Status.OK or status in expected:
+            return reply
+        what = f"{doing} {self.address}/{key}"
+        match status:
+            case Status.DENIED:
+                raise MailboxRefused(
+                    f"{what}: permission denied; check the folder's owner and mode. A folder "
+                    "below the home folder is written ssh://host/~/folder"
+                )
+            case Status.UNSUPPORTED:
+                raise MailboxRefused(f"{what}: the server cannot do that; use OpenSSH's")
+            case Status.INVALID:
+                raise ValueError(f"{what}: a name is too long or invalid; use a shorter key")
+            case Status.MISSING:
+                raise MailboxUnavailable(f"{what}: a folder on the way is missing")
+            case _:
+                raise MailboxUnavailable(
+                    f"{what} has failed, and SFTP gives no reason; check that the disk has space "
+                    "and can be written"
+                )
+
+
+def folders_above(key: str) -> list[str]:
+    """The folders on the way to ``key``, from the top: ``a`` and ``a/b`` for ``a/b/c``."""
+    parts = key.split("/")
+    return ["/".join(parts[:count]) for count in range(1, len(parts))]

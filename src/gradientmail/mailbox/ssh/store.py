@@ -1,0 +1,132 @@
+"""A mailbox in a folder of another machine. Nodes on that machine open the folder itself."""
+
+import os
+import threading
+from collections.abc import Buffer, Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from gradientmail.errors import MailboxUnavailable
+from gradientmail.mailbox.base import POOLED_BYTES, check_size, flat, size_limit
+from gradientmail.mailbox.download import current_download
+from gradientmail.mailbox.names import may_begin_a_key, name_of
+from gradientmail.mailbox.parts import named_hash
+from gradientmail.mailbox.ssh.address import SshAddress
+from gradientmail.mailbox.ssh.connection import Connection, Connections, Purpose
+from gradientmail.mailbox.ssh.folder import RemoteFolder
+from gradientmail.mailbox.ssh.reading import list_keys, read_object
+from gradientmail.mailbox.ssh.writing import Writer
+from gradientmail.runtime.buffers import HOST
+from gradientmail.runtime.lanes import Lanes
+
+CALLS_AT_ONCE = 32
+
+
+@dataclass(frozen=True, slots=True)
+class _OfProcess:
+    """What a forked child cannot share with its parent."""
+
+    lanes: Lanes
+    connections: Connections
+
+
+class SshMailbox:
+    """Objects as files on a host with OpenSSH. Safe from many processes, threads and loops.
+
+    ``open_mailbox`` makes one for an ``ssh://`` URL. Each process logs in up to three times with
+    the program ``ssh``, and again after a connection has dropped. A cancelled put creates the
+    object from the bytes as they were before the cancellation, or not at all.
+
+    Raises ``MailboxUnavailable`` if the host does not answer, if its disk fails or is full, or if
+    the folder has gone; a mailbox never makes it a second time. Raises ``MailboxRefused``, with
+    advice, if ssh refuses the host's key or cannot log in without asking, if a permission is
+    missing, or if the server cannot create once. Raises ``ValueError`` for the keys that
+    ``FilesystemMailbox`` refuses.
+    """
+
+    def __init__(self, address: SshAddress, *, create: bool = True) -> None:
+        """Make the folder and test the server. During an outage, the first put does that.
+
+        ``create=False`` is for readers: it does not connect yet, and a missing folder is empty.
+        """
+        self.__setstate__((RemoteFolder(address), create))
+        if create:
+            with suppress(MailboxUnavailable):
+                self._writer.prepare(self._of_process().connections.get("short"))
+
+    def __repr__(self) -> str:
+        """The class, and the place of its objects."""
+        return f"SshMailbox({self.address})"
+
+    def __getstate__(self) -> tuple[RemoteFolder, bool]:
+        """Pickle no connection."""
+        return self._folder, self._creates
+
+    def __setstate__(self, state: tuple[RemoteFolder, bool]) -> None:
+        """Set the mailbox up without connecting."""
+        self._folder, self._creates = state
+        self.address = self._folder.address
+        self._writer = Writer(self._folder, creates_root=self._creates)
+        self._by_process: dict[int, _OfProcess] = {}
+
+    async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
+        """Create ``key`` with ``data`` and flush it to the disk. Return False if the key exists."""
+        abandoned = threading.Event()
+        with flat(data) as view:
+            purpose = "short" if view.nbytes < POOLED_BYTES else "upload"
+            try:
+                return await self._run(
+                    purpose, self._writer.put, name_of("", key), view[:], abandoned
+                )
+            finally:
+                abandoned.set()
+
+    async def get(self, key: str, /) -> Buffer | None:
+        """The object, read-only. A large object's buffer is reused after its last view is gone."""
+        allocate = current_download().take or HOST.take
+        limit = size_limit.get()
+
+        def take(nbytes: int) -> memoryview:
+            check_size(key, nbytes, limit)
+            return allocate(nbytes) if nbytes >= POOLED_BYTES else memoryview(bytearray(nbytes))
+
+        abandoned = threading.Event()
+        purpose = "download" if named_hash(key) else "short"
+        try:
+            found = await self._run(
+                purpose, read_object, self._folder, name_of("", key), take, abandoned
+            )
+        finally:
+            abandoned.set()
+        if found is None:
+            return None
+        return found.toreadonly() if found.nbytes >= POOLED_BYTES else bytes(found)
+
+    async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
+        """The keys of all regular files that start with ``prefix`` and are greater than ``after``.
+
+        SFTP lists whole folders, whatever ``after`` is.
+        """
+        if not may_begin_a_key("", prefix):
+            return ()
+        return await self._run("short", list_keys, self._folder, prefix, after)
+
+    async def delete(self, keys: Iterable[str], /) -> None:
+        """Validate all ``keys``, then remove their objects and any folders left empty."""
+        await self._run("short", self._writer.delete, [name_of("", key) for key in keys])
+
+    async def _run[*A, T](
+        self, purpose: Purpose, work: Callable[[Connection, *A], T], *arguments: *A
+    ) -> T:
+        """Call ``work`` with the connection for ``purpose``, on one of the mailbox's threads."""
+        own = self._of_process()
+        return await own.lanes.run(
+            lambda: work(own.connections.get(purpose), *arguments), bulk=purpose != "short"
+        )
+
+    def _of_process(self) -> _OfProcess:
+        process = os.getpid()
+        if process not in self._by_process:
+            own = _OfProcess(Lanes(CALLS_AT_ONCE, "gradientmail-ssh"), Connections(self.address))
+            self._by_process.setdefault(process, own)  # another thread may have been quicker
+        return self._by_process[process]
