@@ -1,0 +1,191 @@
+"""Payloads and beats through ``ssh://``, over a link of 100 Mbit/s with a round trip of 50 ms.
+
+    uv run benchmarks/costs/ssh.py [--mib 48]
+    uv run --with asyncssh benchmarks/costs/ssh.py --asyncssh
+
+A real sshd stands behind a relay on 127.0.0.1 that delays and paces the bytes, and loses none. The
+main thread sleeps, or keeps Python ``busy``. The columns are:
+
+* ``mbit``: a payload's bits over the whole time of its put or get;
+* ``beat_ms``: the slowest put of a small object during the transfer;
+* ``cpu_ms_per_mb``: the CPU time of this process's other threads, which share the loop's lock;
+* ``loop_speed``: the busy loop's speed during the transfer, relative to its speed alone.
+
+``--asyncssh`` adds that library's plain write and read, which encrypt in this process.
+"""
+
+import argparse
+import asyncio
+import hashlib
+import multiprocessing
+import os
+import socket
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import count, product
+from pathlib import Path
+
+import gradientmail as gm
+
+sys.path.insert(0, str(Path(__file__).parents[2]))
+from tests.mailbox.ssh.server import Sshd
+
+BYTES_A_SECOND = 100e6 / 8
+DELAY_SECONDS = 0.025
+QUEUE_SECONDS = 0.05
+"""A sender waits while the link's queue is longer than this."""
+
+type Transfer = Callable[[], Awaitable[object]]
+
+
+class Direction:
+    """One direction of the link, which all connections share."""
+
+    free_at = 0.0
+
+    async def carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Pass on the bytes of one connection."""
+        loop = asyncio.get_running_loop()
+        with suppress(OSError):
+            while data := await reader.read(2**16):
+                self.free_at = max(self.free_at, loop.time()) + len(data) / BYTES_A_SECOND
+                loop.call_at(self.free_at + DELAY_SECONDS, writer.write, data)
+                await asyncio.sleep(self.free_at - QUEUE_SECONDS - loop.time())
+        loop.call_later(QUEUE_SECONDS + 2 * DELAY_SECONDS, writer.close)
+
+
+def relay(listener: socket.socket, port: int) -> None:
+    """Lead the connections of ``listener`` over the link to ``port``, until killed."""
+    up = Direction()
+    down = Direction()
+
+    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
+        for end in (writer, far_writer):
+            end.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.gather(up.carry(reader, far_writer), down.carry(far_reader, writer))
+
+    async def serve() -> None:
+        await (await asyncio.start_server(connect, sock=listener)).serve_forever()
+
+    asyncio.run(serve())
+
+
+def steps_a_second(is_over: Callable[[], bool]) -> float:
+    """Keep Python busy until it is over."""
+    began = time.perf_counter()
+    steps = 0
+    while not is_over():
+        sum(i * i for i in range(10_000))
+        steps += 1
+    return steps / (time.perf_counter() - began)
+
+
+async def with_beats(transfer: Transfer, beat: Transfer | None) -> tuple[float, float]:
+    """The seconds of a transfer, and of the slowest beat beside it."""
+    slowest = 0.0
+
+    async def beat_on(beat: Transfer) -> None:
+        nonlocal slowest
+        while True:
+            await asyncio.sleep(0.5)
+            sent = time.perf_counter()
+            await beat()
+            slowest = max(slowest, time.perf_counter() - sent)
+
+    beating = beat and asyncio.ensure_future(beat_on(beat))
+    began = time.perf_counter()
+    await transfer()
+    if beating:
+        beating.cancel()
+    return time.perf_counter() - began, slowest
+
+
+def measured(
+    run: Callable[[Awaitable[tuple[float, float]]], tuple[float, float]],
+    transfer: Transfer,
+    beat: Transfer | None,
+    nbytes: int,
+    busy: bool,
+) -> dict[str, object]:
+    """Make a transfer on another thread, and return the figures of a row."""
+    ends = time.perf_counter() + 1.0
+    alone = steps_a_second(lambda: time.perf_counter() > ends) if busy else 0.0
+    before = time.process_time() - time.thread_time()
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(run, with_beats(transfer, beat))
+        speed = round(steps_a_second(running.done) / alone, 2) if busy else ""
+        seconds, slowest = running.result()
+    cpu = time.process_time() - time.thread_time() - before
+    return {
+        "mbit": round(nbytes * 8 / 1e6 / seconds),
+        "beat_ms": round(slowest * 1e3) or "",
+        "cpu_ms_per_mb": round(cpu * 1e9 / nbytes, 1),
+        "loop_speed": speed,
+    }
+
+
+async def of_mailbox(port: int, data: bytes, beats: "count[int]") -> dict[str, Transfer]:
+    """The transfers of a mailbox that has logged in."""
+    box = gm.open_mailbox(f"ssh://host:{port}/~/run-{next(beats)}")
+    key = f"blobs/{hashlib.sha256(data).hexdigest()}.safetensors"
+    await box.put_if_absent("login", data[: 2**16])
+    await box.get(key)
+    return {
+        "put": partial(box.put_if_absent, key, data),
+        "get": partial(box.get, key),
+        "beat": lambda: box.put_if_absent(f"leases/a/{next(beats)}", b"{}"),
+    }
+
+
+async def of_asyncssh(port: int, data: bytes, server: Sshd) -> dict[str, Transfer]:
+    """The transfers of asyncssh, once it has logged in."""
+    import asyncssh
+
+    connection = await asyncssh.connect("host", port, config=[server.config])
+    file = await (await connection.start_sftp_client()).open("payload", "w+b")
+    return {"put": partial(file.write, data, 0), "get": partial(file.read, len(data), 0)}
+
+
+def main() -> None:
+    """Run and print."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--mib", type=int, default=48, help="of the payload")
+    parser.add_argument("--asyncssh", action="store_true")
+    parser.add_argument("--json", action="store_true")
+    args = parser.parse_args()
+    data = os.urandom(args.mib * 2**20)
+    rows = []
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Sshd(Path(folder)) as server,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        asyncio.Runner() as runner,
+    ):
+        os.environ["PATH"] = f"{server.bin}{os.pathsep}{os.environ['PATH']}"
+        context = multiprocessing.get_context("spawn")
+        context.Process(target=relay, args=(listener, server.port), daemon=True).start()
+        port = listener.getsockname()[1]
+        clients = {"gradientmail": partial(of_mailbox, port, data, count())}
+        if args.asyncssh:
+            clients["asyncssh"] = partial(of_asyncssh, port, data, server)
+        run = runner.get_loop().run_until_complete
+        for client, busy in product(clients, (False, True)):
+            calls = run(clients[client]())
+            for name in ("put", "get"):
+                figures = measured(run, calls[name], calls.get("beat"), len(data), busy)
+                rows.append({"client": client, "call": name, "busy": busy} | figures)
+    from measure import show  # imports PyTorch, which the relay's process does not need
+
+    show("ssh", rows, as_json=args.json)
+
+
+if __name__ == "__main__":
+    main()
