@@ -38,9 +38,9 @@ from_conda_forge() {
 
 # The tests start and end these programs themselves, and skip what needs a missing one.
 install_programs() {
-    from_debian chromium chromium  # shows the page of `gradientmail report`
-    from_debian tc iproute2        # shapes traffic for the benchmark of slow links
-    from_debian socat socat        # is in a recipe of the manual
+    from_debian chromium chromium              # shows the page of `gradientmail report`
+    from_debian tc iproute2                    # shapes traffic for the benchmark of slow links
+    from_debian /usr/sbin/sshd openssh-server  # serves the tests of ssh://, on 127.0.0.1
     if ! has weed && has micromamba; then
         from_conda_forge weed seaweedfs  # the second S3 server, beside moto
     fi

@@ -36,5 +36,5 @@ jobs:
       - name: Install micromamba, with which .ci/run gets SeaweedFS
         uses: mamba-org/setup-micromamba@v2
       - name: Install what needs root
-        run: sudo apt-get update && sudo apt-get install -y iproute2 socat
+        run: sudo apt-get update && sudo apt-get install -y iproute2 openssh-server
       - run: bash .ci/run ${{ matrix.stage }}
