@@ -158,8 +158,9 @@ class Connections:
         self._address = address
         self._lock = threading.Lock()
         self._made: dict[Purpose, Connection] = {}
+        finalizer = weakref.finalize(self, _close, self._made, os.getpid())
         # At exit a session may still be leaving. Later, ssh ends by itself when its input does.
-        weakref.finalize(self, _close, self._made, os.getpid()).atexit = False
+        finalizer.atexit = False  # pyrefly: ignore[missing-attribute] - it is a property
 
     def get(self, purpose: Purpose) -> Connection:
         """The connection for ``purpose``; a new one if the last has ended."""

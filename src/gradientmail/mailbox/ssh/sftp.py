@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import BinaryIO
+from io import IOBase
 
 HELLO = struct.pack(">IBI", 5, 1, 3)
 """The client's first packet, which asks for version 3."""
@@ -206,7 +206,7 @@ class Reply:
             yield name, fields.attributes()
 
 
-def read_extensions(stream: BinaryIO) -> frozenset[str]:
+def read_extensions(stream: IOBase) -> frozenset[str]:
     """Read the answer to ``HELLO``, and return the names of the server's extensions."""
     reply = read_reply(stream, 3)  # the version stands in the place of the number
     if reply.kind != _VERSION:
@@ -219,7 +219,7 @@ def read_extensions(stream: BinaryIO) -> frozenset[str]:
     return frozenset(names)
 
 
-def read_reply(stream: BinaryIO, number: int) -> Reply:
+def read_reply(stream: IOBase, number: int) -> Reply:
     """Read the next packet, which must have this number. Raises ``EOFError`` at the end."""
     header = _read(stream, _HEADER.size)
     length, kind, found = _HEADER.unpack(header)
@@ -228,7 +228,7 @@ def read_reply(stream: BinaryIO, number: int) -> Reply:
     return Reply(kind, _read(stream, length - 5))
 
 
-def _read(stream: BinaryIO, nbytes: int) -> bytes:
+def _read(stream: IOBase, nbytes: int) -> bytes:
     data = stream.read(nbytes)
     if len(data) < nbytes:
         raise EOFError
