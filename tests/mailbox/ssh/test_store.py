@@ -4,6 +4,7 @@ import asyncio
 import copy
 import os
 import pickle
+import re
 import shutil
 import signal
 import stat
@@ -138,10 +139,15 @@ def test_the_bytes_are_flushed_before_the_link_and_the_folders_after(start_sshd,
     log = root.with_name("log")
     start_sshd(f"{sftp_server} -e -l VERBOSE 2>>{log}")
     put(gm.open_mailbox(f"ssh://host{root}"), "a/b", b"1")
-    lines = [line.split('"') for line in log.read_text().splitlines()]
-    steps = [line[-2].rstrip("/") for line in lines if line[0].startswith(("fsync", "hardlink"))]
-    assert Path(steps[-4]).parent == root / ".tmp"
-    assert steps[-3:] == [f"{root}/a/b", f"{root}", f"{root}/a"]
+    steps = re.findall(r'^(fsync|hardlink) (?:old )?"(.*?)/?"', log.read_text(), re.MULTILINE)
+    source = steps[-3][1]
+    assert Path(source).parent == root / ".tmp"
+    assert steps[-4:] == [
+        ("fsync", source),
+        ("hardlink", source),
+        ("fsync", f"{root}"),
+        ("fsync", f"{root}/a"),
+    ]
 
 
 # Refusals

@@ -104,8 +104,9 @@ class SshProgram:
         with self._words as file:
             file.seek(0)
             lines = file.read().decode(errors="replace").strip().splitlines()
-        words = " ".join("".join(filter(str.isprintable, line)) for line in lines[-LAST_LINES:])
-        message = f"{self._address}: {words.rstrip('.') or 'the connection has ended'}"
+        printable = ("".join(filter(str.isprintable, line)) for line in lines[-LAST_LINES:])
+        words = "; ".join(line.rstrip(".") for line in printable if line)
+        message = f"{self._address}: {words or 'the connection has ended'}"
         for pattern, advice in REFUSALS.items():
             if re.search(pattern, words):
                 ssh = shlex.join(["ssh", *self._address.arguments])
