@@ -1,4 +1,4 @@
-"""``gradientmail list`` and ``delete`` in a bucket, for the tests of each kind of store."""
+"""``gradientmail list`` and ``delete``, for the tests of each kind of store."""
 
 import asyncio
 import json
@@ -10,7 +10,7 @@ from gradientmail.commands import main
 from gradientmail.mailbox.browsing import url_below
 
 
-def check_list_and_delete(url, capsys):
+def check_list_and_delete(url, capsys, *, is_bucket=True):
     """Put two runs below the empty prefix ``url``, find them, and delete the outer one."""
 
     def listed(address):
@@ -31,11 +31,12 @@ def check_list_and_delete(url, capsys):
     asyncio.run(fill())
     outer = url_below(url, "a b")
     inner = url_below(url, "a b/fork")
-    whole_bucket = "/".join(url.split("/")[:3]) + "?" + url.partition("?")[2]
 
     assert sorted(asyncio.run(box.folders("a b/"))) == ["blobs", "fork", "rounds"]
     assert listed(url) == {outer: 8, inner: 8}
-    assert listed(whole_bucket).items() >= {outer: 8, inner: 8}.items()
+    if is_bucket:
+        whole_bucket = "/".join(url.split("/")[:3]) + "?" + url.partition("?")[2]
+        assert listed(whole_bucket).items() >= {outer: 8, inner: 8}.items()
     assert main(["delete", outer, "--yes"]) == 0
     assert set(asyncio.run(box.list(""))) == kept.keys()
     assert listed(url) == {inner: 8}

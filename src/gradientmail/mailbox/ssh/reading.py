@@ -65,6 +65,13 @@ def list_keys(connection: Connection, folder: RemoteFolder, prefix: str, after: 
     return sorted(set(keys))
 
 
+def list_folders(connection: Connection, folder: RemoteFolder, prefix: str) -> list[str]:
+    """The names of the folders directly in ``prefix``, without symbolic links."""
+    found = entries(connection, folder, [prefix])
+    paths = {path for path, attributes in found if attributes.is_folder and is_key(path)}
+    return [path.removeprefix(prefix) for path in paths]
+
+
 def entries(
     connection: Connection, folder: RemoteFolder, bases: Sequence[str]
 ) -> Iterator[tuple[str, Attributes]]:

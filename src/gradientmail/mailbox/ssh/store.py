@@ -14,7 +14,7 @@ from gradientmail.mailbox.parts import named_hash
 from gradientmail.mailbox.ssh.address import SshAddress
 from gradientmail.mailbox.ssh.connection import Connection, Connections, Purpose
 from gradientmail.mailbox.ssh.folder import RemoteFolder
-from gradientmail.mailbox.ssh.reading import list_keys, read_object
+from gradientmail.mailbox.ssh.reading import list_folders, list_keys, read_object
 from gradientmail.mailbox.ssh.writing import Writer
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
@@ -114,6 +114,12 @@ class SshMailbox:
     async def delete(self, keys: Iterable[str], /) -> None:
         """Validate all ``keys``, then remove their objects and any folders left empty."""
         await self._run("short", self._writer.delete, [name_of("", key) for key in keys])
+
+    async def folders(self, prefix: str, /) -> Sequence[str]:
+        """The names of the folders directly in ``prefix``, which is empty or ends in ``/``."""
+        if not may_begin_a_key("", prefix):
+            return ()
+        return await self._run("short", list_folders, self._folder, prefix)
 
     async def _run[*A, T](
         self, purpose: Purpose, work: Callable[[Connection, *A], T], *arguments: *A

@@ -1,0 +1,7 @@
+"""``gradientmail list`` and ``delete`` over ssh."""
+
+from tests.mailbox.listed_runs import check_list_and_delete
+
+
+def test_runs_are_found_and_deleted(url, capsys):
+    check_list_and_delete(url, capsys, is_bucket=False)
