@@ -54,9 +54,9 @@ class Answer:
         """The children of the document's root that are called ``name``."""
         return [] if self.document is None else self.document.findall(name)
 
-    def keys(self, name: str) -> list[str]:
-        """The names of the objects that ``entries(name)`` are about."""
-        keys = [entry.findtext("Key", "") for entry in self.entries(name)]
+    def keys(self, name: str, child: str = "Key") -> list[str]:
+        """The names of the objects or folders that ``entries(name)`` have as their ``child``."""
+        keys = [entry.findtext(child, "") for entry in self.entries(name)]
         return list(map(unquote_plus, keys)) if self.field("EncodingType") == "url" else keys
 
     @property

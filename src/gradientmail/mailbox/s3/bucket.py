@@ -8,7 +8,7 @@ import re
 import threading
 import time
 import zlib
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 from io import BytesIO
 from typing import Any
@@ -219,14 +219,21 @@ class Bucket:
         query = {"prefix": prefix}
         if start_after:
             query["start-after"] = start_after
-        doing = f"listing {prefix!r}"
-        names: list[str] = []
+        return [name for page in self._pages(query) for name in page.keys("Contents")]
+
+    def list_folders(self, prefix: str) -> list[str]:
+        """The folders directly in ``prefix``, each with that prefix and a final ``/``."""
+        pages = self._pages({"prefix": prefix, "delimiter": "/"})
+        return [name for page in pages for name in page.keys("CommonPrefixes", "Prefix")]
+
+    def _pages(self, query: dict[str, str]) -> Iterator[Answer]:
+        doing = f"listing {query['prefix']!r}"
         spent_tokens = {""}
         page = self.call(doing, Request("list_objects_v2", query=query))
         while True:
-            names += page.keys("Contents")
+            yield page
             if page.field("IsTruncated") != "true":
-                return names
+                return
             token = page.field("NextContinuationToken")
             if token in spent_tokens:
                 raise MailboxUnavailable(f"{doing} in {self.where}: its pages never end")
