@@ -28,37 +28,37 @@ def event_class[E: Event](level: int) -> Callable[[type[E]], type[E]]:
 
 
 SEVERAL = 5
-"""If more than this many learners have the same event at once, one log line covers them all."""
+"""If more than this many nodes have the same event at once, one log line covers them all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OfLearner(Event):
-    """An event about one learner. The same event may occur for many learners at once."""
+    """An event about one node. The same event may occur for many nodes at once."""
 
     learner: str
     among: tuple[str, ...] = ()
-    """All learners that have this event at the same moment, if there are more than ``SEVERAL``."""
+    """All nodes that have this event at the same moment, if there are more than ``SEVERAL``."""
 
     @property
     def is_in_another(self) -> bool:
-        """Whether another event's log line already covers this learner."""
+        """Whether another event's log line already covers this node."""
         return len(self.among) > 0 and self.among[0] != self.learner
 
     def _said(self, of_one: str, of_many: str) -> str:
-        """The sentence about this learner, or about all in ``among``."""
+        """The sentence about this node, or about all in ``among``."""
         if not self.among or self.is_in_another:
             return f"{self.learner} {of_one}"
-        return f"{len(self.among):,} learners {of_many} ({shown_names(self.among)})"
+        return f"{len(self.among):,} nodes {of_many} ({shown_names(self.among)})"
 
 
 def of_each[E: OfLearner](kind: type[E], learners: Sequence[str]) -> list[E]:
-    """An event of this kind for each learner, all of them at the same moment."""
+    """An event of this kind for each node, all of them at the same moment."""
     among = tuple(learners) if len(learners) > SEVERAL else ()
     return [kind(learner=learner, among=among) for learner in learners]
 
 
 def together[E: OfLearner](events: Iterable[E]) -> list[E]:
-    """Return the events, with ``among`` set where more than ``SEVERAL`` differ only by learner."""
+    """Return the events, with ``among`` set where more than ``SEVERAL`` differ only by node."""
     events = list(events)
     alike: dict[E, list[E]] = {}
     if len(events) <= SEVERAL:

@@ -20,7 +20,7 @@ from gradientmail.runtime.pickles import set_fields
 
 @event_class(INFO)
 class WaitingForCreator(Event):
-    """This node waits to join, because another learner has claimed to create the run."""
+    """This node waits to join, because another node has claimed to create the run."""
 
     learner: str
     uploads: int
@@ -110,7 +110,7 @@ class BuffersStayLocal(Event):
 
 @event_class(DEBUG)
 class SnapshotPublished(Event):
-    """This learner's delta for one round is in the mailbox."""
+    """This node's delta for one round is in the mailbox."""
 
     round: int
     fragment: int
@@ -126,7 +126,7 @@ class SnapshotPublished(Event):
         final = "final " if self.final else ""
         what = f"published {final}delta of {counted(self.steps, 'step')}"
         if not self.steps:
-            what = "published that this learner contributes nothing"
+            what = "published that this node contributes nothing"
         size = shown_bytes(self.nbytes)
         return f"round {self.round}: {what} ({size} in {self.seconds:.2f} s)"
 
@@ -149,7 +149,7 @@ class TookOver(Event):
 
     round: int
     previous: str | None
-    """The last claimant's learner id, when there was a claim."""
+    """The last claimant's id, when there was a claim."""
     reason: str
     """``lease`` (gone or stale) or ``silence`` (no record within the takeover timeout)."""
     after_seconds: float
@@ -188,7 +188,7 @@ class MomentumReset(Event):
 
 @event_class(WARNING)
 class SnapshotRejected(Event):
-    """A learner's snapshot will not be merged into the round."""
+    """A node's snapshot will not be merged into the round."""
 
     round: int
     learner: str
@@ -203,7 +203,7 @@ class SnapshotRejected(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contribution:
-    """One learner's part in a round."""
+    """One node's part in a round."""
 
     learner: str
     steps: int
@@ -225,7 +225,7 @@ class RoundCommitted(Event):
     version: int
     contributions: tuple[Contribution, ...]
     rejected: tuple[tuple[str, str], ...]
-    """The learner and the reason for each rejected snapshot."""
+    """The node and the reason for each rejected snapshot."""
     cosine: float | None
     """Mean cosine between pairs of deltas; None with fewer than two."""
     quorum_seconds: float
@@ -264,7 +264,7 @@ class RoundSeen(Event):
     fragment: int
     version: int
     learners: tuple[str, ...]
-    """The learners whose deltas are in the commit."""
+    """The nodes whose deltas are in the commit."""
     rejected: tuple[tuple[str, str], ...]
     cosine: float | None
     loss: float | None = None
@@ -281,13 +281,13 @@ class TrainingProgress(Event):
     round: int
     """The newest committed round."""
     learners: int
-    """The number of live learners."""
+    """The number of live nodes."""
     loss: float | None
-    """The mean loss over the newest rounds; None unless learners pass a loss to ``step``."""
+    """The mean loss over the newest rounds; None unless nodes pass a loss to ``step``."""
     samples_per_second: float | None
-    """The speed of all learners together; None while it is unknown."""
+    """The speed of all nodes together; None while it is unknown."""
     exchange_share: float
-    """The share of this learner's time spent in ``session.step``."""
+    """The share of this node's time spent in ``session.step``."""
     period: int | None = None
     """The steps in which the whole model was lately exchanged."""
     limit: str = ""
@@ -305,7 +305,7 @@ class TrainingProgress(Event):
         return f"{int(100 * self.progress + 1e-9)}% of the run is done{left}"
 
     def __str__(self) -> str:
-        text = f"round {self.round}: {counted(self.learners, 'learner')}"
+        text = f"round {self.round}: {counted(self.learners, 'node')}"
         if self.loss is not None:
             text += f", loss {self.loss:.4g}"
         if self.samples_per_second is not None:
@@ -344,19 +344,19 @@ class Aligned(Event):
 
 @event_class(DEBUG)
 class LeaseRenewed(Event):
-    """A beat was written: the other nodes know that this learner lives."""
+    """A beat was written: the other nodes know that this node lives."""
 
     beat: int
     live: tuple[str, ...]
-    """The learners that this node considers live."""
+    """The nodes that this node considers live."""
 
     def __str__(self) -> str:
-        return f"lease renewed (beat {self.beat}); live learners: {shown_learners(self.live)}"
+        return f"lease renewed (beat {self.beat}); live nodes: {shown_learners(self.live)}"
 
 
 @event_class(INFO)
 class LearnerAppeared(OfLearner):
-    """A learner was seen live for the first time, or again."""
+    """A node was seen live for the first time, or again."""
 
     def __str__(self) -> str:
         return self._said("is in the run", "are in the run")
@@ -364,7 +364,7 @@ class LearnerAppeared(OfLearner):
 
 @event_class(INFO)
 class LearnerLeft(OfLearner):
-    """A learner left the run: its lease was deleted."""
+    """A node left the run: its lease was deleted."""
 
     def __str__(self) -> str:
         return self._said("left the run", "left the run")
@@ -372,7 +372,7 @@ class LearnerLeft(OfLearner):
 
 @event_class(WARNING)
 class LearnerLost(OfLearner):
-    """A learner went silent: its lease is stale."""
+    """A node went silent: its lease is stale."""
 
     def __str__(self) -> str:
         return self._said("has not renewed its lease", "have not renewed their leases")
@@ -382,7 +382,7 @@ class LearnerLost(OfLearner):
 class LeasesLeftOver(Event):
     """Some leases that existed when this node joined seem to be those of dead processes.
 
-    Their learners are in none of the last rounds.
+    Their nodes are in none of the last rounds.
     """
 
     learners: tuple[str, ...]
@@ -390,7 +390,7 @@ class LeasesLeftOver(Event):
     def __str__(self) -> str:
         return (
             f"{counted(len(self.learners), 'old lease')} ({shown_names(self.learners)}) of "
-            "learners that are in none of the last rounds; each counts again once it is renewed"
+            "nodes that are in none of the last rounds; each counts again once it is renewed"
         )
 
 
@@ -412,7 +412,7 @@ class StopRequested(Event):
 
 @event_class(ERROR)
 class LeaseLost(Event):
-    """A newer process joined with this learner's id; this one publishes nothing more."""
+    """A newer process joined with this node's id; this one publishes nothing more."""
 
     learner: str
 
@@ -422,7 +422,7 @@ class LeaseLost(Event):
 
 @event_class(INFO)
 class Closing(Event):
-    """``close`` is still merging this learner's last steps. It comes at growing intervals."""
+    """``close`` is still merging this node's last steps. It comes at growing intervals."""
 
     rounds_left: int
     seconds: float
@@ -436,7 +436,7 @@ class Closing(Event):
 
 @event_class(WARNING)
 class ClosingWaits(Event):
-    """``close`` has waited unusually long for this learner's last rounds to be committed."""
+    """``close`` has waited unusually long for this node's last rounds to be committed."""
 
     rounds: tuple[int, ...]
     at_most_seconds: float
@@ -459,7 +459,7 @@ def _rounds(numbers: tuple[int, ...]) -> str:
 
 @event_class(WARNING)
 class GaveUp(Event):
-    """``close`` stopped waiting: the commits of this learner's last rounds did not arrive."""
+    """``close`` stopped waiting: the commits of this node's last rounds did not arrive."""
 
     rounds: tuple[int, ...]
     waited_seconds: float

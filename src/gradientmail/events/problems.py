@@ -53,7 +53,7 @@ class ParametersOutOfRange(Event):
     def __str__(self) -> str:
         return (
             f"round {self.round}: the outer step goes beyond the range of {_shown(self.tensors)}; "
-            "values were clamped to the largest finite ones. A learner diverges, or the learning "
+            "values were clamped to the largest finite ones. A node diverges, or the learning "
             "rates are too high"
         )
 
@@ -80,7 +80,7 @@ class UntrainedPartsDiffer(Event):
     parts: tuple[str, ...]
     """Names of frozen parameters, buffers and other attributes."""
     created_by: str
-    """The learner that created the run."""
+    """The node that created the run."""
 
     def __str__(self) -> str:
         return (
@@ -153,7 +153,7 @@ class DeltasParallel(Event):
 
     def __str__(self) -> str:
         return (
-            f"rounds {self.rounds[0]} to {self.rounds[-1]}: the learners' deltas are parallel "
+            f"rounds {self.rounds[0]} to {self.rounds[-1]}: the nodes' deltas are parallel "
             f"(cosine {self.cosine:.3f} or more), so together they learn no more than one would. "
             "If they read the same data in the same order, give each its own shard or seed"
         )
@@ -166,7 +166,7 @@ class DeltasUnequal(Event):
     round: int
     tensors: tuple[str, ...]
     learners: tuple[str, ...]
-    """The learners that hardly move one of them."""
+    """The nodes that hardly move one of them."""
 
     def __str__(self) -> str:
         who = shown_learners(self.learners)
@@ -175,7 +175,7 @@ class DeltasUnequal(Event):
 
 @event_class(WARNING)
 class ParametersStandStill(Event):
-    """This learner counts steps, but its deltas repeat those of earlier rounds byte for byte."""
+    """This node counts steps, but its deltas repeat those of earlier rounds byte for byte."""
 
     learner: str
     rounds: int
@@ -191,7 +191,7 @@ class ParametersStandStill(Event):
 
 @event_class(WARNING)
 class LearnerMissing(OfLearner):
-    """A live learner was in none of the last rounds."""
+    """A live node was in none of the last rounds."""
 
     rounds: tuple[int, ...]
     """The last few rounds that were committed without it."""
@@ -212,7 +212,7 @@ class LearnerMissing(OfLearner):
 
 @event_class(WARNING)
 class TrainsAlone(Event):
-    """This node has seen no other learner since the run began."""
+    """This node has seen no other node since the run began."""
 
     learner: str
     rounds: int
@@ -230,11 +230,11 @@ class TrainsAlone(Event):
 
 @event_class(WARNING)
 class TrainsWithout(Event):
-    """The run has gone on for several periods without a learner that had a real share."""
+    """The run has gone on for several periods without a node that had a real share."""
 
     learner: str
     share: float
-    """The learner's share of the run's samples in its last period."""
+    """The node's share of the run's samples in its last period."""
     periods: int
 
     def __str__(self) -> str:
@@ -247,7 +247,7 @@ class TrainsWithout(Event):
 
 @event_class(WARNING)
 class DeltaTooLong(Event):
-    """A learner's deltas are far longer than the others. The guard may clip or drop them."""
+    """A node's deltas are far longer than the others. The guard may clip or drop them."""
 
     round: int
     learner: str
@@ -271,7 +271,7 @@ class DeltaTooLong(Event):
 
 @event_class(WARNING)
 class RoundWaits(Event):
-    """A round that this node closes is waiting for live learners that send nothing usable."""
+    """A round that this node closes is waiting for live nodes that send nothing usable."""
 
     round: int
     seconds: float
@@ -279,7 +279,7 @@ class RoundWaits(Event):
     accepted: tuple[str, ...]
     rejected: tuple[str, ...]
     missing: tuple[str, ...]
-    """The live learners that have sent nothing."""
+    """The live nodes that have sent nothing."""
     quorum_size: int
 
     def __str__(self) -> str:
