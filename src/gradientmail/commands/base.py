@@ -75,10 +75,15 @@ def run_option(text: str) -> tuple[str, object]:
     for choice in CHOICES.get(name, ()):
         if choice.__name__ == value.removesuffix("()"):
             return name, choice()
-    literal = value.capitalize() if value.isalpha() else value  # for true, false and none
+    return name, option_value(value)
+
+
+def option_value(text: str) -> object:
+    """A literal of Python, such as a number, or else the text itself."""
+    literal = text.capitalize() if text.isalpha() else text  # for true, false and none
     with suppress(ValueError, SyntaxError):
-        return name, ast.literal_eval(literal)
-    return name, value
+        return ast.literal_eval(literal)
+    return text
 
 
 # Opening a run
