@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import signal
+import sys
 
 import pytest
 from tests.session.models import QUICK, Events, net
@@ -11,6 +12,7 @@ from tests.session.ranks.launch import until
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
+from gradientmail.diagnostics import progress
 from gradientmail.syncer import joining
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
@@ -39,6 +41,7 @@ def train(session):
 @pytest.mark.usefixtures("untouched")
 def test_a_healthy_node_prints_only_a_few_lines(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 1000.0)
+    monkeypatch.setattr(progress, "FIRST_SECONDS", 1000.0)
     with node(tmp_path, "b", callbacks=()), node(tmp_path) as session:
         train(session)
     shown = capsys.readouterr()
@@ -48,6 +51,45 @@ def test_a_healthy_node_prints_only_a_few_lines(tmp_path, capsys, monkeypatch):
     assert str(tmp_path) in "".join(first)
     assert [part for part in ("6 steps", "100%", "total_samples") if part not in last] == []
     assert shown.out == ""
+
+
+@pytest.mark.usefixtures("untouched")
+def test_a_node_says_who_has_left_and_how_far_the_run_is(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(progress, "FIRST_SECONDS", 0.0)
+    with node(
+        tmp_path, callbacks=[events.log_events, seen := Events()], lease_timeout=1
+    ) as session:
+        with node(tmp_path, "b", callbacks=()):
+            until(lambda: seen.of(events.LearnerAppeared))
+        until(lambda: seen.of(events.LearnerLeft))
+        train(session)
+    shown = capsys.readouterr().err
+    assert "gradientmail: b left the run\n" in shown
+    assert "gradientmail: 33% of the run is done" in shown
+
+
+@pytest.mark.usefixtures("untouched")
+def test_in_a_terminal_a_line_takes_the_place_of_the_bar(capsys, monkeypatch):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    events.log_events(events.LearnerLeft(learner="b"))
+    LOGGER.warning("careful")
+    erase = "\r\x1b[K"
+    expected = f"{erase}gradientmail: b left the run\n{erase}gradientmail: careful\n"
+    assert capsys.readouterr().err == expected
+
+
+def test_the_last_event_has_the_speed_of_the_run_beside_that_of_the_node(tmp_path):
+    """Only the session's own time counts: not the 20 samples before it."""
+    with node(tmp_path, "b") as early:
+        early.step(samples=20)
+    with node(tmp_path, callbacks=[seen := Events()]) as session:
+        session.step(samples=5)
+        session.step(samples=5)  # it waits for the commit
+        with node(tmp_path, "c") as other:
+            other.step(samples=20)
+    (closed,) = seen.of(events.Closed)
+    assert closed.samples_per_second == pytest.approx(3 * closed.own_samples_per_second)
+    assert "samples a second (this node: " in str(closed)
 
 
 @pytest.mark.usefixtures("untouched")

@@ -32,7 +32,11 @@ def observer(
         Egress(run, cloud),
         Movement(len(run.fragments)),
         Summary(
-            len(run.fragments), clock, lambda: handoff.exchange_share, run.algorithm.total_samples
+            settings.learner,
+            len(run.fragments),
+            clock,
+            lambda: handoff.exchange_share,
+            run.algorithm.total_samples,
         ),
     )
 

@@ -1,12 +1,15 @@
-"""Reports the run's loss and speed at growing intervals."""
+"""Reports the run's loss and speed at growing intervals, and its mean speed at the end."""
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from time import monotonic
 
 from gradientmail.clock import Clock
 from gradientmail.events import Event, TrainingProgress
 from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, period_steps
 from gradientmail.exchange.records import RoundRecord
+from gradientmail.learner.handoff import Handoff
 from gradientmail.syncer.facts import Fact, RoundRead
 
 FIRST_SECONDS = 5.0
@@ -22,11 +25,13 @@ class Summary:
 
     def __init__(
         self,
+        own: str,
         fragments: int,
         clock: Clock,
         exchange_share: Callable[[], float],
         total: int | None = None,
     ) -> None:
+        self._own = own
         self._fragments = fragments
         self._clock = clock
         self._exchange_share = exchange_share
@@ -46,6 +51,7 @@ class Summary:
             self._interval = min(2 * self._interval, LONGEST_SECONDS)
             records = list(self._records)
             speed = mean_speed(records, SAMPLED)
+            own_speed = _speed_of(self._own, records)
             total = self._total or 0
             done = min(fact.record.samples_so_far, total)
             yield TrainingProgress(
@@ -58,4 +64,33 @@ class Summary:
                 limit=period_limit(fact.record),
                 progress=done / total if total else None,
                 seconds_left=(total - done) / speed if total and speed else None,
+                own_samples_per_second=min(own_speed, speed) if own_speed and speed else None,
             )
+
+
+def _speed_of(learner: str, records: Sequence[RoundRecord]) -> float | None:
+    """One node's samples a second, measured like those of the run."""
+    alone = list[RoundRecord]()
+    for record in records:
+        part = record.part_of(learner)
+        alone.append(replace(record, participants=(part,) if part else ()))
+    return mean_speed(alone)
+
+
+class MeanSpeeds:
+    """Measures the samples a second of the run and of this node, from the moment it is made."""
+
+    def __init__(self, handoff: Handoff) -> None:
+        self._handoff = handoff
+        self._began = monotonic()
+        self._committed = handoff.length.committed
+        self._own = handoff.counts.tokens
+
+    def read(self) -> tuple[float, float] | tuple[None, None]:
+        """The run's speed and this node's; None for both if the node has made no step."""
+        own = self._handoff.counts.tokens - self._own
+        if own <= 0:
+            return None, None
+        of_run = max(self._handoff.length.committed - self._committed, own)  # commits lag behind
+        seconds = monotonic() - self._began
+        return of_run / seconds, own / seconds

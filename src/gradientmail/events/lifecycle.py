@@ -295,6 +295,8 @@ class TrainingProgress(Event):
     progress: float | None = None
     """The share of ``total_samples`` that is committed; None without that option."""
     seconds_left: float | None = None
+    own_samples_per_second: float | None = None
+    """This node's part of ``samples_per_second``; None if it is in none of the newest rounds."""
 
     @property
     def done(self) -> str:
@@ -302,22 +304,30 @@ class TrainingProgress(Event):
         if self.progress is None:
             return ""
         left = f", about {shown_seconds(self.seconds_left)} left" if self.seconds_left else ""
-        return f"{int(100 * self.progress + 1e-9)}% of the run is done{left}"
+        return f"{_done(self.progress)}{left}"
 
     def __str__(self) -> str:
-        text = f"round {self.round}: {counted(self.learners, 'node')}"
+        text = f"{self.done}; " if self.done else ""
+        text += counted(self.learners, "node")
+        if self.samples_per_second is not None:
+            text += f", {_speeds(self.samples_per_second, self.own_samples_per_second)}"
         if self.loss is not None:
             text += f", loss {self.loss:.4g}"
-        if self.samples_per_second is not None:
-            text += f", {shown_rate(self.samples_per_second)} samples a second"
-        text += f", {self.exchange_share:.1%} of the time in the exchange"
+        text += f"; round {self.round}, {self.exchange_share:.1%} of the time in the exchange"
         if self.period:
             text += f", a period of {self.period:,} steps"
         if self.period and self.limit:
             text += f", limited by {self.limit}"
-        if self.done:
-            text += f"; {self.done}"
         return text
+
+
+def _done(progress: float) -> str:
+    return f"{int(100 * progress + 1e-9)}% of the run is done"
+
+
+def _speeds(of_run: float, own: float | None) -> str:
+    here = "" if own is None else f" (this node: {shown_rate(own)})"
+    return f"{shown_rate(of_run)} samples a second{here}"
 
 
 @event_class(DEBUG)
@@ -507,6 +517,10 @@ class Closed(Event):
     reason: str = ""
     """``finished``, ``stopped``, ``signal``, or ``program`` if the program has ended by itself."""
     progress: float | None = None
+    samples_per_second: float | None = None
+    """The mean speed of all nodes together during this session; None without steps."""
+    own_samples_per_second: float | None = None
+    """This node's part of ``samples_per_second``."""
 
     def __str__(self) -> str:
         how = "left the run" if self.clean else "left the run without waiting"
@@ -515,12 +529,12 @@ class Closed(Event):
         when = f" at round {self.rounds_seen}"
         if self.rounds_seen < 0:
             when = ", before any commit had reached its model"
-        why = _REASONS.get(self.reason, "")
-        if self.progress is not None and self.progress < 1:
-            why += f", at {int(100 * self.progress)}% of total_samples"
-        share = self.merged_share
-        merged = "" if share is None else f"; {share:.0%} of its steps have reached a commit"
-        return f"{self.learner} {how}{when}{why}{merged}"
+        text = f"{self.learner} {how}{when}{_REASONS.get(self.reason, '')}"
+        if self.progress is not None:
+            text += f"; {_done(self.progress)}"
+        if self.samples_per_second is not None:
+            text += f"; on average {_speeds(self.samples_per_second, self.own_samples_per_second)}"
+        return text
 
 
 _REASONS = {

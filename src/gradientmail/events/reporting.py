@@ -1,10 +1,10 @@
 """How events reach callbacks and the log."""
 
 import logging
-import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from gradientmail.events.base import Callback, Event, OfLearner, counted
@@ -13,11 +13,16 @@ from gradientmail.events.lifecycle import (
     Closing,
     Joined,
     LearnerAppeared,
+    LearnerLeft,
     RateScaled,
     RunCreated,
+    StopRequested,
+    TrainingProgress,
     WaitingForCreator,
 )
+from gradientmail.events.problems import StoreAvailable
 from gradientmail.events.resources import Downloading, Uploading
+from gradientmail.events.terminal import write_line
 from gradientmail.runtime.daemon_calls import is_main_thread
 
 logger = logging.getLogger("gradientmail")
@@ -30,7 +35,11 @@ SHOWN = (
     RunCreated,
     Joined,
     LearnerAppeared,
+    LearnerLeft,
+    TrainingProgress,
     RateScaled,
+    StopRequested,
+    StoreAvailable,
     Closed,
     WaitingForCreator,
     Uploading,
@@ -38,14 +47,41 @@ SHOWN = (
     Closing,
 )
 """The events that a program without logging shows, beside the warnings."""
+STORY = logging.INFO + 5
+"""On the terminal, the events of ``SHOWN`` count as this level: above the other information."""
+
+
+@dataclass(slots=True)
+class _Terminal:
+    level: int | None = None
+    """The lowest level that is printed in place of logging; None leaves that to the program."""
+
+
+_terminal = _Terminal()
+
+
+def print_from(level: int) -> None:
+    """Print the lines from ``level`` up, whatever logging the program has set up for all loggers.
+
+    A program that has given the logger ``gradientmail`` a handler of its own keeps its logging.
+    """
+    if not logger.handlers:
+        _terminal.level = level
+        logger.setLevel(level)
+        logger.disabled = False  # ``logging.config`` disables the loggers that it does not name
+
+
+def is_printing() -> bool:
+    """Whether ``log_events`` prints the main events itself, unless it was asked for fewer."""
+    return _terminal.level is not None or _is_logging_untouched()
 
 
 def log_events(event: Event) -> None:
     """Log the event as a sentence to the logger ``gradientmail``, at its class's level.
 
     As a session's callback, it logs a repeated warning or error at growing intervals. If the
-    program has set up no logging, it also says on standard error when nodes join, when this one
-    leaves, and how far a long wait has come.
+    program has set up no logging, it also says on standard error when nodes come and leave, and
+    how far the run or a long wait has come.
     """
     EventLog()(event)
 
@@ -69,15 +105,20 @@ class EventLog:
         """Log ``event``, unless it is a suppressed repeat or another event's line includes it."""
         if isinstance(event, OfLearner) and event.is_in_another:
             return
-        if isinstance(event, SHOWN) and _is_logging_untouched():
-            with suppress(AttributeError, OSError, ValueError):  # the stream is None, or closed
-                sys.stderr.write(f"gradientmail: {event}\n")
         note = ""
         if event.level >= logging.WARNING:
             topic = type(event), *(getattr(event, name, None) for name in TOPICS)
             note = self.admit(topic)
-        if note is not None:
-            logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
+        if note is None:
+            return
+        is_shown = isinstance(event, SHOWN)
+        if _terminal.level is not None:
+            if (STORY if is_shown else event.level) >= _terminal.level:
+                write_line(f"{event}{note}", beside_bar=True)
+            return
+        if is_shown and _is_logging_untouched():
+            write_line(str(event))
+        logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
 
     def admit(self, topic: object) -> str | None:
         """Count an occurrence. Return a suffix for its log line, or None to omit the line."""
@@ -102,14 +143,15 @@ def _is_logging_untouched() -> bool:
     )
 
 
-def _name_the_library(record: logging.LogRecord) -> bool:
-    """Without logging, Python prints a warning bare. Begin it like the library's other lines."""
-    if not logger.hasHandlers():
-        record.msg = f"gradientmail: {record.msg}"
-    return True
+def _log_or_print(record: logging.LogRecord) -> bool:
+    """Whether a record goes on to the program's handlers. If not, print it like the other lines."""
+    if _terminal.level is None and logger.hasHandlers():
+        return True
+    write_line(logging.Formatter().format(record), beside_bar=_terminal.level is not None)
+    return False
 
 
-logger.addFilter(_name_the_library)
+logger.addFilter(_log_or_print)
 
 
 def checked(callbacks: Iterable[Callback]) -> tuple[Callback, ...]:
