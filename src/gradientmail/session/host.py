@@ -12,6 +12,7 @@ from gradientmail.clock import at_once, inline
 from gradientmail.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.diagnostics.model import model_warnings
 from gradientmail.diagnostics.optimizers import OptimizerWatch
+from gradientmail.diagnostics.progress import MeanSpeeds
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Closed, Event, NeverClosed, TaskFailed
 from gradientmail.events.reporting import Announcer, in_words
@@ -93,6 +94,7 @@ class Host:
         )
         life = at_once(joining)
         self._life = life
+        self._speeds = MeanSpeeds(life.handoff)
         self._has_joined = True
         self.companions = Companions.start(
             life,
@@ -230,6 +232,7 @@ class Host:
                 adopted = {**adopted, "seed": seed if is_free else self.learner.seed}
             self.handoff.announce(checkpoint.restore(adopted, history))
             self._has_resumed = True
+            self._speeds = MeanSpeeds(self.handoff)  # the count of samples has jumped
             if warning := checkpoint.outdated(adopted):
                 self.handoff.announce(warning)
 
@@ -353,6 +356,7 @@ class Host:
     def _closed(self, *, clean: bool) -> Closed:
         handoff = self.handoff
         counts = handoff.counts
+        speed, own_speed = self._speeds.read()
         return Closed(
             learner=self.node.settings.learner,
             rounds_seen=handoff.rounds_seen,
@@ -361,6 +365,8 @@ class Host:
             steps=counts.step - counts.resumed_at,
             reason=_reason(handoff) if clean else "",
             progress=handoff.progress(),
+            samples_per_second=speed,
+            own_samples_per_second=own_speed,
         )
 
     def _sign_off(self, patience: float, *, finish: bool) -> None:
