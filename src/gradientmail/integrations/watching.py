@@ -1,13 +1,13 @@
 """Passes a trainer's evaluations to the run, and the run's progress to the trainer's terminal."""
 
 import logging
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 from gradientmail.events import Event, TrainingProgress
-from gradientmail.events.reporting import logger
+from gradientmail.events.reporting import is_printing, logger
+from gradientmail.events.terminal import write_line
 from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.session.session import Session
 
@@ -29,6 +29,7 @@ def pass_evaluation(session: Session | None, metrics: Mapping[str, Any]) -> None
 
 def show_progress(event: Event) -> None:
     """Print the run's progress, for a trainer whose own progress bar cannot follow the run."""
-    is_logged = logger.isEnabledFor(logging.INFO)
-    if isinstance(event, TrainingProgress) and event.done and not is_logged:
-        sys.stderr.write(f"\ngradientmail: {event.done}\n")
+    if isinstance(event, TrainingProgress) and event.done:
+        is_told = is_printing() or logger.isEnabledFor(logging.INFO)
+        if not is_told:
+            write_line(str(event), beside_bar=True)
