@@ -118,7 +118,7 @@ class TrainerSession(Session):
             plan = f"it plans {int(steps.planned)} steps of {steps.samples} examples"
             raise other_job(plan, wanted if is_longer else None)
         elif not self._ask_store(partial(is_known_job, optimizer=optimizer)):
-            raise other_job("its optimizer or its schedule has other settings")
+            raise other_job("its optimizer, its schedule or its data differs")
 
     @property
     def length(self) -> float:
