@@ -20,16 +20,14 @@ from tests.docs.pages import snippets
 from tests.integrations import kit
 from tests.integrations.modules import QUIET, Module, Steps
 from tests.integrations.test_data import Noting
+from tests.launch.adopting import adopting
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
 import gradientmail as gm
-from gradientmail.commands import main
 from gradientmail.integrations import lightning as for_lightning
 from gradientmail.integrations import pytorch_lightning as for_pytorch_lightning
 from gradientmail.integrations import transformers as for_transformers
-from gradientmail.launch import VARIABLE
-from gradientmail.launch.folder import LaunchFolder
 from gradientmail.launch.transformers import add_callback
 
 ROWS = kit.rows(16)
@@ -62,22 +60,8 @@ def test_without_the_command_the_entry_points_add_and_import_nothing():
 
 
 @pytest.fixture
-def launch(monkeypatch, tmp_path_factory):
-    """Takes flags of ``gradientmail run``, and makes this process its command."""
-
-    async def adopt_this_process(_command, callback_arguments):
-        folder = LaunchFolder(tmp_path_factory.mktemp("launch"))
-        folder.write_arguments(callback_arguments)
-        monkeypatch.setenv(VARIABLE, str(folder.path))
-        return 0
-
-    def launch(*flags):
-        assert main(["run", kit.RUN, *flags, "--", "true"]) == 0
-        return LaunchFolder.inherited()
-
-    monkeypatch.setattr("gradientmail.events.spelling._in_use", {})
-    monkeypatch.setattr("gradientmail.launch.supervisor.supervise", adopt_this_process)
-    return launch
+def launch(request):
+    return adopting(kit.RUN, request)
 
 
 def transformers_trainer(model):
@@ -192,7 +176,7 @@ def test_a_recipe_trains_without_its_tool(heading):
     assert kit.same(kit.weights(model), kit.commit(kit.language_model()))
 
 
-def test_a_stream_of_lightning_is_dealt_and_advice_names_flags(launch, caplog):
+def test_a_stream_of_lightning_is_dealt_and_advice_names_flags(launch, capsys):
     def fit(rows):
         launch("--total-samples", "1000")
         trainer = lightning.Trainer(max_steps=5, **QUIET)
@@ -202,5 +186,6 @@ def test_a_stream_of_lightning_is_dealt_and_advice_names_flags(launch, caplog):
     rows = [{"row": row} for row in range(60)]
     assert fit(rows) + fit(rows) == list(range(20))
     fit(rows[::-1])
-    assert "--deal NAME" in caplog.text
-    assert "deal=" not in caplog.text
+    said = capsys.readouterr().err
+    assert "--deal NAME" in said
+    assert "deal=" not in said
