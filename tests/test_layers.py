@@ -35,7 +35,7 @@ FOLDERS = {
     "testing": {"hypothesis", "pytest"},
     "commands": {"rich"},
     "training_files": {"datasets", "pyarrow"},
-    "launch": {"lightning", "pytorch_lightning", "sitecustomize"},
+    "launch": {"lightning", "mlx", "mlx_lm", "pytorch_lightning", "sitecustomize"},
     "session/ranks": {"torch"},
     "integrations": {
         "accelerate",

@@ -70,6 +70,9 @@ def test_a_command_without_a_trainer_fails_and_imports_nothing(capfd):
         ("mailbox --set sync_every=-1", 2),
         ("mailbox --set total_samples=5", 2),
         ("mailbox --stop-timeout 0", 2),
+        ("mailbox --set poll_interval=0", 2),
+        ("mailbox --set billed=perhaps", 2),
+        ("mailbox --set backend=Backend", 2),
         ("memory://here", 2),
         ("mailbox/manifest.json/run", 1),
         ("mailbox --set outer_lr=0.1", 1),
@@ -84,6 +87,37 @@ def test_a_mistake_shows_before_the_command_starts(line, status):
     assert not Path("started").exists()
     main(["run", "mailbox", "--total-samples", "1k", "--", "touch", "started"])
     assert Path("started").exists()
+
+
+@pytest.mark.parametrize("has_trainer", [False, True])
+def test_steps_without_a_trainer_are_told_while_the_command_runs(has_trainer):
+    """The command waits for its input to end, which the test closes only after the line."""
+    code = f"""if True:
+        import sys, time, torch
+        from gradientmail.launch import trainings
+        if {has_trainer}:
+            trainings.begin()
+        optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+        for _ in range(5):
+            optimizer.step()
+        print("ready")
+        sys.stdin.read()
+        time.sleep(0.3)
+    """
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with started(*RUN, sys.executable, "-uc", code, **pipes) as node:
+        if not has_trainer:
+            line = next(filter(str.strip, node.stderr))
+            assert line.startswith("gradientmail: the command trains alone")
+            assert "gradientmail.Session" in line
+        assert "alone" not in node.communicate(timeout=60)[1]
+        assert node.returncode == (0 if has_trainer else 1)
+
+
+def test_a_command_whose_steps_cannot_be_seen_is_told_once_after_a_while(monkeypatch, capfd):
+    monkeypatch.setattr("gradientmail.launch.supervisor.LOADING_SECONDS", 0.0)
+    run_python("import time; time.sleep(0.4)")
+    assert capfd.readouterr().err.count("no trainer has joined the run yet") == 1
 
 
 def test_a_forgotten_mailbox_makes_no_folder():

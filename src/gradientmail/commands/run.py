@@ -2,10 +2,13 @@
 
 import argparse
 import asyncio
+import inspect
+import logging
 import shutil
 from pathlib import Path
 from typing import Any
 
+from gradientmail import backend as backends
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.base import (
     URL_HELP,
@@ -13,15 +16,29 @@ from gradientmail.commands.base import (
     amount,
     customer_key,
     open_exchange,
+    option_value,
     run_option,
 )
 from gradientmail.data.loaders import checked_deal
-from gradientmail.exchange.layout import check_learner_id
+from gradientmail.events.reporting import STORY
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.urls import open_with_key, path_of
 from gradientmail.run import matching_run, read_run
-from gradientmail.runtime.checks import seconds_of
+from gradientmail.session.session import Session
 from gradientmail.syncer.joining import find_manifest
+from gradientmail.syncer.settings import Settings
+
+SESSION_DEFAULTS = {
+    name: keyword.default
+    for name, keyword in inspect.signature(Session).parameters.items()
+    if keyword.kind is keyword.KEYWORD_ONLY
+}
+NODE_OPTIONS = sorted(
+    SESSION_DEFAULTS.keys()
+    - {"algorithm", "buffers", "callbacks", "group", "learner_id", "stop_on"}
+)
+"""The keywords of ``Session`` that ``--set`` takes. The others come from flags or the trainer."""
+BACKENDS = [name for name in backends.__all__ if name.removesuffix("Backend") not in ("", name)]
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -30,10 +47,10 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "run",
         help="start a training command as a node of a run",
         usage="%(prog)s url [options] -- command ...",
-        description="Start an unchanged command, whose trainer of transformers, TRL or Lightning "
-        "joins the run, or creates it. The nodes share the data, and the steps that the first "
-        "node's trainer would make alone. The exit status is the command's. After SIGTERM the node "
-        "saves a checkpoint and publishes its steps, and the status is 143.",
+        description="Start an unchanged command, whose trainer of transformers, TRL, Lightning or "
+        "mlx-lm joins the run, or creates it. The nodes share the data, and the steps that the "
+        "first node's trainer would make alone. The exit status is the command's. After SIGTERM "
+        "the node saves a checkpoint and publishes its steps, and the status is 143.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
@@ -42,7 +59,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--node",
         metavar="NAME",
-        help="this node's learner_id; keep it over restarts. Default: a new one at each start",
+        help="this node's name; keep it over restarts. Default: a new one at each start",
     )
     length = parser.add_mutually_exclusive_group()
     length.add_argument(
@@ -59,12 +76,13 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--set",
-        type=run_option,
+        type=_option,
         action="extend",
         nargs="+",
         default=[],
         metavar="NAME=VALUE",
-        help="options of the run, as for DiLoCo.auto: sync_every=200 merge=WeightedMean",
+        help="options of the run or of this node, as for DiLoCo.auto or Session: sync_every=200 "
+        "merge=WeightedMean poll_interval=5 billed=false",
     )
     parser.add_argument(
         "--rate-factor",
@@ -95,7 +113,23 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         metavar="SECONDS",
         help="leave the run within this time after SIGTERM; default: 25 s after the checkpoint",
     )
+    output = parser.add_mutually_exclusive_group()
+    output.add_argument(
+        "-v", "--verbose", action="count", default=0, help="print more lines; twice, every round"
+    )
+    output.add_argument("-q", "--quiet", action="store_true", help="print only warnings")
     return parser
+
+
+def _option(text: str) -> tuple[str, object]:
+    """The name and the value of an option of ``Session`` or ``DiLoCo``, from ``NAME=VALUE``."""
+    name, equals, value = text.partition("=")
+    if equals and name in NODE_OPTIONS:
+        return name, option_value(value)
+    try:
+        return run_option(text)
+    except argparse.ArgumentTypeError as error:
+        raise argparse.ArgumentTypeError(f"{error}, {', '.join(NODE_OPTIONS)}") from None
 
 
 def _rate_factor(text: str) -> object:
@@ -110,7 +144,7 @@ async def run(arguments: argparse.Namespace) -> int:
     command = _checked_command(arguments.command)
     callback_arguments = _callback_arguments(arguments)
     await _check_mailbox(arguments.url, callback_arguments["algorithm"])
-    return await supervise(command, callback_arguments)
+    return await supervise(command, callback_arguments | {"level": _level(arguments)})
 
 
 def _checked_command(words: list[str]) -> list[str]:
@@ -124,11 +158,7 @@ def _checked_command(words: list[str]) -> list[str]:
 
 def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     """Check the flags, and turn them into keyword arguments of ``GradientMailCallback``."""
-    if arguments.node is not None:
-        check_learner_id(arguments.node)
-    if arguments.stop_timeout is not None:
-        seconds_of("--stop-timeout", arguments.stop_timeout)
-    options = dict(arguments.set)
+    options = {name: value for name, value in arguments.set if name not in NODE_OPTIONS}
     if "total_samples" in options:
         raise ValueError("give the run's length as --total-samples or --total-tokens")
     length = arguments.total_samples or arguments.total_tokens
@@ -144,10 +174,29 @@ def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
         "total_samples": None if length else "trainer",
         "count": "samples" if arguments.total_samples else "auto",
         "deal": checked_deal(arguments.deal),
+        **_node_options(arguments),
+    }
+
+
+def _node_options(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Check the keywords of ``Session`` as it would. Only the trainer's process makes a backend."""
+    options: dict[str, Any] = {
         "learner_id": arguments.node,
         "buffers": arguments.buffers,
         "stop_timeout": arguments.stop_timeout,
     }
+    options |= {name: value for name, value in arguments.set if name in NODE_OPTIONS}
+    if options.get("backend") not in (None, *BACKENDS):
+        raise ValueError(f"backend must be one of {', '.join(BACKENDS)}")
+    Settings.from_arguments(SESSION_DEFAULTS | options | {"backend": None})
+    return options
+
+
+def _level(arguments: argparse.Namespace) -> int:
+    """The lowest level of the lines that the node prints."""
+    if arguments.quiet:
+        return logging.WARNING
+    return {0: STORY, 1: logging.INFO}.get(arguments.verbose, logging.DEBUG)
 
 
 async def _check_mailbox(url: str, algorithm: DiLoCo) -> None:

@@ -1,7 +1,7 @@
 """Makes the trainer of an unchanged command join a run, for ``gradientmail run``.
 
 ``supervisor`` starts the command, and shares a temporary ``folder`` with its processes. Lightning
-finds the callback by its ``entry_points``, and transformers by the import hook in ``startup``.
+finds the callback by its ``entry_points``; transformers and mlx-lm get the hooks in ``startup``.
 """
 
 VARIABLE = "GRADIENTMAIL_LAUNCH"

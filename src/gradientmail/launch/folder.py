@@ -13,9 +13,9 @@ from typing import Any, Literal, Self
 
 from gradientmail.launch import VARIABLE
 
-type Stage = Literal["started", "joined", "catches-hangup", "finished", "preempted"]
-"""Python has started; its trainer joins the run; the script has its own handler for SIGHUP; the
-training has ended; a signal has ended it."""
+type Stage = Literal["started", "stepping", "joined", "catches-hangup", "finished", "preempted"]
+"""Python has started; an optimizer has made its first steps; a trainer joins the run; the script
+has its own handler for SIGHUP; the training has ended; a signal has ended it."""
 
 
 @dataclass(frozen=True)
@@ -30,11 +30,11 @@ class LaunchFolder:
         return cls(Path(os.environ[VARIABLE]))
 
     def write_arguments(self, arguments: dict[str, Any]) -> None:
-        """Store the keyword arguments of ``GradientMailCallback``."""
+        """Store the keyword arguments of ``GradientMailCallback``, and the lines' ``level``."""
         (self.path / "arguments").write_bytes(pickle.dumps(arguments))
 
     def read_arguments(self) -> dict[str, Any]:
-        """Return the keyword arguments of ``GradientMailCallback``."""
+        """Return what ``write_arguments`` has stored."""
         stored = (self.path / "arguments").read_bytes()
         return pickle.loads(stored)  # noqa: S301 - only this user can write to the folder
 

@@ -5,25 +5,35 @@ The command stays in this process group, so the terminal treats it as if the she
 
 import asyncio
 import fcntl
+import math
 import os
 import signal
 import subprocess
 import tempfile
+import time
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from gradientmail.errors import GradientMailError
+from gradientmail.events.terminal import write_line
 from gradientmail.launch import VARIABLE
 from gradientmail.launch.folder import LaunchFolder
 
 POLL_SECONDS = 0.1
 STARTUP = Path(__file__).with_name("startup")
-NO_TRAINER = (
-    "the command has ended, but no trainer has joined the run. It must train with the Trainer of "
-    "transformers, TRL or Lightning, and keep PYTHONPATH and the rest of its environment. In a "
-    "loop of your own, use gradientmail.Session"
+LOADING_SECONDS = 300.0
+"""Only PyTorch's steps can be seen. Any other command gets this long to load before a warning."""
+WAYS_IN = (
+    "It must train with the trainer of transformers, TRL, Lightning or mlx-lm, and keep PYTHONPATH "
+    "and the rest of its environment. Otherwise start it without gradientmail run, and give its "
+    "loop a gradientmail.Session, or Keras's fit a GradientMailCallback"
+)
+NO_TRAINER = f"the command has ended, but no trainer has joined the run. {WAYS_IN}"
+TRAINS_ALONE = f"the command trains alone: it makes steps, but no trainer has joined. {WAYS_IN}"
+MAY_TRAIN_ALONE = (
+    f"no trainer has joined the run yet. Unless the command is loading, it trains alone. {WAYS_IN}"
 )
 
 
@@ -59,6 +69,8 @@ class _Command:
         self._folder = folder
         self._stop_signal = 0
         self._signalled = set[int]()
+        self._awaits_trainer = True
+        self._loaded_by = time.monotonic() + LOADING_SECONDS
         self._catch_signals()
         # Descriptors stay open for arguments such as the shell's <(...).
         self._process = subprocess.Popen(command, env=_environment(folder), close_fds=False)  # noqa: S603
@@ -105,11 +117,25 @@ class _Command:
             await asyncio.sleep(POLL_SECONDS)
             if self._stop_signal:
                 self._stop_next_processes()
+            elif self._awaits_trainer:
+                self._warn_if_alone()
         if self._stop_signal:
             self._stop_next_processes()
             return 128 + self._stop_signal
         status = self._process.wait()
         return status if status >= 0 else 128 - status
+
+    def _warn_if_alone(self) -> None:
+        """The command is not stopped: its steps may only prepare the model for a trainer."""
+        is_stepping = self._folder.has_reached("stepping")  # first, since a trainer joins before
+        if self._folder.has_reached("joined"):
+            self._awaits_trainer = False
+        elif is_stepping:
+            self._awaits_trainer = False
+            write_line(TRAINS_ALONE, beside_bar=True)
+        elif time.monotonic() > self._loaded_by:
+            self._loaded_by = math.inf
+            write_line(MAY_TRAIN_ALONE, beside_bar=True)
 
     def _stop_next_processes(self) -> None:
         """Signal the trainers first, and all other processes once the trainers have left the run.

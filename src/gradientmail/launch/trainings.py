@@ -6,25 +6,35 @@ import sys
 import threading
 from collections.abc import Callable
 
+from gradientmail import backend as backends
 from gradientmail.errors import GradientMailError
-from gradientmail.events.reporting import logger
+from gradientmail.events.reporting import logger, print_from
 from gradientmail.events.spelling import use_flags
 from gradientmail.launch.folder import LaunchFolder
 from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
 
 
-def make_callback[T](callback_class: Callable[..., T], stop_on: list[int]) -> T:
-    """Make a framework's ``GradientMailCallback`` as the command line has asked.
+def use_terminal() -> None:
+    """From now on, print this process's lines as the command line has asked."""
+    print_from(LaunchFolder.inherited().read_arguments()["level"])
+
+
+def make_callback[T](callback_class: Callable[..., T], stop_on: list[int], **more: object) -> T:
+    """Make a framework's ``GradientMailCallback`` as the command line has asked, and with ``more``.
 
     The callback keeps the list ``stop_on``, which ``begin`` may still shorten.
     """
     use_flags()
+    use_terminal()
     arguments = LaunchFolder.inherited().read_arguments()
+    del arguments["level"]
+    if arguments.get("backend"):
+        arguments["backend"] = getattr(backends, arguments["backend"])()
     customer_key = os.environ.get(KEY_VARIABLE)
     if customer_key:
         arguments["mailbox"] = open_with_key(arguments["mailbox"], customer_key)
-    return callback_class(**arguments, stop_on=stop_on)
+    return callback_class(**arguments, **more, stop_on=stop_on)
 
 
 def stop_signals() -> list[int]:
@@ -58,8 +68,9 @@ def begin(stop_on: list[int] | None = None) -> None:
 
 def begin_with_own_callback() -> None:
     """Record that a trainer joins by a callback that its script has added."""
+    use_terminal()
     logger.warning(
-        "the trainer has its own GradientMailCallback, so the mailbox and the flags of "
+        "the trainer has its own GradientMailCallback, so the mailbox and the options of "
         "gradientmail run have no effect"
     )
     LaunchFolder.inherited().mark("joined")

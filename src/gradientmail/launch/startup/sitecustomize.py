@@ -5,31 +5,74 @@ must work in any Python 3, and imports GradientMail only when the process import
 """
 
 import fcntl
+import itertools
 import os
 import sys
 from contextlib import suppress
+from functools import wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from typing import Any
 
-CALLBACK_MODULE = "transformers.trainer_callback"
-TRAINER_MODULES = (CALLBACK_MODULE, "lightning.pytorch.trainer", "pytorch_lightning.trainer")
+TRAINER_MODULES = (
+    "transformers.trainer_callback",
+    "lightning.pytorch.trainer",
+    "pytorch_lightning.trainer",
+    "mlx_lm.tuner.trainer",
+)
+FIRST_STEPS = 5
+"""So many steps show a training. Libraries make one or two to allocate an optimizer's state."""
 
 
 class _TrainerFinder:
     def find_spec(self, name: str, path: Any = None, _target: Any = None) -> "ModuleSpec | None":
         if name in TRAINER_MODULES:
             _require_gradientmail()
-        if name != CALLBACK_MODULE:
+        loader = {
+            "transformers.trainer_callback": _TransformersLoader,
+            "mlx_lm.tuner.trainer": _MlxLmLoader,
+            "torch.optim.optimizer": _OptimizerLoader,
+        }.get(name)
+        if loader is None:
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is not None and spec.origin is not None:
-            spec.loader = _WrappingLoader(name, spec.origin)
+            spec.loader = loader(name, spec.origin)
         return spec
 
 
-class _WrappingLoader(SourceFileLoader):
+class _OptimizerLoader(SourceFileLoader):
+    """Marks a process whose optimizers make steps, so that a loop without a trainer is noticed."""
+
+    def exec_module(self, module: Any) -> None:
+        super().exec_module(module)
+        torch = sys.modules["torch"]
+        steps = itertools.count(1)
+
+        def after_step(*_: Any) -> None:
+            if not torch.compiler.is_compiling() and next(steps) == FIRST_STEPS:
+                _mark_process("stepping")
+
+        if torch.__version__ >= "2.3":  # a process of the command may have an older one
+            module.register_optimizer_step_post_hook(after_step)
+
+
+class _MlxLmLoader(SourceFileLoader):
+    """Wraps ``train`` before any other module can import that name."""
+
+    def exec_module(self, module: Any) -> None:
+        super().exec_module(module)
+        original = module.train
+
+        @wraps(original)
+        def train(*args: Any, **kwargs: Any) -> None:
+            import_module("gradientmail.launch.mlx_lm").train_as_node(original, *args, **kwargs)
+
+        module.train = train
+
+
+class _TransformersLoader(SourceFileLoader):
     def exec_module(self, module: Any) -> None:
         super().exec_module(module)
         original_init_end = module.CallbackHandler.on_init_end
@@ -58,10 +101,10 @@ def _require_gradientmail() -> None:
         )
 
 
-def _mark_process() -> None:
-    """Do what ``LaunchFolder.mark("started")`` does, unless the process has lost the folder."""
+def _mark_process(stage: str) -> None:
+    """Do what ``LaunchFolder.mark`` does, unless the process has lost the folder."""
     with suppress(KeyError, OSError):
-        mark = Path(os.environ["GRADIENTMAIL_LAUNCH"], f"{os.getpid()}.started")
+        mark = Path(os.environ["GRADIENTMAIL_LAUNCH"], f"{os.getpid()}.{stage}")
         fcntl.lockf(os.open(mark, os.O_WRONLY | os.O_CREAT), fcntl.LOCK_EX)
 
 
@@ -73,6 +116,6 @@ def _import_hidden_sitecustomize() -> None:
 
 
 if __name__ == "sitecustomize":
-    _mark_process()
+    _mark_process("started")
     sys.meta_path.insert(0, _TrainerFinder())
     _import_hidden_sitecustomize()
