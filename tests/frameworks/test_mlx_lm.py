@@ -34,8 +34,9 @@ ONE_ROUND = ("--set", "sync_every=1000", "sync_warmup=0", "fragments=1", "outer_
 WAITING = ("--set", "sync_every=1", "sync_warmup=0", "fragments=1", "overlap_steps=0")
 
 OBSERVER = """
-import os, pathlib, time
+import os, pathlib, signal, time
 if "GRADIENTMAIL_LAUNCH" in os.environ:
+    signal.alarm(280)  # in case the other node never comes
     import mlx.nn
     embed = mlx.nn.Embedding.__call__
 
@@ -59,8 +60,9 @@ def write_model_and_data():
     tokenizer = Tokenizer(models.WordLevel(vocabulary, "<unk>"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     texts = [json.dumps({"text": f"say {word} say"}) for word in words]
+    config = {name: value for name, value in asdict(SHAPE).items() if value is not None}
     files = {
-        "model/config.json": json.dumps(asdict(SHAPE)),
+        "model/config.json": json.dumps(config),
         "model/tokenizer.json": tokenizer.to_str(),
         "model/tokenizer_config.json": json.dumps(
             {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "</s>"}
