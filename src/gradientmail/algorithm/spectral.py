@@ -59,13 +59,14 @@ def flatten(buffer: memoryview, shape: tuple[int, ...], bound: float = math.inf)
         return
     xp = _array_library()
     matrix = xp.frombuffer(buffer, dtype=xp.float32).reshape(-1, width)
-    wide = matrix if height <= width else matrix.T
+    is_tall = height > width
+    wide = matrix.T if is_tall else matrix
     short, long = wide.shape
 
     def flatten_stack(cut: tuple[slice, int]) -> None:
         rows, block_rows = cut
         with lock_over_forks():  # OpenBLAS's own locks would stay held in a forked child
-            _flatten(xp, wide[rows].reshape(-1, block_rows, long), bound)
+            _flatten(xp, wide[rows].reshape(-1, block_rows, long), bound, is_tall=is_tall)
 
     spread(flatten_stack, _cut(short, part=min(BLOCK, short), most=PIECE // long))
 
@@ -93,8 +94,11 @@ def _array_library() -> ModuleType:
     raise MissingExtra("numpy", "numpy")
 
 
-def _flatten(xp: ModuleType, blocks: Array, bound: float) -> None:
-    """Apply the formula in place to a stack of blocks, each cut into tiles of ``BLOCK²``."""
+def _flatten(xp: ModuleType, blocks: Array, bound: float, *, is_tall: bool) -> None:
+    """Apply the formula in place to a stack of blocks, each cut into tiles of ``BLOCK²``.
+
+    If the matrix ``is_tall``, the blocks are views of its transpose.
+    """
     count, rows, columns = blocks.shape
     pieces = [
         blocks[:, :, cut].reshape(count, rows, -1, width).swapaxes(1, 2)
@@ -111,7 +115,12 @@ def _flatten(xp: ModuleType, blocks: Array, bound: float) -> None:
         root = _smooth_minimum(root, bound, identity)
     root = xp.where(is_flattened, root, identity)[:, None]
     for tiles in pieces:
-        flattened = root @ tiles
+        # With the same order in memory as the tiles, each pass below reads both arrays in a row.
+        flattened = xp.empty_like(tiles)
+        if is_tall:  # ``root`` is symmetric
+            xp.matmul(tiles.swapaxes(2, 3), root, out=flattened.swapaxes(2, 3))
+        else:
+            xp.matmul(root, tiles, out=flattened)
         limit = tiles  # its old values are not needed again, so it saves an allocation
         xp.abs(limit, out=limit)
         xp.multiply(limit, GROWTH, out=limit)
@@ -131,12 +140,13 @@ def _smooth_minimum(factors: Array, bound: float, identity: Array) -> Array:
 def _inverse_root(gram: Array, identity: Array) -> Array:
     """``((gram + λ·I) / (1 + λ))^(−1/2)`` for eigenvalues up to 1, by Newton–Schulz steps."""
     rest = (gram + DAMPING * identity) / (1 + DAMPING)
-    root = identity
+    root: Array = None
     least = math.sqrt(DAMPING / (1 + DAMPING))  # the eigenvalues of √rest lie from this to 1
-    while least < 0.999:
+    while True:
         scale = math.sqrt(3 / (1 + least + least**2))
         step = 1.5 * scale * identity - 0.5 * scale**3 * rest
-        rest = step @ rest @ step
-        root = step @ root
+        root = step if root is None else step @ root
         least = 1.5 * scale * least - 0.5 * (scale * least) ** 3
-    return root
+        if least >= 0.999:
+            return root
+        rest = step @ rest @ step
