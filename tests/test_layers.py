@@ -25,6 +25,7 @@ THIRD_PARTY = {
     # The contract of backends is written in numpy; compression uses it only if it is installed.
     "numpy": {"backend/numpy/chunks.py", "exchange/compression.py", *BACKEND_CONTRACT},
     "ml_dtypes": {"backend/numpy/chunks.py"},
+    "numba": {"backend/compiler.py", "backend/numpy/kernels.py"},
     "boto3": {"mailbox/s3/client.py"},
     "botocore": {"mailbox/s3/client.py"},
     "obstore": {"mailbox/cloud/bucket.py"},

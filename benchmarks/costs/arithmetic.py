@@ -1,11 +1,13 @@
 """Nanoseconds an element for each operation of the background work, as ``fleets.py`` charges them.
 
-    uv run benchmarks/costs/arithmetic.py [--backend torch] [--threads 2] [--json]
+    uv run benchmarks/costs/arithmetic.py [--backend torch] [--threads 2] [--no-kernels] [--json]
 
-Tensors have 8 M float32 elements, and quantized ones have 4 bits.
+Tensors have 8 M float32 elements, and quantized ones have 4 bits. ``sum_decoded`` makes a merge's
+two sums of eight deltas.
 """
 
 import argparse
+import sys
 from functools import partial
 
 import numpy as np
@@ -13,6 +15,7 @@ from measure import show, wall_seconds
 
 from gradientmail import backend as backends
 from gradientmail.algorithm.spectral import flatten
+from gradientmail.backend import compiler
 from gradientmail.runtime.pool import Pool
 
 SHAPE = (2048, 4096)
@@ -25,19 +28,30 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--backend", choices=("numpy", "torch"), default="numpy")
     parser.add_argument("--threads", type=int, default=1)
+    parser.add_argument("--no-kernels", action="store_true", help="as without numba")
     args = parser.parse_args()
+    if args.no_kernels:
+        compiler.ENOUGH = sys.maxsize
+    else:
+        compiler.COMPILER.load()
     backend = getattr(backends, f"{args.backend.title()}Backend")()
-    drawn = np.random.default_rng(0).standard_normal((5, COUNT), np.float32) / COUNT
-    x, y, m, out, _ = (backend.array(values.data.cast("B"), "F32", SHAPE) for values in drawn)
+    drawn = np.random.default_rng(0).standard_normal((7, COUNT), np.float32) / COUNT
+    x, y, m, out, _, other, scratch = (
+        backend.array(values.data.cast("B"), "F32", SHAPE) for values in drawn
+    )
     data = backend.array(memoryview(bytearray(COUNT // 2)), "F4", (COUNT,))
     scale = backend.array(memoryview(bytearray(COUNT // 32)), "F8_E8M0", (COUNT // 32,))
     step = {"beta": 0.5, "lr": 0.7, "new_momentum": m, "new_master": y}
+    sums = (([0.1] * 8, out), ([0.2] * 8, other))
     works = {
         "encode_difference": lambda: backend.encode_difference(
             x, y, "F4", data, scale, lambda: out
         ),
         "decoded_squares": lambda: backend.decoded_squares(data, "F4", scale, lambda: out),
         "decode": lambda: backend.decode(data, "F4", scale, out),
+        "sum_decoded": lambda: backend.sum_decoded(
+            [(data, scale)] * 8, "F4", sums, lambda: scratch
+        ),
         "add_decoded": lambda: backend.add_decoded(x, data, "F4", scale, out, lambda: out),
         "is_finite": lambda: backend.is_finite(x),
         "sum_of_squares": lambda: backend.sum_of_squares(x),

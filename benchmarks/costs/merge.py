@@ -4,7 +4,8 @@
 
 A merger closes the rounds of a run without options: it hashes, measures and merges 4-bit deltas,
 flattens the spectrum, takes the outer step, and encodes the update. The mailbox is memory. A
-fragment holds one block of a transformer. Times are the median from commit to commit.
+fragment holds one block of a transformer. Times are the median from commit to commit. The fused
+kernels are loaded first, as they are after a run's first rounds.
 """
 
 import argparse
@@ -19,6 +20,7 @@ from measure import show
 
 import gradientmail as gm
 from gradientmail import backend as backends
+from gradientmail.backend.compiler import COMPILER
 from gradientmail.clock import inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
@@ -124,6 +126,7 @@ def main() -> None:
     )
     parser.add_argument("--backend", choices=BACKENDS, default="numpy")
     args = parser.parse_args()
+    COMPILER.load()
     rows = [one_case(args, *case) for case in product(args.deltas, args.threads)]
     show("merge", rows, as_json=args.json)
 

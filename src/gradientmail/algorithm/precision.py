@@ -145,11 +145,11 @@ class Encoded:
 
     def whole(self, backend: Backend, spec: TensorSpec, take: Take, start: int = 0) -> Array:
         """Read a tensor. If it is quantized, it is decoded into a buffer from ``take``."""
-        data, *scale = self._arrays(backend, spec, start)
-        if not scale:
+        data, scale = self.arrays(backend, spec, start)
+        if scale is None:
             return data
         out = fp32_array(backend, spec, take)
-        backend.decode(data, format_of(spec, self.dtype), scale[0], out)
+        backend.decode(data, format_of(spec, self.dtype), scale, out)
         return out
 
     def squares(self, backend: Backend, specs: Iterable[TensorSpec]) -> dict[str, float]:
@@ -157,21 +157,19 @@ class Encoded:
 
         def of_piece(spec: TensorSpec, start: int, stop: int) -> float:
             spec = replace(spec, shape=(stop - start,))
-            data, *scale = self._arrays(backend, spec, start)
-            if not scale:
+            data, scale = self.arrays(backend, spec, start)
+            if scale is None:
                 return backend.sum_of_squares(data)
             make_scratch = partial(fp32_array, backend, spec, HOST.take)
-            return backend.decoded_squares(
-                data, format_of(spec, self.dtype), scale[0], make_scratch
-            )
+            return backend.decoded_squares(data, format_of(spec, self.dtype), scale, make_scratch)
 
         def of_tensor(spec: TensorSpec) -> float:
             return sum(each_piece(partial(of_piece, spec), spec.count), 0.0)
 
         return each_tensor(of_tensor, specs)
 
-    def _arrays(self, backend: Backend, spec: TensorSpec, start: int) -> list[Array]:
-        """The data and any scales of the elements from ``start`` on."""
+    def arrays(self, backend: Backend, spec: TensorSpec, start: int) -> tuple[Array, Array | None]:
+        """The data and the scale, if any, of ``spec.count`` elements from ``start`` on."""
         encoding = format_of(spec, self.dtype)
         data_offset = start * BITS[encoding] // 8
         scale_offset = start // BLOCK if encoding == "F4" else 0
@@ -180,7 +178,7 @@ class Encoded:
         for part, offset in zip(parts, (data_offset, scale_offset), strict=False):
             buffer = self.data(part.name)[offset : offset + part.nbytes]
             arrays.append(backend.array(buffer, part.dtype, part.shape))
-        return arrays
+        return arrays[0], arrays[1] if encoding in QUANTIZED else None
 
 
 def fp32_array(backend: Backend, spec: TensorSpec, take: Take) -> Array:

@@ -2,10 +2,10 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import cache, cached_property
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 
-from gradientmail.algorithm.precision import Encoded
+from gradientmail.algorithm.precision import Encoded, format_of, fp32_array
 from gradientmail.backend.base import Array, Backend
 from gradientmail.runtime.buffers import HOST, Take
 from gradientmail.runtime.pool import each_piece
@@ -144,14 +144,13 @@ class TensorDeltas:
     def _sum_many(self, factors: Sequence[float], start: int, stop: int, out: Array) -> float:
         """Write a piece of the sum of all deltas. Return its part of ``pair_products``."""
         backend = self.backend
-        unit_sum = backend.array(HOST.take(4 * (stop - start)), "F32", (stop - start,))
-        take_same_buffer = cache(HOST.take)
-        keep = 0.0  # the first delta overwrites what the buffers held
-        for delta, factor in zip(self._nonzero, factors, strict=True):
-            piece = delta.tensors.piece(backend, self.spec, start, stop, take_same_buffer)
-            backend.accumulate(out, piece, keep=keep, scale=factor)
-            backend.accumulate(unit_sum, piece, keep=keep, scale=1 / delta.norm)
-            keep = 1.0
+        piece = replace(self.spec, shape=(stop - start,))
+        blank = partial(fp32_array, backend, piece, HOST.take)
+        terms = [delta.tensors.arrays(backend, piece, start) for delta in self._nonzero]
+        dtype = format_of(piece, self._nonzero[0].tensors.dtype)
+        unit_factors = [1 / delta.norm for delta in self._nonzero]
+        unit_sum = blank()
+        backend.sum_decoded(terms, dtype, ((factors, out), (unit_factors, unit_sum)), blank)
         products = backend.sum_of_squares(unit_sum)
         if start == 0:  # the terms with i = j are known only for the whole tensor
             name = self.spec.name

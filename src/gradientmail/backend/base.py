@@ -13,6 +13,7 @@ calls over the node's threads. Sums are float64. Equal inputs give equal bytes.
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 from gradientmail.runtime.buffers import HOST, BufferPool
@@ -23,6 +24,9 @@ type Array = Any
 
 type Combination = Sequence[tuple[float, Array]]
 """The tensor ``Σ cᵢ·xᵢ``, as a sequence of terms. An empty sequence stands for the zero tensor."""
+
+type WeightedSum = tuple[Sequence[float], Array]
+"""A factor for each term of a sum, and the F32 array for the result."""
 
 type Stage = Callable[[Mapping[str, Array]], Mapping[str, Array]]
 """``Parameters.stage`` or ``Parameters.stage_on_host``."""
@@ -329,6 +333,27 @@ class Backend(ABC):
         decoded = blank()
         self.decode(data, dtype, scale, decoded)
         return self.sum_of_squares(decoded)
+
+    def sum_decoded(
+        self,
+        terms: Sequence[tuple[Array, Array | None]],
+        dtype: str,
+        sums: Sequence[WeightedSum],
+        blank: Callable[[], Array],
+    ) -> None:
+        """Write weighted sums of one or more ``terms``, rounded as by ``accumulate``, in order.
+
+        A term is data of ``dtype`` with its scale, or with None in a plain format. ``blank``
+        allocates an F32 scratch array of the shape of the sums.
+        """
+        decoded = cache(blank)
+        for index, (data, scale) in enumerate(terms):
+            if scale is not None:
+                self.decode(data, dtype, scale, decoded())
+            values = data if scale is None else decoded()
+            keep = 1.0 if index else 0.0  # the first term overwrites what the arrays held
+            for factors, out in sums:
+                self.accumulate(out, values, keep=keep, scale=factors[index])
 
     def encode_difference(
         self,

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from gradientmail.backend.base import Backend
+from gradientmail.schema import BITS
 from gradientmail.testing.backend_values import (
     BLOCK,
     LARGEST,
@@ -269,6 +270,72 @@ class BackendFormats(ABC):
         backend.add(x.array, self.decode(data, dtype, scale, shape).array, separate.array)
         backend.add_decoded(x.array, data.array, dtype, scale.array, fused.array, memory)
         assert fused.bytes() == separate.bytes()
+
+    @quantized
+    @every_input
+    def test_a_difference_from_zero_is_the_tables(
+        self, dtype: str, values: Callable[[], Floats]
+    ) -> None:
+        """``encode_difference`` is exact for subnormals, zeros, the largest values and ties."""
+        backend = self.make_backend()
+        midpoints = np.stack(np.broadcast_arrays(around(ties("F4")), np.float32(6)), axis=1)
+        for x in (values(), midpoints):
+            zeros = put(backend, np.zeros_like(x))
+            data, scale = self.encode(zeros, dtype)
+            assert scale is not None
+            arguments = (put(backend, x).array, zeros.array, dtype, data.array, scale.array)
+            assert backend.encode_difference(*arguments, self._scratch(x.shape))
+            same = (data.bytes(), scale.bytes()) == encoded(x, dtype)
+            assert same
+
+    @pytest.mark.parametrize("dtype", DTYPES)
+    def test_any_update_is_added_to_any_value_as_by_its_parts(self, dtype: str) -> None:
+        """``add_decoded`` of random bytes: subnormals, overflows, infinities and NaN among them."""
+        backend = self.make_backend()
+        rng = np.random.default_rng(35)
+        shape = (4096 * BLOCK - 5,)
+        base = put_bytes(backend, rng.bytes(shape[0] * BITS[dtype] // 8), dtype, shape)
+        data = put_bytes(backend, rng.bytes(2048 * BLOCK), "F4", (4096 * BLOCK,))
+        scale = put_bytes(backend, rng.bytes(4096), "F8_E8M0", (4096,))
+        separate = blank(backend, dtype, shape)
+        fused = blank(backend, dtype, shape)
+        backend.add(base.array, self.decode(data, "F4", scale, shape).array, separate.array)
+        arguments = (base.array, data.array, "F4", scale.array, fused.array)
+        backend.add_decoded(*arguments, self._scratch(shape))
+        # No standard says which NaN a sum gives.
+        found, expected = (
+            np.where(np.isnan(x), np.nan, x) for x in (fused.values(), separate.values())
+        )
+        same = found.tobytes() == expected.tobytes()
+        assert same
+
+    @every_format
+    @pytest.mark.parametrize("count", [1, 1025, 70_001])
+    @pytest.mark.parametrize("factors", [(0.3,), (0.3, -1.7, 1e-9), (1.0, 0.0, 1e-60)], ids=str)
+    def test_sums_of_decoded_terms_are_their_parts(
+        self, dtype: str, count: int, factors: tuple[float, ...]
+    ) -> None:
+        """``sum_decoded`` gives the bytes of ``decode`` and ``accumulate``, for both its sums."""
+        backend = self.make_backend()
+        shape = (count,)
+        both = (factors, [7 * factor for factor in reversed(factors)])
+        expected = [blank(backend, "F32", shape) for _ in both]
+        found = [blank(backend, "F32", shape) for _ in both]
+        terms: list[tuple[Any, Any]] = []
+        for index in range(len(factors)):
+            values = np.clip(_all_exponents(count, seed=index), -1e4, 1e4)
+            data, scale = self.encode(put(backend, values), dtype)
+            terms.append((data.array, scale.array if scale else None))
+            term = self.decode(data, dtype, scale, shape).array
+            for of_sum, out in zip(both, expected, strict=True):
+                backend.accumulate(out.array, term, keep=min(index, 1), scale=of_sum[index])
+        sums = [(of_sum, out.array) for of_sum, out in zip(both, found, strict=True)]
+        backend.sum_decoded(terms, dtype, sums, self._scratch(shape))
+        same = [out.bytes() for out in found] == [out.bytes() for out in expected]
+        assert same
+
+    def _scratch(self, shape: tuple[int, ...]) -> Callable[[], Any]:
+        return lambda: blank(self.make_backend(), "F32", shape).array
 
     @quantized
     @pytest.mark.parametrize("count", [1, 50_000])

@@ -1,21 +1,34 @@
 """The NumPy backend, for models that are dicts of arrays. It is the reference implementation.
 
-With NumPy alone, a node can close rounds, train its own arrays and read a run.
+With NumPy alone, a node can close rounds, train its own arrays and read a run. Once ``kernels.py``
+is compiled, it does the outer step and the work on F4, with the same results.
 """
 
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
+from types import ModuleType
 
-from gradientmail.backend.base import Backend, Combination, fp32_factors
+from gradientmail.backend.base import Backend, Combination, WeightedSum, fp32_factors
+from gradientmail.backend.compiler import COMPILER
 from gradientmail.backend.numpy.chunks import Values, bfloat16, fp32, in_pieces, np, quiet, staging
-from gradientmail.backend.numpy.formats import DECODERS, ENCODERS, convert, e2m1_squares
+from gradientmail.backend.numpy.formats import (
+    DECODERS,
+    ENCODERS,
+    block_squares,
+    convert,
+    e2m1_piece,
+    e2m1_squares,
+)
 from gradientmail.backend.numpy.model import NumpyParameters
-from gradientmail.runtime.pool import SMALL, each_piece
+from gradientmail.runtime.pool import PIECE, SMALL, each_piece
+from gradientmail.schema import BLOCK
 
 _DTYPES = {"F32": "f4", "F16": "f2", "F8_E4M3": "u1", "F8_E8M0": "u1", "F4": "u1"}
 ROW = 64
 """A large dot product is summed in fp32 in rows of this many products, and the rows in float64."""
+STACKED = 8 * PIECE
+"""A kernel sums at most this many elements of all terms in a call, since they are copied for it."""
 
 
 class HostArithmetic(Backend):
@@ -23,6 +36,8 @@ class HostArithmetic(Backend):
 
     It serves any framework: a subclass implements ``bind`` for that framework's models.
     """
+
+    _compiler = COMPILER
 
     def array(self, buffer: memoryview, dtype: str, shape: tuple[int, ...]) -> Values:
         """View ``buffer`` as an array. F8_E4M3, F8_E8M0 and F4 give an array of bytes.
@@ -113,8 +128,15 @@ class HostArithmetic(Backend):
         """``m' = β·m + Δ`` and ``master' = master − lr·(Δ + β·m')``, in one pass."""
         scales = [scale for scale, _ in delta]
         decay = np.float32(beta)
+        is_usual = momentum is not None and len(scales) == 1 and _is_normal(scales[0])
+        kernels = self._compiler.kernels_for(master.size) if is_usual else None
 
         def move(base: Values, m: Values, new_m: Values, new: Values, *terms: Values) -> bool:
+            if kernels:
+                term = fp32(terms[0], "first")
+                return kernels.nesterov(
+                    scales[0], term, m, fp32(base, "wide"), beta, lr, new_m, new
+                )
             step = _combined(terms, scales, staging("first", base.size))
             if momentum is None:
                 np.copyto(new_m, step)
@@ -148,10 +170,17 @@ class HostArithmetic(Backend):
         """Decode into the F32 ``out``. Non-finite data gives non-finite values."""
         if scale is None:
             convert(data, out, dtype)
-        else:
-            decode = quiet(DECODERS[dtype])
-            flat = out.reshape(-1)
-            each_piece(lambda start, stop: decode(data, scale, start, flat[start:stop]), out.size)
+            return
+        kernels = self._kernels_for(dtype, out.size)
+        flat = out.reshape(-1)
+
+        def decode(start: int, stop: int) -> None:
+            if kernels:
+                kernels.decode(*e2m1_piece(data, scale, start, stop), flat[start:stop])
+            else:
+                DECODERS[dtype](data, scale, start, flat[start:stop])
+
+        each_piece(quiet(decode), out.size)
 
     def decoded_squares(
         self, data: Values, dtype: str, scale: Values, blank: Callable[[], Values]
@@ -159,8 +188,36 @@ class HostArithmetic(Backend):
         """``Σ x²`` of quantized data. F4 takes a third of the time without decoding."""
         if dtype != "F4":
             return super().decoded_squares(data, dtype, scale, blank)
-        squares_of_piece = quiet(partial(e2m1_squares, data, scale))
-        return sum(each_piece(squares_of_piece, 2 * data.size), 0.0)
+        kernels = self._kernels_for(dtype, 2 * data.size)
+        squares_of_blocks = kernels.block_squares if kernels else block_squares
+
+        def squares(start: int, stop: int) -> float:
+            return e2m1_squares(*e2m1_piece(data, scale, start, stop), squares_of_blocks)
+
+        return sum(each_piece(quiet(squares), 2 * data.size), 0.0)
+
+    def sum_decoded(
+        self,
+        terms: Sequence[tuple[Values, Values | None]],
+        dtype: str,
+        sums: Sequence[WeightedSum],
+        blank: Callable[[], Values],
+    ) -> None:
+        """Write weighted sums of ``terms``. A kernel makes a merge's two sums in one pass."""
+        outs = [out.reshape(-1) for _, out in sums]
+        is_usual = len(sums) == 2 and all(_is_normal(f) for factors, _ in sums for f in factors)
+        kernels = self._kernels_for(dtype, outs[0].size) if is_usual else None
+        if kernels is None:
+            super().sum_decoded(terms, dtype, sums, blank)
+            return
+        factors = np.array([factors for factors, _ in sums], np.float32)
+        step = max(STACKED // len(terms) // BLOCK, 1) * BLOCK
+        for start in range(0, outs[0].size, step):
+            stop = min(start + step, outs[0].size)
+            pieces = [e2m1_piece(data, np.asarray(scale), start, stop) for data, scale in terms]
+            words = _stacked([data for data, _ in pieces], "bytes").view(np.uint32)
+            scales = _stacked([scale for _, scale in pieces], "wide")
+            kernels.sum_twice(words, scales, *factors, *(out[start:stop] for out in outs))
 
     def encode_difference(
         self,
@@ -180,7 +237,16 @@ class HostArithmetic(Backend):
             difference = staging("first", stop - start)
             return _elementwise(np.subtract, left[start:stop], right[start:stop], difference)
 
-        return ENCODERS[dtype](read, left.size, data, scale)
+        kernels = self._kernels_for(dtype, left.size)
+        if kernels is None:
+            return ENCODERS[dtype](read, left.size, data, scale)
+
+        def encode(start: int, stop: int) -> bool:
+            x = fp32(left[start:stop], "first")
+            y = fp32(right[start:stop], "wide")
+            return kernels.encode_difference(x, y, *e2m1_piece(data, scale, start, stop))
+
+        return all(each_piece(quiet(encode), left.size))
 
     def add_decoded(
         self,
@@ -195,13 +261,26 @@ class HostArithmetic(Backend):
         del blank
         base = base.reshape(-1)
         out = out.reshape(-1)
+        kernels = self._kernels_for(dtype, base.size)
 
         def add(start: int, stop: int) -> None:
-            decoded = staging("first", stop - start)
-            DECODERS[dtype](data, scale, start, decoded)
-            _elementwise(np.add, base[start:stop], decoded, out[start:stop])
+            target = out[start:stop]
+            values = staging("first", stop - start)
+            if kernels is None:
+                DECODERS[dtype](data, scale, start, values)
+                _elementwise(np.add, base[start:stop], values, target)
+                return
+            x = fp32(base[start:stop], "wide")
+            total = target if target.dtype == np.float32 else values
+            kernels.add_decoded(x, *e2m1_piece(data, scale, start, stop), total)
+            if total is not target:
+                np.copyto(target, total, casting="unsafe")
 
         each_piece(quiet(add), base.size)
+
+    def _kernels_for(self, dtype: str, elements: int) -> ModuleType | None:
+        """The kernels for a call on quantized data, if there are any."""
+        return self._compiler.kernels_for(elements) if dtype == "F4" else None
 
 
 class NumpyBackend(HostArithmetic):
@@ -220,6 +299,17 @@ class NumpyBackend(HostArithmetic):
 def _elementwise(operation: np.ufunc, x: Values, y: Values, out: Values) -> Values:
     """``out = operation(x, y)``, computed in fp32 and rounded once. NumPy converts on the way."""
     return operation(x, y, out=out, dtype=np.float32, casting="unsafe")
+
+
+def _is_normal(factor: float) -> bool:
+    """Whether a kernel can take ``factor``: it is not zero, and fits into one fp32 number."""
+    return factor != 0 and len(fp32_factors(factor)) == 1
+
+
+def _stacked(rows: Sequence[Values], slot: str) -> Values:
+    """Equally long arrays of bytes as the rows of one, in the staging buffer ``slot``."""
+    stack = staging(slot, len(rows) * rows[0].size, np.uint8)
+    return np.concatenate(rows, out=stack).reshape(len(rows), -1)
 
 
 def _is_finite(x: Values) -> bool:

@@ -10,7 +10,7 @@ from functools import cache, wraps
 from typing import Any
 
 from gradientmail.errors import MissingExtra
-from gradientmail.runtime.pool import each_piece
+from gradientmail.runtime.pool import PIECE, each_piece
 
 try:
     import numpy as np
@@ -37,6 +37,9 @@ def bfloat16() -> np.dtype[Any]:
 def in_pieces[T](work: Callable[..., T], *arrays: Values) -> list[T]:
     """Call ``work`` on matching flat pieces of contiguous arrays of one size; list the results."""
     flat = [array.reshape(-1) for array in arrays]
+    if 0 < flat[0].size <= PIECE:  # for most tensors, cutting would cost more than the work
+        with np.errstate(all="ignore"):
+            return [work(*flat)]
 
     def on_piece(start: int, stop: int) -> T:
         return work(*(array[start:stop] for array in flat))

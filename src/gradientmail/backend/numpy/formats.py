@@ -102,10 +102,7 @@ def _encode_e2m1(read: Read, count: int, data: Values, scale: Values) -> bool:
         padding = -stop % BLOCK
         if padding:
             piece = np.append(piece, np.zeros(padding, np.float32))
-            stop += padding
-        packed = data[start // 2 : stop // 2]
-        scales = scale[start // BLOCK : stop // BLOCK]
-        return _encode_blocks(piece, packed, scales)
+        return _encode_blocks(piece, *e2m1_piece(data, scale, start, stop))
 
     return all(each_piece(quiet(encode), count))
 
@@ -116,7 +113,7 @@ def _encode_e2m1(read: Read, count: int, data: Values, scale: Values) -> bool:
 _ROUNDERS = np.array([[2.0**22], [2.0**23 + 2], [2.0**24 + 8]], np.float32)
 _BLOCK_STARTS = np.arange(0, PIECE, BLOCK)
 _INVERSE_SCALES = np.ldexp(np.float32(1), 127 - np.arange(254))
-_NOT_FINITE_SCALE = 255 - 2
+NOT_FINITE_SCALE = 255 - 2
 """The scale's byte in a block with a NaN or an infinity: their exponent field, less 2."""
 
 
@@ -146,11 +143,11 @@ def _encode_blocks(piece: Values, packed: Values, scales: Values) -> bool:
     pairs = codes.view(np.uint16)
     np.multiply(pairs, 0x110, out=pairs)  # puts both codes into the high byte
     np.right_shift(pairs, 8, out=packed, casting="unsafe")
-    return _NOT_FINITE_SCALE not in scales.tobytes()
+    return NOT_FINITE_SCALE not in scales.tobytes()
 
 
 @cache
-def _e2m1_pairs() -> Values:
+def e2m1_pairs() -> Values:
     """A table of each byte's two values as one 64-bit word, so that a look-up gives both."""
     magnitudes = np.array([0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0], np.float32)
     values = np.concatenate([magnitudes, -magnitudes])
@@ -158,11 +155,9 @@ def _e2m1_pairs() -> Values:
 
 
 @cache
-def _e8m0_values() -> Values:
+def e8m0_values() -> Values:
     """``2^(byte − 127)`` for every byte; 255 is NaN."""
-    values = np.ldexp(np.float32(1.0), np.arange(256) - 127)
-    values[255] = math.nan
-    return values.astype(np.float32)
+    return np.append(np.ldexp(1.0, np.arange(255) - 127), math.nan).astype(np.float32)
 
 
 def _decode_e2m1(data: Values, scale: Values, start: int, out: Values) -> None:
@@ -171,8 +166,8 @@ def _decode_e2m1(data: Values, scale: Values, start: int, out: Values) -> None:
     stop = start + values.size
     indices = staging("bytes", values.size // 2, np.intp)  # or ``take`` would allocate them
     np.copyto(indices, data[start // 2 : stop // 2])
-    np.take(_e2m1_pairs(), indices, out=values.view(np.uint64), mode="clip")
-    factors = np.take(_e8m0_values(), scale[start // BLOCK : stop // BLOCK], mode="clip")
+    np.take(e2m1_pairs(), indices, out=values.view(np.uint64), mode="clip")
+    factors = np.take(e8m0_values(), scale[start // BLOCK : stop // BLOCK], mode="clip")
     blocks = values.reshape(-1, BLOCK)
     np.multiply(blocks, factors[:, None], out=blocks)
     if padding:
@@ -182,23 +177,39 @@ def _decode_e2m1(data: Values, scale: Values, start: int, out: Values) -> None:
 @cache
 def _e2m1_squares() -> Values:
     """A table of the sum of the four squares in each two bytes."""
-    pairs = np.square(_e2m1_pairs().view(np.float32)).reshape(-1, 2).sum(axis=1)
+    pairs = np.square(e2m1_pairs().view(np.float32)).reshape(-1, 2).sum(axis=1)
     return np.add.outer(pairs, pairs).reshape(-1)
 
 
-def e2m1_squares(data: Values, scale: Values, start: int, stop: int) -> float:
-    """``Σ x²`` of whole blocks; not finite if an element would not be, once it is decoded."""
-    words = data[start // 2 : stop // 2].view(np.uint16)
-    scales = scale[start // BLOCK : stop // BLOCK]
-    if scales.max() >= _NOT_FINITE_SCALE:
-        decoded = staging("first", stop - start)
-        _decode_e2m1(data, scale, start, decoded)
-        return float(np.einsum("i,i", decoded, decoded, dtype=np.float64))
+def block_squares(data: Values, out: Values) -> None:
+    """Write ``Σ x²`` of each F4 block, without its scale. Such a sum is exact."""
+    words = data.view(np.uint16)
     indices = staging("bytes", words.size, np.intp)
     np.copyto(indices, words)
     squares = np.take(_e2m1_squares(), indices, out=staging("wide", words.size), mode="clip")
-    blocks = np.einsum("ij->i", squares.reshape(scales.size, -1))
-    return float(np.einsum("i,i", blocks, np.square(_e8m0_values(), dtype=np.float64)[scales]))
+    np.einsum("ij->i", squares.reshape(out.size, -1), out=out)
+
+
+def e2m1_squares(
+    data: Values, scales: Values, squares_of_blocks: Callable[[Values, Values], None]
+) -> float:
+    """``Σ x²`` of a piece; not finite if an element would not be, once it is decoded.
+
+    ``squares_of_blocks`` is ``block_squares``, or its kernel.
+    """
+    if scales.max() >= NOT_FINITE_SCALE:
+        decoded = staging("first", 2 * data.size)
+        _decode_e2m1(data, scales, 0, decoded)
+        return float(np.einsum("i,i", decoded, decoded, dtype=np.float64))
+    blocks = staging("first", scales.size)
+    squares_of_blocks(data, blocks)
+    return float(np.einsum("i,i", blocks, np.square(e8m0_values(), dtype=np.float64).take(scales)))
+
+
+def e2m1_piece(data: Values, scale: Values, start: int, stop: int) -> tuple[Values, Values]:
+    """The data and scales of the blocks that hold the elements from ``start`` to ``stop``."""
+    stop += -stop % BLOCK
+    return data[start // 2 : stop // 2], scale[start // BLOCK : stop // BLOCK]
 
 
 ENCODERS: dict[str, Callable[[Read, int, Values, Values], bool]] = {

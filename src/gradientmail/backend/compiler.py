@@ -1,0 +1,107 @@
+"""Brings in the fused kernels of ``numpy/kernels.py``, once a process has enough work for them.
+
+Compiling holds the interpreter's lock for many seconds, so a child process does it, and fills
+numba's cache. A thread then loads the kernels from there. Until then NumPy computes, and it goes on
+doing so if anything fails.
+"""
+
+import atexit
+import logging
+import os
+import subprocess
+import sys
+import threading
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+
+from gradientmail.runtime import exiting
+
+logger = logging.getLogger("gradientmail")
+
+KERNELS = "gradientmail.backend.numpy.kernels"
+LARGE = 2**17
+"""Calls on fewer elements do not count as work: kernels would save them little."""
+ENOUGH = 2**30
+"""NumPy takes about as long for this many elements as the kernels take to compile."""
+LOAD_SECONDS = 60.0
+"""A fork, and the exit, wait at most this long while the kernels load."""
+
+
+class Compiler:
+    """Counts the work that kernels could do, and gets them when it is enough. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._kernels: ModuleType | None = None
+        self._elements = 0
+        self._has_begun = threading.Lock()  # never released
+
+    def kernels_for(self, elements: int) -> ModuleType | None:
+        """The kernels for a call on so many elements, or None if NumPy has to do it."""
+        if elements >= LARGE:
+            self._elements += elements
+            if self._elements >= ENOUGH and self._has_begun.acquire(blocking=False):
+                thread = threading.Thread(target=self._run, name="gradientmail-kernels")
+                thread.daemon = True
+                with suppress(RuntimeError):  # the interpreter exits
+                    thread.start()
+        return self._kernels
+
+    def load(self) -> None:
+        """Get the kernels now, on this thread. Raises ``ImportError`` without numba."""
+        self._kernels = import_module(KERNELS)
+
+    def _run(self) -> None:
+        thread = threading.current_thread()
+        exiting.stop(thread, seconds=LOAD_SECONDS)  # an exit amid LLVM's work could crash
+        try:
+            if find_spec("numba") is None:
+                logger.info(arithmetic_line())
+            elif _compile_in_child():
+                # A forked child would inherit the locks of the imports and of numba, held for ever.
+                # As the newest hook this one runs first, before the others take their locks.
+                os.register_at_fork(before=partial(thread.join, LOAD_SECONDS))
+                self.load()
+                logger.debug("fused kernels do the arithmetic from now on")
+        except Exception as error:  # NumPy gives the same results
+            logger.warning(_without_kernels(error))
+
+
+COMPILER = Compiler()
+"""The compiler of this process."""
+
+
+def arithmetic_line() -> str:
+    """Say what would compute for a large model here. It imports numba, but compiles nothing."""
+    try:
+        numba = import_module("numba")
+    except Exception as error:  # numba refuses a NumPy that is too new, for one
+        return _without_kernels(error)
+    return f"A large model's arithmetic runs in fused kernels, from numba {numba.__version__}."
+
+
+def _without_kernels(error: Exception) -> str:
+    return (
+        f"A large model's arithmetic runs without fused kernels ({error}), and takes over twice as "
+        "long. They come with: pip install 'gradientmail[fast]'"
+    )
+
+
+def _compile_in_child() -> bool:
+    """Fill numba's cache. Return False if a signal ends that; raise ``ImportError`` if it fails."""
+    if getattr(sys, "frozen", False):  # ``sys.executable`` is then the program itself
+        return True
+    code = f"import sys; sys.path[:] = sys.argv[1:]; import {KERNELS}"
+    with subprocess.Popen(  # noqa: S603
+        [sys.executable, "-c", code, *sys.path],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+    ) as child:
+        atexit.register(child.kill)
+        _, errors = child.communicate()
+    if child.returncode > 0:
+        raise ImportError(errors.decode(errors="replace").strip().rpartition("\n")[2])
+    return child.returncode == 0

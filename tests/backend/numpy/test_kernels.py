@@ -1,0 +1,175 @@
+"""The fused kernels: by the contract, beside NumPy's bytes, and how a process gets them."""
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+from functools import cache
+
+import ml_dtypes
+import numpy as np
+import pytest
+
+import gradientmail as gm
+from gradientmail.backend import NumpyBackend, compiler
+from gradientmail.backend.compiler import ENOUGH, LARGE, Compiler, arithmetic_line
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.testing.backend_formats import BackendFormats
+from gradientmail.testing.backend_range import BackendRange
+from gradientmail.testing.backend_values import blank, draw, put
+from gradientmail.verification import verify
+
+
+@cache
+def fused():
+    backend = NumpyBackend()
+    backend._compiler = Compiler()
+    backend._compiler.load()
+    return backend
+
+
+def reference():
+    backend = NumpyBackend()
+    backend._compiler = Compiler()
+    return backend
+
+
+@pytest.mark.each_value
+class TestKernels(BackendFormats, BackendRange):
+    def make_backend(self):
+        return fused()
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("size", [1.0, 1e-40, 5e37])
+def test_the_outer_step_has_numpys_bits(size, in_place):
+    def step(backend):
+        delta, m, master = (put(backend, draw((3001,), seed, scale=size)) for seed in range(3))
+        new_m = m if in_place else blank(backend, "F32", (3001,))
+        new = master if in_place else blank(backend, "F32", (3001,))
+        outputs = {"new_momentum": new_m.array, "new_master": new.array}
+        terms = [(1.3, delta.array)]
+        fits = backend.nesterov(terms, m.array, master.array, beta=0.9, lr=0.7, **outputs)
+        return fits, new_m.bytes(), new.bytes()
+
+    assert step(fused()) == step(reference())
+
+
+def train(backend, dtype):
+    """Three nodes take turns in a run whose schedule is fixed. Return its mailbox and records."""
+    mailbox = gm.MemoryMailbox()
+    formats = {"delta_dtype": "F4", "commit_dtype": "F4", "merge": gm.Spectral(), "keep_every": 1}
+    algorithm = gm.DiLoCo(2, 1, overlap_steps=1, quorum_size=3, sync_warmup=0, **formats)
+    options = {"algorithm": algorithm, "backend": backend, "poll_interval": 0.005, "callbacks": ()}
+    models = [{"matrix": np.ones((71, 67), dtype), "odd": np.ones(3, dtype)} for _ in range(3)]
+    sessions = [
+        gm.Session(model, mailbox, learner_id=f"n{index}", **options)
+        for index, model in enumerate(models)
+    ]
+    random = np.random.default_rng(0)
+    with sessions[0], sessions[1], sessions[2]:
+        for _ in range(7):
+            for model, session in zip(models, sessions, strict=True):
+                for array in model.values():
+                    array[:] += random.normal(0, 0.1, array.shape).astype(dtype)
+                session.step(samples=1)
+    keys = asyncio.run(mailbox.list("rounds/"))
+    return mailbox, [RoundRecord.from_bytes(asyncio.run(mailbox.get(key))) for key in keys[:3]]
+
+
+@pytest.mark.parametrize("dtype", [ml_dtypes.bfloat16, np.float32, np.float16])
+@pytest.mark.one_case
+def test_a_run_commits_the_same_bytes_on_both_paths_and_each_verifies_the_other(dtype, monkeypatch):
+    monkeypatch.setattr("gradientmail.backend.numpy.backend.STACKED", 5000)
+    commits = []
+    for trains, checks in ((fused(), reference()), (reference(), fused())):
+        mailbox, records = train(trains, dtype)
+        commits.append([(x.theta, x.outer, x.update, x.cosine) for x in records])
+        report = asyncio.run(verify(mailbox, backend=checks))
+        assert report.violations == ()
+        assert report.recomputed + report.consistent > 0
+    assert len(commits[0]) == 3
+    assert commits[0] == commits[1]
+
+
+def loading_threads():
+    return [thread for thread in threading.enumerate() if thread.name == "gradientmail-kernels"]
+
+
+def after_enough_work():
+    ours = Compiler()
+    ours.kernels_for(ENOUGH)
+    for thread in loading_threads():
+        thread.join()
+    return ours.kernels_for(ENOUGH)
+
+
+def test_a_small_model_or_a_short_run_compiles_nothing():
+    ours = Compiler()
+    for _ in range(2 * ENOUGH // LARGE):
+        ours.kernels_for(LARGE - 1)
+    assert ours.kernels_for(ENOUGH - 1) is None
+    assert not loading_threads()
+
+
+def test_without_numba_numpy_goes_on_and_the_doctor_says_so(monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "numba", None)
+    assert after_enough_work() is None
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+    assert "gradientmail[fast]" in arithmetic_line()
+
+
+def test_kernels_that_fail_draw_one_warning(monkeypatch, caplog, tmp_path):
+    (tmp_path / "broken_kernels.py").write_text("raise ImportError('needs an older NumPy')")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(compiler, "KERNELS", "broken_kernels")
+    assert after_enough_work() is None
+    (warning,) = caplog.messages
+    assert "needs an older NumPy" in warning
+
+
+SLOW_KERNELS = """
+import os, sys, time
+if hasattr(sys, "loading"):  # not in the child that compiles
+    sys.loading.set()
+    time.sleep(0.3)
+    print("loaded", flush=True)
+"""
+PROGRAM = """
+import os, sys, threading
+from gradientmail.backend import compiler
+compiler.KERNELS = "slow_kernels"
+sys.loading = threading.Event()
+assert compiler.COMPILER.kernels_for(compiler.ENOUGH) is None
+sys.loading.wait()
+if sys.argv[1] == "fork":
+    if not os.fork():
+        print("forked", flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+@pytest.mark.parametrize(("end", "lines"), [("fork", "loaded\nforked\n"), ("exit", "loaded\n")])
+def test_a_fork_and_the_exit_wait_until_the_kernels_have_loaded(end, lines, tmp_path):
+    (tmp_path / "slow_kernels.py").write_text(SLOW_KERNELS)
+    command = [sys.executable, "-c", PROGRAM, end]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert ended.stdout == lines
+
+
+@pytest.mark.full_size
+def test_the_kernels_compile_where_no_folder_can_hold_a_cache():
+    program = (
+        "import threading\n"
+        "from gradientmail.backend.compiler import COMPILER, ENOUGH\n"
+        "COMPILER.kernels_for(ENOUGH)\n"
+        "threading.enumerate()[-1].join()\n"
+        "assert COMPILER.kernels_for(1).decode.stats.cache_path is None\n"
+    )
+    nowhere = {
+        "NUMBA_CACHE_LOCATOR_CLASSES": "UserProvidedCacheLocator",
+        "NUMBA_CACHE_DIR": "/dev/null/cache",
+    }
+    subprocess.run([sys.executable, "-c", program], env=os.environ | nowhere, check=True)
