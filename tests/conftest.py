@@ -14,6 +14,8 @@ from hypothesis import HealthCheck, settings
 from tests.ordering import ordered
 from tests.sizes import select
 
+from gradientmail.backend.compiler import COMPILER
+
 # A shell without job control has what it starts in the background ignore Ctrl-C, and its children.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -82,6 +84,12 @@ def pytest_collection_modifyitems(config, items):
     select(config, items)
     yield  # -m and -k apply here
     items[:] = ordered(items)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_kernels():
+    """The work of many tests adds up, and must not start a compiler in the middle of one."""
+    COMPILER._has_begun.acquire(blocking=False)
 
 
 @pytest.fixture(autouse=True, scope="module")
