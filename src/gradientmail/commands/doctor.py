@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.algorithm.diloco import PAYLOAD_DTYPES, DiLoCo
+from gradientmail.backend.compiler import arithmetic_line
 from gradientmail.commands.base import (
     FAULTY,
     FINE,
@@ -392,6 +393,8 @@ def _estimated(
     memory = _memory(plan, scratch)
     fields = estimates.as_fields(plan, dollars, memory)
     lines = list(estimates.as_lines(plan, dollars, memory))
+    fields["arithmetic"] = arithmetic_line()
+    lines.append(arithmetic_line())
     if link is not None:
         choices = links.choices(plan, *link)
         fields["choices"] = [asdict(choice) for choice in choices]
