@@ -23,21 +23,24 @@ ARITHMETIC = {
     "subtract_squares": 1.35,
     "accumulate": 0.9,
     "encode": 6.0,
-    "decode": 1.9,
-    "decoded_squares": 2 * 1.2,  # its array has a byte for two elements
+    "decode": 0.75,
+    "decoded_squares": 2 * 0.4,  # its array has a byte for two elements
     "combine": 1.4,
-    "nesterov": 3.0,
-    "encode_difference": 6.4,
-    "add_decoded": 2.7,
+    "nesterov": 1.0,
+    "encode_difference": 1.6,
+    "add_decoded": 0.9,
 }
 """Nanoseconds an element on one thread: those of ``costs/arithmetic.py`` on a 2.0 GHz Xeon, divided
-by 2.3. By that factor, the same operations of version 0.3.0 were quicker on an EPYC."""
+by 2.3. By that factor, the same operations of version 0.3.0 were quicker on an EPYC. Fused kernels
+have NumPy's figure, times their share of its time. Quantized formats are charged as F4."""
+SUMMED = 0.65
+"""Nanoseconds an element for each F4 delta in a merge's sums, measured like ``ARITHMETIC``."""
 SPREAD = 3.6
 """A node has 8 cores, and so 4 threads, which are taken to compute this many times as quickly as
 one. Only two threads were measured: 1.9 to 2.1 times."""
 COPIES = {"capture": 0.7, "apply": 0.7, "carry_over": 1.3}
 """Nanoseconds an element for what ``step`` does on an EPYC, with the model on the host."""
-SPECTRAL = 9.6
+SPECTRAL = 8.2
 """Nanoseconds an element for flattening a spectrum, measured like ``ARITHMETIC``."""
 HASH = 0.7
 """Nanoseconds a byte for hashing a payload."""
@@ -89,6 +92,14 @@ class SlowHost(NumpyBackend):
 
         for name, cost in costs.items():
             setattr(owner, name, metered(getattr(owner, name), cost))
+
+    def sum_decoded(self, terms: Any, dtype: str, sums: Any, blank: Any) -> None:
+        """Charge F4's kernel instead of the separate calls that NumPy makes here."""
+        earlier = len(_job_nanoseconds)
+        super().sum_decoded(terms, dtype, sums, blank)
+        if dtype == "F4":
+            _, out = sums[0]
+            _job_nanoseconds[earlier:] = [len(terms) * out.size * SUMMED]
 
     def bind(self, model: object) -> Any:
         """Return the model's parameters, whose copies add to the time of a step."""

@@ -18,11 +18,14 @@ THREADS = 4
 """Predictions are for a node with eight cores, which has this many threads for tensors."""
 THREAD_SPEEDUP = 3.6
 """A node's ``THREADS`` together are this many times as quick as one."""
-PLAIN_NANOSECONDS = {"delta": 1.4, "update": 0.0, "merged delta": 2.2, "outer step": 4.1}
+PLAIN_NANOSECONDS = {"delta": 1.4, "update": 0.0, "merged delta": 2.2, "outer step": 2.1}
 """One thread's time for an element of a plain format, as in ``benchmarks/fleet/scaling.py``."""
-QUANTIZED_NANOSECONDS = {"delta": 6.4, "update": 2.7, "merged delta": 4.7, "outer step": 13.2}
-"""One thread's time for an element of a quantized format."""
-SPECTRAL_NANOSECONDS = 9.6
+QUANTIZED_NANOSECONDS = {
+    "F4": {"delta": 1.6, "update": 0.9, "merged delta": 1.05, "outer step": 4.6},
+    "F8_E4M3": {"delta": 6.4, "update": 2.7, "merged delta": 4.7, "outer step": 11.2},
+}
+"""One thread's time for an element of each quantized format. Only F4 has fused kernels."""
+SPECTRAL_NANOSECONDS = 8.2
 """One thread's time for an element when it flattens a spectrum."""
 COPY_NANOSECONDS = 2.0
 """The time for an element in the copies that ``step`` makes of a model on the host."""
@@ -113,4 +116,4 @@ class Costs:
 
 
 def _nanoseconds(dtype: str | None) -> dict[str, float]:
-    return QUANTIZED_NANOSECONDS if dtype in QUANTIZED else PLAIN_NANOSECONDS
+    return QUANTIZED_NANOSECONDS[dtype] if dtype in QUANTIZED else PLAIN_NANOSECONDS
