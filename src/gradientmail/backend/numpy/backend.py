@@ -15,10 +15,10 @@ from gradientmail.backend.numpy.chunks import Values, bfloat16, fp32, in_pieces,
 from gradientmail.backend.numpy.formats import (
     DECODERS,
     ENCODERS,
-    block_squares,
     convert,
     e2m1_piece,
     e2m1_squares,
+    squares_by_scale,
 )
 from gradientmail.backend.numpy.model import NumpyParameters
 from gradientmail.runtime.pool import PIECE, SMALL, each_piece
@@ -189,10 +189,10 @@ class HostArithmetic(Backend):
         if dtype != "F4":
             return super().decoded_squares(data, dtype, scale, blank)
         kernels = self._kernels_for(dtype, 2 * data.size)
-        squares_of_blocks = kernels.block_squares if kernels else block_squares
+        by_scale = kernels.squares_by_scale if kernels else squares_by_scale
 
         def squares(start: int, stop: int) -> float:
-            return e2m1_squares(*e2m1_piece(data, scale, start, stop), squares_of_blocks)
+            return e2m1_squares(*e2m1_piece(data, scale, start, stop), by_scale)
 
         return sum(each_piece(quiet(squares), 2 * data.size), 0.0)
 

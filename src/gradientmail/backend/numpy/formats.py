@@ -181,29 +181,30 @@ def _e2m1_squares() -> Values:
     return np.add.outer(pairs, pairs).reshape(-1)
 
 
-def block_squares(data: Values, out: Values) -> None:
-    """Write ``Σ x²`` of each F4 block, without its scale. Such a sum is exact."""
+def squares_by_scale(data: Values, scales: Values) -> Values:
+    """For each byte, ``Σ x²`` of the F4 blocks with that scale, unscaled. Such sums are exact."""
     words = data.view(np.uint16)
     indices = staging("bytes", words.size, np.intp)
     np.copyto(indices, words)
     squares = np.take(_e2m1_squares(), indices, out=staging("wide", words.size), mode="clip")
-    np.einsum("ij->i", squares.reshape(out.size, -1), out=out)
+    blocks = np.einsum("ij->i", squares.reshape(scales.size, -1))
+    return np.bincount(scales, blocks, minlength=256)
 
 
 def e2m1_squares(
-    data: Values, scales: Values, squares_of_blocks: Callable[[Values, Values], None]
+    data: Values, scales: Values, by_scale: Callable[[Values, Values], Values]
 ) -> float:
     """``Σ x²`` of a piece; not finite if an element would not be, once it is decoded.
 
-    ``squares_of_blocks`` is ``block_squares``, or its kernel.
+    ``by_scale`` is ``squares_by_scale``, or its kernel.
     """
     if scales.max() >= NOT_FINITE_SCALE:
         decoded = staging("first", 2 * data.size)
         _decode_e2m1(data, scales, 0, decoded)
         return float(np.einsum("i,i", decoded, decoded, dtype=np.float64))
-    blocks = staging("first", scales.size)
-    squares_of_blocks(data, blocks)
-    return float(np.einsum("i,i", blocks, np.square(e8m0_values(), dtype=np.float64).take(scales)))
+    powers = e8m0_values()[:NOT_FINITE_SCALE]
+    squares = by_scale(data, scales)[:NOT_FINITE_SCALE]
+    return float(np.einsum("i,i", squares, np.square(powers, dtype=np.float64)))
 
 
 def e2m1_piece(data: Values, scale: Values, start: int, stop: int) -> tuple[Values, Values]:

@@ -122,14 +122,16 @@ def encode_difference(left: Values, right: Values, data: Values, scales: Values)
     return True
 
 
-@_kernel(_BYTES, _OUT)
-def block_squares(data: Values, out: Values) -> None:
-    """Write ``Σ x²`` of each F4 block, without its scale. Such a sum is exact."""
-    for block in range(out.size):
+@_kernel(_BYTES, _BYTES)
+def squares_by_scale(data: Values, scales: Values) -> Values:
+    """For each byte, ``Σ x²`` of the F4 blocks with that scale, unscaled."""
+    sums = np.zeros(256)
+    for block in range(scales.size):
         total = 0
         for i in range(BLOCK // 2):
             total += _SQUARES[data[block * (BLOCK // 2) + i]]
-        out[block] = total * 0.25
+        sums[scales[block]] += total * 0.25
+    return sums
 
 
 @_kernel(_BYTES, _BYTES, _OUT)
