@@ -348,8 +348,10 @@ def test_the_json_has_the_expected_keys(cli):
     estimates = cli("doctor --sync-every 4 --json").json
     found = cli(f"doctor memory://keys --sync-every 4 --json {QUICK}").json
     assert estimates.keys() == {
-        *("plan", "round", "stored_bytes", "link_megabits", "monthly_dollars", "memory")
+        *("plan", "round", "stored_bytes", "link_megabits", "monthly_dollars", "memory"),
+        "arithmetic",
     }
+    assert "in fused kernels, from numba" in estimates["arithmetic"]
     assert found.keys() == {"url", "usable", "verdict", "findings", "latency_ms", *estimates}
     assert found["findings"][0].keys() == {"check", "state", "detail", "advice"}
     assert found["latency_ms"]["put"].keys() == {"operation", "median", "p95"}
