@@ -3,6 +3,7 @@
 from logging import DEBUG, INFO, WARNING
 
 from gradientmail.events.base import Event, event_class, shown_bytes
+from gradientmail.events.spelling import as_user_writes
 
 
 @event_class(DEBUG)
@@ -49,7 +50,7 @@ class MemoryShort(MemoryPlanned):
             advice += ", or create the run with more fragments or in_flight=1"
         return (
             f"{MemoryPlanned.__str__(self)}. Only {shown_bytes(self.available_bytes or 0)} of "
-            f"memory are available, so the system may kill the process. {advice}"
+            f"memory are available, so the system may kill the process. {as_user_writes(advice)}"
         )
 
 
@@ -109,7 +110,5 @@ class StoreThrottled(Event):
     error: str
 
     def __str__(self) -> str:
-        return (
-            f"the store asks for fewer requests, so rounds become rarer while it does. If it has a "
-            f"known limit, state it with max_requests_per_minute. {self.error}"
-        )
+        advice = as_user_writes("If it has a known limit, state it with max_requests_per_minute=N")
+        return f"the store asks for fewer requests, so rounds become rarer. {advice}. {self.error}"

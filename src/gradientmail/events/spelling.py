@@ -4,6 +4,8 @@ FLAGS = {
     'deal="name"': "--deal NAME",
     "deal=False": "--no-deal",
     'buffers="average"': "--buffers average",
+    'scratch="folder"': "--set scratch=FOLDER",
+    "max_requests_per_minute=N": "--set max_requests_per_minute=N",
     "DiLoCo.auto(rate_factor=1)": "--rate-factor 1",
 }
 

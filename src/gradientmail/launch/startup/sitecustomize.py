@@ -1,6 +1,6 @@
 """Runs at the start of every Python below ``gradientmail run``, which puts it on PYTHONPATH.
 
-transformers has no plugins, so one import hook wraps two events of ``CallbackHandler``. The file
+transformers and mlx-lm have no plugins, so one import hook wraps their public functions. The file
 must work in any Python 3, and imports GradientMail only when the process imports a trainer.
 """
 
