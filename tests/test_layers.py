@@ -26,8 +26,8 @@ THIRD_PARTY = {
     "numpy": {"backend/numpy/chunks.py", "exchange/compression.py", *BACKEND_CONTRACT},
     "ml_dtypes": {"backend/numpy/chunks.py"},
     "boto3": {"mailbox/s3/client.py"},
-    "botocore": {"mailbox/s3/client.py"},
-    "urllib3": {"mailbox/s3/server.py"},  # comes with botocore
+    "botocore": {"mailbox/s3/client.py", "mailbox/s3/server.py"},
+    "urllib3": {"mailbox/s3/server.py"},
     "obstore": {"mailbox/cloud/bucket.py"},
     "zstandard": {"exchange/compression.py"},
 }
@@ -177,6 +177,7 @@ def test_import_loads_no_framework() -> None:
     loaded = set(shown.stdout.split())
     assert "gradientmail" in loaded
     assert loaded & {"torch", "numpy", "mlx", "boto3", "botocore", "obstore", "zstandard"} == set()
+    assert "urllib3" not in loaded
 
 
 def test_errors_and_log_lines_are_ascii():

@@ -61,8 +61,7 @@ def test_a_broken_answer_is_an_outage(answering, answer):
         keys(answering(answer))
 
 
-def test_a_large_body_is_sent_to_a_server_that_never_asks_for_it(answering, monkeypatch):
-    monkeypatch.setattr(server, "CONTINUE_SECONDS", 0.01)
+def test_a_large_body_is_sent_to_a_server_that_never_asks_for_it(answering):
     box = answering("HTTP/1.1 200 OK\r\nETag: 1\r\nContent-Length: 0\r\n\r\n", end=b"end")
     box._connections().has_conditions = True
     assert put(box, "a", bytes(server.CONTINUE_BYTES) + b"end")

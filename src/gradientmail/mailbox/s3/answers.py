@@ -9,7 +9,7 @@ from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element, ParseError, fromstring
 
 from gradientmail.mailbox.s3.errors import FOREIGN, NETWORK, NO_ANSWER, Failure
-from gradientmail.mailbox.s3.responses import Response
+from gradientmail.mailbox.s3.server import Response
 
 REQUIRED_FIELDS = {
     **dict.fromkeys(("get_object", "put_object", "upload_part"), "ETag"),
@@ -33,7 +33,7 @@ class Answer:
 
     @classmethod
     def read(cls, operation: str, response: Response) -> "Answer":
-        """Read ``response``, which answers ``operation``. Raises ``OSError``."""
+        """Read ``response``, which answers ``operation``. Raises ``network_errors()``."""
         is_object = operation == "get_object" and response.status < 300
         body = b"" if is_object else response.read().strip()
         try:

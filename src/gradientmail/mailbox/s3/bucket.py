@@ -20,7 +20,7 @@ from gradientmail.mailbox.s3.answers import Answer
 from gradientmail.mailbox.s3.body import Body
 from gradientmail.mailbox.s3.client import Client, Options, Request
 from gradientmail.mailbox.s3.errors import CREDENTIALS, Failure, status_of, translate
-from gradientmail.mailbox.s3.responses import Response
+from gradientmail.mailbox.s3.server import Response, network_errors
 from gradientmail.mailbox.transfers import Content
 
 PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0, 8.0)
@@ -183,7 +183,8 @@ class Bucket:
                 if not count:
                     raise EOFError
                 done += count
-        except (OSError, EOFError) as error:
+            found.body.read(1)  # finds the end of an answer in chunks, which keeps the connection
+        except (*network_errors(), EOFError) as error:
             raise Unreadable(
                 f"getting {name!r} in {self.where}: only {done} of {view.nbytes} bytes arrived "
                 f"({type(error).__name__}); {MAYBE_DAMAGED}"
@@ -309,7 +310,7 @@ class Bucket:
 
 def _range_of(response: Response) -> tuple[int, int, int]:
     """Where an answer's bytes start and stop, and the object's size. All are -1 if unknown."""
-    length = response.length
+    length = response.length_remaining
     found = re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", response.headers.get("content-range", ""))
     if found:
         start, last, total = map(int, found.groups())

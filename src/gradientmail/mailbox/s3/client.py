@@ -1,4 +1,4 @@
-"""Makes one request to a bucket. No other file imports boto3 or botocore.
+"""Makes one request to a bucket.
 
 botocore finds the credentials, and prepares one request of each operation without sending it. That
 ``Route`` has the address and the headers that the configuration leads to. Every request of the
@@ -8,7 +8,6 @@ operation is a copy of it, since a call of botocore takes several times the CPU 
 import hashlib
 import os
 import re
-import ssl
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -21,7 +20,7 @@ from gradientmail.mailbox.base import Abandoned
 from gradientmail.mailbox.s3.answers import Answer, refusal
 from gradientmail.mailbox.s3.body import Body
 from gradientmail.mailbox.s3.errors import ARGUMENTS, CREDENTIALS, NETWORK, NO_ANSWER, TLS, Failure
-from gradientmail.mailbox.s3.server import CONNECT_SECONDS, Proxy, Server
+from gradientmail.mailbox.s3.server import CONNECT_SECONDS, Server, network_errors, network_failure
 from gradientmail.mailbox.s3.signing import UNSIGNED_PAYLOAD, Keys, signed
 
 OLDEST_BOTO3 = (1, 41)
@@ -142,10 +141,8 @@ class Client:
             headers = self._signed(route, target, request, keys)
             response = route.server.exchange(route.method, target, headers, request.body, timeout)
             return Answer.read(request.operation, response)
-        except (OSError, Abandoned) as error:
-            is_tls = isinstance(error, ssl.SSLError) and "EOF" not in str(error)
-            words = f"{type(error).__name__} at {where}: {error}"
-            return Failure(NO_ANSWER, TLS if is_tls else NETWORK, words)
+        except (*network_errors(), Abandoned) as error:
+            return network_failure(error, where)
         except Exception as error:
             failure = _failure_of(error)
             if failure is None:
@@ -181,7 +178,8 @@ class Client:
         url = urlsplit(prepared["url"])
         origin = f"{url.scheme}://{url.netloc}"
         if origin not in self._servers:
-            self._servers[origin] = _new_server(self._session, client, origin)
+            connections = self._options.connections
+            self._servers[origin] = _new_server(self._session, client, origin, connections)
         server = self._servers[origin]
         path = url.path.removesuffix(ANY_KEY) if "Key" in taken else url.path or "/"
         headers = {"Host": server.host, **prepared["headers"]}
@@ -262,16 +260,15 @@ def _keep_unsent(model: Any, params: Any, request_signer: Any, **_: Any) -> Any:
     return AWSResponse("", 200, HTTPHeaders(), None), {**prepared, "ResponseMetadata": metadata}
 
 
-def _new_server(session: Any, client: Any, origin: str) -> Server:
+def _new_server(session: Any, client: Any, origin: str, connections: int) -> Server:
     """A server that is reached through the proxy, and trusted by the authorities, of ``client``."""
     from botocore.httpsession import ProxyConfiguration, get_cert_path
     from botocore.utils import get_environ_proxies
 
     proxies = ProxyConfiguration(get_environ_proxies(client.meta.endpoint_url))
-    url = proxies.proxy_url_for(origin)
-    proxy = Proxy(url, proxies.proxy_headers_for(url)) if url else None
     named = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
-    return Server(origin, proxy, str(named or get_cert_path(verify=True)))
+    ca_bundle = str(named or get_cert_path(verify=True))
+    return Server(origin, proxies.proxy_url_for(origin), ca_bundle, connections)
 
 
 @cache
