@@ -121,6 +121,20 @@ def test_requests_go_through_a_proxy(secure, context, tmp_path, monkeypatch, to_
         assert get(mailbox(secure, "run"), "a") is None
 
 
+def test_an_invalid_proxy_is_named_without_its_password(monkeypatch):
+    monkeypatch.setenv("no_proxy", "")
+    monkeypatch.setenv("http_proxy", "http://me:hunter2@127.0.0.1:99999")
+    with pytest.raises(MailboxUnavailable, match="99999") as caught:
+        get(mailbox("http://127.0.0.1:1", "run"), "a")
+    assert "hunter2" not in str(caught.value)
+
+
+def test_a_missing_file_of_authorities_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "missing.pem"))
+    with pytest.raises(MailboxRefused, match=r"missing\.pem.*AWS_CA_BUNDLE"):
+        get(mailbox("https://127.0.0.1:1", "run"), "a")
+
+
 def test_a_certificate_for_another_name_is_refused(secure, tmp_path, monkeypatch):
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "cert.pem"))
     with pytest.raises(MailboxRefused, match="mismatch"):

@@ -2,7 +2,7 @@
 
 botocore finds the credentials, and prepares one request of each operation without sending it. That
 ``Route`` has the address and the headers that the configuration leads to. Every request of the
-operation is a copy of it, since a call of botocore takes several times the CPU time of such a copy.
+operation is a copy of it, since a call of botocore takes over twice the CPU time of such a copy.
 """
 
 import hashlib

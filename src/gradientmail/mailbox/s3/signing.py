@@ -1,4 +1,4 @@
-"""AWS Signature Version 4, as S3 takes it. botocore's signer costs as much as the request."""
+"""AWS Signature Version 4, as S3 takes it. With botocore's signer, a read costs a quarter more."""
 
 import hashlib
 import hmac
