@@ -154,8 +154,10 @@ def test_the_bytes_are_flushed_before_the_link_and_the_folders_after(start_sshd,
 
 
 @pytest.mark.parametrize("change", ["unknown host", "changed host", "unknown user"])
-def test_a_key_that_ssh_would_ask_about_is_refused(change, start_sshd):
+@pytest.mark.parametrize("level", ["INFO", "QUIET"])
+def test_a_key_that_ssh_would_ask_about_is_refused(level, change, start_sshd):
     server = start_sshd()
+    server.config.write_text(f"LogLevel {level}\n{server.config.read_text()}")
     other = server.new_key("other")
     file, text, advice = {
         "unknown host": (server.known_hosts, "", "check the host's key"),
@@ -223,6 +225,22 @@ def test_a_jump_host_is_followed_and_never_asked_about(start_sshd, tmp_path, mon
     server.known_hosts.write_text("")
     with pytest.raises(gm.MailboxRefused, match="Host key"):
         gm.open_mailbox("ssh://far/~/run")
+
+
+def test_a_connection_that_the_user_shares_is_not_joined(start_sshd):
+    """Behind such a master, ssh would send no keepalives, and wait on a silent link for ever."""
+    server = start_sshd()
+    control = server.folder / "m"
+    server.config.write_text(
+        f"ControlMaster auto\nControlPath {control}\n{server.config.read_text()}"
+    )
+    with subprocess.Popen(["ssh", "-N", "host"], stdin=subprocess.DEVNULL) as master:
+        try:
+            until(control.exists)
+            assert put(gm.open_mailbox(HOME_RUN), "a", b"1")
+        finally:
+            master.terminate()
+    assert server.logins() == 2
 
 
 def test_a_reboot_during_an_upload_is_an_outage_and_leaves_nothing(start_sshd, monkeypatch):

@@ -22,7 +22,8 @@ OPTIONS = (
     "ConnectTimeout=20",
     "ServerAliveInterval=15",  # a silent link counts as dropped after a minute
     "ServerAliveCountMax=3",
-    "ControlMaster=no",  # uses the user's shared connection, but does not become one
+    "ControlPath=none",  # the options above do not reach a connection that the user shares
+    "LogLevel=INFO",  # its last words tell a refusal from an outage
     # What a host's entry may ask for the sake of a terminal:
     "ClearAllForwardings=yes",
     "ForwardAgent=no",
