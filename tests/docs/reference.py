@@ -14,6 +14,9 @@ ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/api.md"
 MARKED = re.compile(r"^(<!-- api: (.*?) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
 WIDTH = 100
+ARGUMENTS = re.compile(r"^Args:\n( +.*\n?)+", re.MULTILINE)
+ELSEWHERE = {"Session": "[Options](options.md#session) explains the arguments.\n"}
+"""What stands in place of the arguments that ``tables.py`` writes into another page."""
 
 
 def current_page() -> str:
@@ -36,9 +39,19 @@ def entry(package: griffe.Module, path: str, *members: str) -> str:
     if members == ("*",):
         documented = (name for name, member in found.members.items() if member.docstring)
         members = [name for name in documented if not name.startswith("_")]
-    for name in members:
-        parts += [f"#### `{found.name}.{name}`", *described(found.all_members[name])]
+    chosen = [found.all_members[name] for name in members]
+    if attributes := [list_item(member) for member in chosen if member.is_attribute]:
+        parts += ["**Attributes**", "\n".join(attributes)]
+    for method in (member for member in chosen if not member.is_attribute):
+        parts += [f"#### `{found.name}.{method.name}`", *described(method)]
     return "\n\n".join(parts)
+
+
+def list_item(attribute: griffe.Object) -> str:
+    """An attribute's name, type and docstring, as one item of a list."""
+    text = " ".join(markdown(attribute.docstring.value).split())
+    item = f"- `{signature(attribute)}`. {text}"
+    return textwrap.fill(item, WIDTH, subsequent_indent="    ", break_on_hyphens=False)
 
 
 def described(found: griffe.Object) -> list[str]:
@@ -47,6 +60,8 @@ def described(found: griffe.Object) -> list[str]:
     constructor = found.all_members.get("__init__") if found.is_class else None
     if constructor and constructor.docstring:
         texts.append(constructor.docstring.value.partition("\n\n")[2])
+    if found.name in ELSEWHERE:
+        texts = [ARGUMENTS.sub(ELSEWHERE[found.name], text) for text in texts]
     return [f"```py\n{signature(found)}\n```", *(markdown(text) for text in texts if text)]
 
 

@@ -10,6 +10,7 @@ import inspect
 import logging
 import re
 import textwrap
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
@@ -82,13 +83,15 @@ def subclasses(module: ModuleType, base: type) -> list[type]:
 
 
 def events() -> str:
-    kinds = sorted(subclasses(gm.events, gm.events.Event), key=lambda kind: -kind.level)
-    rows = (
-        (f"`{kind.__name__}`", logging.getLevelName(kind.level).lower(), summary(kind))
-        for kind in kinds
-        if not summary(kind).startswith("No longer raised")
+    """A table for each level, the highest first."""
+    by_level = defaultdict(list)
+    for kind in subclasses(gm.events, gm.events.Event):
+        if not summary(kind).startswith("No longer raised"):
+            by_level[kind.level].append((f"`{kind.__name__}`", summary(kind)))
+    return "\n\n".join(
+        f"### Level `{logging.getLevelName(level)}`\n\n{table(('event', 'meaning'), rows)}"
+        for level, rows in sorted(by_level.items(), reverse=True)
     )
-    return table(("event", "level", "meaning"), rows)
 
 
 def errors() -> str:
@@ -100,7 +103,7 @@ def argument(action: argparse.Action) -> tuple[str, str]:
     name = action.dest
     if action.option_strings:
         value = "" if action.nargs == 0 else action.metavar or ("NAME" if action.choices else "N")
-        name = f"{action.option_strings[-1]} {value}".strip()
+        name = f"{', '.join(action.option_strings)} {value}".strip()
     return f"`{name}`", action.help % vars(action) + (
         f": {ticked(action.choices)}" if action.choices else ""
     )
