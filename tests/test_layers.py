@@ -27,8 +27,8 @@ THIRD_PARTY = {
     "ml_dtypes": {"backend/numpy/chunks.py"},
     "numba": {"backend/compiler.py", "backend/numpy/kernels.py"},
     "boto3": {"mailbox/s3/client.py"},
-    "botocore": {"mailbox/s3/client.py"},
-    "urllib3": {"mailbox/s3/server.py"},  # comes with botocore
+    "botocore": {"mailbox/s3/client.py", "mailbox/s3/server.py"},
+    "urllib3": {"mailbox/s3/server.py"},
     "obstore": {"mailbox/cloud/bucket.py"},
     "zstandard": {"exchange/compression.py"},
 }
@@ -178,6 +178,7 @@ def test_import_loads_no_framework() -> None:
     loaded = set(shown.stdout.split())
     assert "gradientmail" in loaded
     assert loaded & {"torch", "numpy", "mlx", "boto3", "botocore", "obstore", "zstandard"} == set()
+    assert "urllib3" not in loaded
 
 
 def test_errors_and_log_lines_are_ascii():
