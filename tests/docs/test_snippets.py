@@ -111,7 +111,8 @@ def test_the_model_ends_with_a_trained_commit(page, heading, names):
 
 
 def test_the_loop_of_the_readme_trains(names):
-    exec(snippets("README.md")[""][0].replace("1_000_000", "16_000"), names)
+    (loop,) = snippets("README.md")["Your own loop"]
+    exec(loop.replace("1_000_000", "16_000"), names)
     assert names["session"].progress == 1
     inputs, targets = names["held_out_set"][:]
     before = names["loss_fn"](new_model()(inputs), targets)
