@@ -62,11 +62,11 @@ class DiLoCo:
     sync_every: the period (H): the local steps in which every fragment is exchanged once; 100 by
         default.
     fragments: the parameters are cut into at most this many parts (P); 8 by default.
-    in_flight: a learner may have this many rounds published but not yet committed; 2 by default, or
+    in_flight: a node may have this many rounds published but not yet committed; 2 by default, or
         1 with one fragment.
-    overlap_steps: this many steps after a snapshot, a learner stops to wait for its commit. With
+    overlap_steps: this many steps after a snapshot, a node stops to wait for its commit. With
         None it never waits.
-    mixing: the share of its own parameters that a learner keeps at a commit, in [0, 1).
+    mixing: the share of its own parameters that a node keeps at a commit, in [0, 1).
     quorum_size: the number of contributions that a round needs to close.
     outer_lr, outer_momentum: η > 0 and β in [0, 1) of the outer Nesterov step. The default η starts
         at 1.
@@ -77,7 +77,7 @@ class DiLoCo:
         published design: with constant η, β and ``carry``, no guard, and no wait for slow links.
     merge: how contributions become one delta.
     partition: how tensors are assigned to fragments.
-    global_batch_size: the total that ``Session.batch_size`` divides among the live learners.
+    global_batch_size: the total that ``Session.batch_size`` divides among the live nodes.
     delta_dtype: the precision of snapshots: "F32", "F16", "BF16", "F8_E4M3" or "F4". None means
         each parameter's own dtype.
     commit_dtype: the precision of the update that each commit carries. With None, commits carry

@@ -112,13 +112,13 @@ class Barrier:
         self._has_worked = False
 
     def wait(self, name: str, *, parties: int, timeout: float | None = None) -> frozenset[str]:
-        """Arrive at the barrier ``name``, and wait until at least ``parties`` learners are there.
+        """Arrive at the barrier ``name``, and wait until at least ``parties`` nodes are there.
 
-        Returns the ids of all learners that have arrived. Calls to an unreachable store are
+        Returns the ids of all nodes that have arrived. Calls to an unreachable store are
         retried. The mailbox is polled at least once, however short the ``timeout``.
 
         Raises:
-            TimeoutError: too few learners arrived within ``timeout`` seconds. The message lists
+            TimeoutError: too few nodes arrived within ``timeout`` seconds. The message lists
                 those that did. This node's arrival stays, so it counts for other nodes and for a
                 later wait.
             ValueError: the name is empty, or holds ``/`` or control characters; ``parties`` is

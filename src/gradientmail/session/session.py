@@ -47,7 +47,7 @@ class Session:
     """A node of a run: one model that trains and exchanges its changes through a mailbox.
 
     The constructor creates the run from the model's parameters or, if the run exists, loads its
-    newest commit into the model. When it returns, this learner holds its lease. Use the session as
+    newest commit into the model. When it returns, this node holds its lease. Use the session as
     a context manager around the training loop, and call ``step`` after every optimizer step. After
     the ``with`` block, the model holds the newest committed parameters.
 
@@ -67,11 +67,11 @@ class Session:
             model's own framework. ``TorchDeviceBackend()`` computes on a CUDA device.
         compression: ``"off"`` or ``"zstd"``, for this node's uploads.
         lease_every: seconds between renewals of the lease, capped at half of ``lease_timeout``.
-        lease_timeout: a learner counts as gone after this many seconds without a renewal.
+        lease_timeout: a node counts as gone after this many seconds without a renewal.
         callbacks: called with every event, mostly on a background thread.
         buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
             mean. ``"local"`` keeps them local, with a warning. All nodes must pass the same value.
-        carry: when a commit arrives, the learner keeps this share (0 to 1) of its steps since the
+        carry: when a commit arrives, the node keeps this share (0 to 1) of its steps since the
             snapshot. The default starts at 1. No effect with ``mixing`` or ``overlap_steps=0``.
         scratch: a local folder that keeps the committed parameters and the outer state out of
             memory, or None. ``"auto"`` uses the temporary folder if the model is large and fits
@@ -300,7 +300,7 @@ class Session:
 
     @property
     def samples_seen(self) -> int:
-        """The samples of all learners in the commits that the model holds."""
+        """The samples of all nodes in the commits that the model holds."""
         return self._member.outlook.samples_seen
 
     @property
@@ -353,7 +353,7 @@ class Session:
 
     @property
     def batch_size(self) -> int | None:
-        """``⌈global_batch_size / live learners⌉``; None without a ``global_batch_size``."""
+        """``⌈global_batch_size / live nodes⌉``; None without a ``global_batch_size``."""
         whole = self._terms.algorithm.global_batch_size
         return None if whole is None else -(-whole // self._member.outlook.live)
 
@@ -408,7 +408,7 @@ class Session:
         self._member.end_run()
 
     def close(self) -> None:
-        """Leave the run: wait for this learner's rounds in flight, then load the newest commit.
+        """Leave the run: wait for this node's rounds in flight, then load the newest commit.
 
         In a run without ``flush_on_close``, steps since a fragment's last snapshot are dropped. The
         wait ends if no commit arrives for ``lease_timeout`` plus the takeover timeout, or later on

@@ -61,7 +61,7 @@ class S3Mailbox:
         addressing: ``"path"`` (the bucket in the URL's path), ``"virtual"`` (in the host's name),
             or ``"auto"``: virtual at AWS, path elsewhere.
         allow_overwrites: accept a store that ignores ``If-None-Match``. Two nodes may then both
-            create one object, so that a round is committed twice and a learner's work is lost.
+            create one object, so that a round is committed twice and a node's work is lost.
 
     """
 
