@@ -7,9 +7,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "gradientmail"
-PAGE = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
-STOPS = re.findall(r"`([\w.]+)`\s+in\s+`([\w/]+\.py)`", PAGE)
-"""Every "`Class.method` in `module.py`" of the page."""
+SECTIONS = (ROOT / "CONTRIBUTING.md").read_text("utf-8").split("\n## ")
+(TOUR,) = (section for section in SECTIONS if section.startswith("A tour of the code"))
+STOPS = re.findall(r"`([\w.]+)`\s+in\s+`([\w/]+\.py)`", TOUR)
+"""Every "`Class.method` in `module.py`" of the tour."""
 
 
 def defined_in(path: Path) -> set[str]:
@@ -25,13 +26,13 @@ def defined_in(path: Path) -> set[str]:
     return found
 
 
-def test_the_code_that_the_page_names_exists() -> None:
+def test_the_code_that_the_tour_names_exists() -> None:
     assert len(STOPS) >= 5
     assert [stop for stop in STOPS if stop[0] not in defined_in(PACKAGE / stop[1])] == []
 
 
 def test_the_picture_has_every_part_and_imports_point_down() -> None:
-    tree = re.search(r"^src/gradientmail/\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+    tree = re.search(r"^src/gradientmail/\n(.*?)^```$", TOUR, re.MULTILINE | re.DOTALL)
     assert tree is not None
     shown = re.findall(r"^  (\w+)(?:/|\.py) ", tree[1], re.MULTILINE)
     contracts = ConfigParser()
