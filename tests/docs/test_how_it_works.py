@@ -1,4 +1,4 @@
-"""CONTRIBUTING.md shows the package as it is: its folders, and where each thing happens."""
+"""docs/how-it-works.md shows the package as it is: its folders, and where each thing happens."""
 
 import ast
 import re
@@ -7,10 +7,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "gradientmail"
-SECTIONS = (ROOT / "CONTRIBUTING.md").read_text("utf-8").split("\n## ")
-(TOUR,) = (section for section in SECTIONS if section.startswith("A tour of the code"))
-STOPS = re.findall(r"`([\w.]+)`\s+in\s+`([\w/]+\.py)`", TOUR)
-"""Every "`Class.method` in `module.py`" of the tour."""
+PAGE = (ROOT / "docs" / "how-it-works.md").read_text("utf-8")
+STOPS = re.findall(r"`([\w.]+)`\s+in\s+`([\w/]+\.py)`", PAGE)
+"""Every "`Class.method` in `module.py`" of the page."""
 
 
 def defined_in(path: Path) -> set[str]:
