@@ -125,7 +125,9 @@ class Part:
     ) -> list[str]:
         """Begin to copy this rank's pieces to host memory; return the names of its metrics."""
         hops = list(self._layout.gathering(names, self._link.index))
-        given = [hop.name for hop in hops] if whole is None else names
+        # An empty piece costs nothing, and its rank may have to help to gather that tensor.
+        empty = [name for name in names if 0 in self._piece(name).shape]
+        given = [hop.name for hop in hops] + empty if whole is None else names
         slots = self._slots([(name, self._piece(name)) for name in given], whole)
         arrays = {name: slot for (name, _), slot in slots.items()}
         if is_snapshot:
