@@ -10,6 +10,8 @@ import torch.distributed as dist
 
 BUCKETS = {"reduce_bucket_size": 10_000, "allgather_bucket_size": 10_000}
 """The default buckets take gigabytes."""
+STAGE_3 = {"stage": 3, "stage3_param_persistence_threshold": 20}
+"""Small tensors stay gathered between steps, and the others do not."""
 
 
 def serve(pipes):
@@ -41,10 +43,16 @@ def serve(pipes):
 
 
 def weights(model):
-    return torch.cat([parameter.detach().float().flatten() for parameter in model.parameters()])
+    import deepspeed
+
+    with deepspeed.zero.GatheredParameters(model.parameters()):
+        return torch.cat([tensor.detach().float().flatten() for tensor in model.parameters()])
 
 
-def masters(model):
+def masters(engine):
     from deepspeed.utils import safe_get_full_fp32_param
 
-    return torch.cat([safe_get_full_fp32_param(tensor).flatten() for tensor in model.parameters()])
+    found = map(safe_get_full_fp32_param, engine.parameters())
+    if engine.zero_optimization_stage() == 0:  # in the order of the optimizer's groups
+        found = (master for group in engine.optimizer.param_groups for master in group["params"])
+    return torch.cat([master.detach().flatten() for master in found])

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from gradientmail.backend.torch.zero import check_config
 from gradientmail.data.loaders import checked_deal
 from gradientmail.integrations import lightning_internals as internals
 from gradientmail.integrations import lightning_run
@@ -147,9 +148,8 @@ class LightningHooks:
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Forget the state of an earlier call. The trainer loads its checkpoint after this."""
         self._state = dict[str, Any]()
-        strategy = getattr(trainer.strategy, "strategy_name", "")
-        if stage == "fit" and strategy in REFUSED_STRATEGIES:
-            raise ValueError(REFUSED_STRATEGIES[strategy])
+        if stage == "fit":
+            self._check_strategy(trainer)
         self._trainer = weakref.ref(trainer)
         if stage == "fit" and not trainer.fast_dev_run:
             self._member.shield_workers()  # they start before ``on_train_start``
@@ -158,6 +158,16 @@ class LightningHooks:
                 self._wrapping = WrappingStreams(trainer, self)
             self._close_checkpoints()
             self._checkpoints = Checkpoints(trainer, pl_module, self._member)
+
+    def _check_strategy(self, trainer: Any) -> None:
+        """Refuse a strategy before ``configure_model`` builds a large model."""
+        name = getattr(trainer.strategy, "strategy_name", "")
+        if name in REFUSED_STRATEGIES:
+            raise ValueError(REFUSED_STRATEGIES[name])
+        if uses_deepspeed(trainer):
+            if self._submodule:
+                raise ValueError("DeepSpeed's engine is exchanged whole: leave submodule out")
+            check_config(trainer.strategy.config, trainer.world_size)
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Note where the checkpoint comes from."""
@@ -200,9 +210,7 @@ class LightningHooks:
         self._global_step = trainer.global_step
         self._preempted_at = None
         model = pl_module.get_submodule(self._submodule)
-        if getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
-            if self._submodule:
-                raise ValueError("DeepSpeed's engine is exchanged whole: leave submodule out")
+        if uses_deepspeed(trainer):
             model = trainer.strategy.deepspeed_engine
         mesh = pl_module.device_mesh
         is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
@@ -222,7 +230,8 @@ class LightningHooks:
         self._member.shows_progress = trainer.progress_bar_callback is not None
         state = self._state
         self._state = dict[str, Any]()
-        if state and not (checkpoints and checkpoints.has_stale_state()):
+        has_state = trainer.strategy.broadcast(bool(state))  # with ZeRO 3, only the first rank has
+        if has_state and not (checkpoints and checkpoints.has_stale_state()):
             self._member.restore(state)
         if checkpoints is not None and self._member.position is not None:
             checkpoints.begin_saving(plan)
@@ -462,6 +471,11 @@ class LightningHooks:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Keep a checkpoint's state until the session is open."""
         self._state = state_dict
+
+
+def uses_deepspeed(trainer: Any) -> bool:
+    """Whether the trainer's strategy has a ``config`` of DeepSpeed, and will build its engine."""
+    return getattr(trainer.strategy, "strategy_name", "") == "deepspeed"
 
 
 def _put_timer_first_if_needed(trainer: Any) -> None:

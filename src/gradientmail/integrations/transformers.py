@@ -33,6 +33,7 @@ except ModuleNotFoundError as error:
     _package = _module if _module in ("torch", "accelerate") else "transformers"
     raise MissingExtra("transformers", _package) from error
 
+from gradientmail.backend.torch.zero import check_config
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.loaders import checked_deal
 from gradientmail.data.streams import StreamFeed
@@ -142,6 +143,11 @@ class GradientMailCallback(TrainerCallback):
         saved = Checkpoints(trainer, self._member).misleading(choice)
         self._left_to_us = saved or self._left_to_us
         return saved is not None
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Refuse a configuration of DeepSpeed before the trainer builds its engine."""
+        if args.deepspeed_plugin is not None:
+            check_config(args.deepspeed_plugin.deepspeed_config, args.world_size)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Resume, unless the trainer has loaded a checkpoint, and join the run."""

@@ -1,11 +1,9 @@
 """Notices when other weights, such as a moving average, are swapped into a PyTorch model."""
 
-from typing import Any
-
 import torch
 from torch import Tensor, nn
 
-from gradientmail.backend.torch.shards import is_sharded
+from gradientmail.backend.torch.shards import stored
 
 ELEMENTS = 64
 """About so many elements of each parameter are compared. An average differs in almost all."""
@@ -18,7 +16,7 @@ class WeightSample:
         self._samples = [
             (parameter, _sample(parameter))
             for parameter in model.parameters()
-            if parameter.requires_grad and parameter.numel() and not parameter.is_meta
+            if parameter.requires_grad and stored(parameter).numel() and not parameter.is_meta
         ]
 
     def is_unchanged(self) -> bool:
@@ -27,8 +25,6 @@ class WeightSample:
 
 
 def _sample(parameter: Tensor) -> Tensor:
-    values: Any = parameter.detach()
-    if is_sharded(parameter):
-        values = values.to_local()
+    values = stored(parameter).detach()
     stride = max(values.numel() // ELEMENTS, 1)
     return values.flatten()[::stride].to("cpu", copy=True)

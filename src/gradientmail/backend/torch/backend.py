@@ -8,9 +8,11 @@ from typing import override
 from gradientmail.backend.base import Backend, Combination
 from gradientmail.backend.torch.chunks import Tensor, chunks, constant, factors, pieces, torch
 from gradientmail.backend.torch.cuda_copies import PinnedPool
+from gradientmail.backend.torch.engine import EngineParameters
 from gradientmail.backend.torch.formats import DECODERS, ENCODERS, convert
 from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.sums import piece_dot
+from gradientmail.backend.torch.zero import engines_in
 from gradientmail.runtime.buffers import HOST, BufferPool
 
 _DTYPES = {
@@ -54,7 +56,11 @@ class TorchBackend(Backend):
     def _bind(self, model: object, *, averaged: bool) -> ModuleParameters:
         if not isinstance(model, torch.nn.Module):
             raise TypeError(f"a model is a torch.nn.Module, not a {type(model).__qualname__}")
-        parameters = ModuleParameters(model, averaged=averaged)
+        parameters: ModuleParameters
+        if engines := engines_in(model):
+            parameters = EngineParameters(model, engines, averaged=averaged)
+        else:
+            parameters = ModuleParameters(model, averaged=averaged)
         gpus = [tensor.device for tensor in parameters.tensors().values() if tensor.is_cuda]
         if self._pinned is None and gpus:
             self._pinned = PinnedPool(torch, gpus[0])

@@ -14,7 +14,7 @@ from gradientmail.backend.pieces import Piece
 from gradientmail.backend.torch.cuda_copies import DeviceCopies
 from gradientmail.backend.torch.names import Place
 from gradientmail.backend.torch.refusals import tensor_spec
-from gradientmail.backend.torch.shards import is_sharded, local, piece_of
+from gradientmail.backend.torch.shards import is_sharded, local, piece_of, stored
 from gradientmail.schema import is_spectral
 from gradientmail.slices import locate
 
@@ -256,7 +256,7 @@ class TorchParameters(Parameters):
         return bool(has_memory and data.numel() and not data.untyped_storage().nbytes())
 
     def _tensor(self, name: str) -> Any:
-        return local(self._whole(name))
+        return stored(self._whole(name))
 
     def _whole(self, name: str) -> Any:
         place = self._buffers.get(name)

@@ -1,19 +1,19 @@
 """Chooses the tensors of a ``torch.nn.Module`` that are exchanged, and notices if they change."""
 
+import math
 from collections.abc import Callable, Mapping
 from itertools import chain
 from typing import Any
 
 from gradientmail.backend.base import Array, Sums
 from gradientmail.backend.fingerprints import ALIAS
-from gradientmail.backend.torch import zero
 from gradientmail.backend.torch.chunks import torch
 from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.names import Place, aliases, modules, places
 from gradientmail.backend.torch.refusals import check_memory
-from gradientmail.backend.torch.shards import local
+from gradientmail.backend.torch.shards import local, whole_shape
 from gradientmail.backend.torch.untrained import fingerprints_of
-from gradientmail.slices import locate
+from gradientmail.backend.torch.zero import refuse_hidden_engine
 
 
 class ModuleParameters(TorchParameters):
@@ -24,10 +24,6 @@ class ModuleParameters(TorchParameters):
 
     def __init__(self, model: Any, *, averaged: bool) -> None:
         """Raise ``ValueError`` if the model cannot be exchanged."""
-        engines = zero.engines_in(model)
-        for engine in engines:
-            zero.check_engine(engine)
-        self._has_masters = bool(engines)
         trained = [place for place in places(model, "parameter") if place.tensor.requires_grad]
         if not trained:
             raise ValueError(
@@ -62,7 +58,8 @@ class ModuleParameters(TorchParameters):
         """The number of elements in the parameters that need no gradient."""
         tensors = (place.tensor for place in places(self._model, "parameter"))
         frozen = (tensor for tensor in tensors if not tensor.requires_grad)
-        return sum(tensor.numel() for tensor in frozen if not torch.nn.parameter.is_lazy(tensor))
+        built = (tensor for tensor in frozen if not torch.nn.parameter.is_lazy(tensor))
+        return sum(math.prod(whole_shape(tensor)) for tensor in built)
 
     def average_only(self, names: frozenset[str]) -> None:
         """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
@@ -90,28 +87,9 @@ class ModuleParameters(TorchParameters):
         self.check()
         return super().snapshot(arrays, sums)
 
-    def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
-        """Write ``mixing·θ + (1−mixing)·Θ`` in place, and let DeepSpeed's masters follow."""
-        super().apply(staged, mixing=mixing)
-        self._move_masters(staged)
-
-    def carry_over(
-        self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
-    ) -> bool:
-        """Write ``Θ + share·(θ − origin)`` in place, and let DeepSpeed's masters follow."""
-        carried = super().carry_over(staged, origin, share)
-        self._move_masters(staged)
-        return carried
-
-    def _move_masters(self, written: Mapping[str, Array]) -> None:
-        if self._has_masters:
-            tensors = {locate(name, self._shapes)[0] for name in written}
-            names = sorted(tensors & self._parameters.keys())
-            zero.move_masters(self._parameters[name] for name in names)
-
     def _check_masters(self) -> None:
-        if not self._has_masters:
-            zero.refuse_hidden_engine(self._parameters)
+        """Raise ``ValueError`` if float32 copies of the parameters would undo each commit."""
+        refuse_hidden_engine(self._parameters)
 
     def check(self) -> None:
         """Raise ``ValueError`` unless the model holds and trains just the exchanged tensors.

@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import Any, Literal
 
 from gradientmail.backend.torch.chunks import Tensor, torch
-from gradientmail.backend.torch.shards import is_sharded, local
+from gradientmail.backend.torch.shards import is_sharded, local, whole_shape
 from gradientmail.schema import TensorSpec
 
 type Kind = Literal["parameter", "buffer"]
@@ -65,7 +65,7 @@ def tensor_spec(name: str, tensor: Any, kind: Kind) -> TensorSpec:
         )
     if tensor.layout != torch.strided:
         raise ValueError(f"{what} has the layout {tensor.layout}. Make it dense, or {leave_out}")
-    return TensorSpec(name, _DTYPES[tensor.dtype], tuple(tensor.shape))
+    return TensorSpec(name, _DTYPES[tensor.dtype], whole_shape(tensor))
 
 
 def check_memory(tensors: Mapping[str, Tensor]) -> None:

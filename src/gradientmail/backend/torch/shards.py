@@ -1,6 +1,7 @@
-"""Finds this process's piece of a ``DTensor``, a tensor that is spread over several processes.
+"""Finds this process's piece of a tensor that is spread over several processes.
 
-It imports no framework: a model can only hold classes that its program has imported.
+PyTorch *shards* a ``DTensor``, and DeepSpeed's ZeRO 3 *partitions* a parameter. This module imports
+no framework: a model can only hold classes that its program has imported.
 """
 
 import sys
@@ -18,6 +19,21 @@ def is_sharded(tensor: Any) -> bool:
 def local(tensor: Any) -> Any:
     """The elements that this process holds, in the tensor's own memory."""
     return getattr(tensor, "_local_tensor", tensor)
+
+
+def is_partitioned(tensor: Any) -> bool:
+    """Whether ZeRO 3 keeps the tensor's elements. It then looks empty, unless it is gathered."""
+    return hasattr(tensor, "ds_tensor")
+
+
+def stored(tensor: Any) -> Any:
+    """Like ``local``, but of a partitioned tensor this rank's flat, padded partition."""
+    return tensor.ds_tensor if is_partitioned(tensor) else local(tensor)
+
+
+def whole_shape(tensor: Any) -> tuple[int, ...]:
+    """The shape of the tensor that all processes hold together."""
+    return tuple(tensor.ds_shape if is_partitioned(tensor) else tensor.shape)
 
 
 def piece_of(name: str, tensor: Any) -> Piece:

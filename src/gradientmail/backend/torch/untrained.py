@@ -8,7 +8,7 @@ from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.names import modules, places
 from gradientmail.backend.torch.refusals import storage_of
-from gradientmail.backend.torch.shards import is_sharded
+from gradientmail.backend.torch.shards import is_partitioned, is_sharded
 from gradientmail.schema import is_spectral
 
 
@@ -23,7 +23,7 @@ def fingerprints_of(model: object, exchanged: Collection[Tensor]) -> dict[str, s
         seen.add(id(tensor))
         entries[name] = ""  # ``export`` needs the name, even without the values
         with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
-            if not (is_sharded(tensor) or tensor.is_complex()):
+            if not (is_sharded(tensor) or is_partitioned(tensor) or tensor.is_complex()):
                 entries |= fingerprints(name, tensor.shape, _sample(tensor), tensor.dtype)
     return entries
 

@@ -1,21 +1,16 @@
-"""Makes commits survive DeepSpeed's ZeRO 1 and 2.
-
-Every rank holds whole parameters. But the optimizer steps a float32 copy of each, the *master*,
-which is spread over the ranks, and then rounds it into the parameter. That would undo a commit that
-has reached only the parameter.
+"""Finds DeepSpeed's engines, and refuses those that would lose commits.
 
 This module does not import DeepSpeed: a model can only hold classes that its program has imported.
 """
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.shards import is_partitioned
 
-WHAT_WORKS = (
-    "Use ZeRO stage 1 or 2 with data parallelism alone, or shard the model with fully_shard (FSDP2)"
-)
+ROUND_ROBIN = "round_robin_gradients"
 
 
 def engines_in(model: Any) -> list[Any]:
@@ -25,25 +20,52 @@ def engines_in(model: Any) -> list[Any]:
 
 
 def check_engine(engine: Any) -> None:
-    """Raise ``ValueError`` unless each rank has the whole model, and we can move its masters."""
-    stage = int(engine.zero_optimization_stage())
+    """Raise ``ValueError`` unless we can read and write the engine's parameters and masters."""
+    optimizer = type(engine.optimizer)
+    stage_3 = sys.modules["deepspeed"].runtime.zero.stage3.DeepSpeedZeroOptimizer_Stage3
+    _refuse(
+        {
+            "pipeline parallelism": engine.pipeline_parallelism,
+            "expert parallelism": engine.has_moe_layers,
+            "tensor parallelism": engine.mp_world_size > 1,
+            "sequence parallelism": engine.sequence_parallel_size > 1,
+            "ZenFlow": getattr(engine, "zenflow", False),  # older versions lack it
+            "offloading of parameters to NVMe": (
+                getattr(engine.zero_offload_param(), "device", None) == "nvme"
+            ),
+            # Such variants step in the background, or partition over only some of the ranks.
+            optimizer.__name__: stage_3 in optimizer.__mro__[1:],
+        }
+    )
     ranks = torch.distributed.get_world_size()
-    features = {
-        f"ZeRO stage {stage}": stage not in (1, 2),
-        "pipeline parallelism": engine.pipeline_parallelism,
-        "expert parallelism": engine.has_moe_layers,
-        "tensor parallelism": engine.mp_world_size > 1,
-        "sequence parallelism": engine.sequence_parallel_size > 1,
-        "ZenFlow": getattr(engine, "zenflow", False),  # older versions lack it
-    }
-    for feature, is_used in features.items():
-        if is_used:
-            raise ValueError(f"DeepSpeed's {feature} is not supported. {WHAT_WORKS}")
-    if ranks > 1 and engine.zero_round_robin_gradients():
-        raise ValueError(
-            'set "round_robin_gradients": false in DeepSpeed\'s configuration. With that option, '
-            "DeepSpeed would write a commit into the float32 copies of the wrong parameters"
-        )
+    if engine.zero_round_robin_gradients():
+        _check_round_robin(engine.zero_optimization_stage(), ranks)
+
+
+def check_config(config: Mapping[str, Any], ranks: int) -> None:
+    """Raise as ``check_engine`` would, if DeepSpeed's configuration already shows the reason."""
+    options = _zero_options(config)
+    _refuse(
+        {
+            "tensor parallelism": (config.get("tensor_parallel") or {}).get("autotp_size", 1) > 1,
+            "sequence parallelism": config.get("sequence_parallel_size", 1) > 1,
+            "ZenFlow": options.get("zenflow") is not None,
+            "offloading of parameters to NVMe": (
+                (options.get("offload_param") or {}).get("device") == "nvme"
+            ),
+        }
+    )
+    if options.get(ROUND_ROBIN):
+        _check_round_robin(options.get("stage"), ranks)
+
+
+def turn_off_round_robin(config: Mapping[str, Any], ranks: int) -> bool:
+    """Change ``config`` if that option would be refused. Return whether it was changed."""
+    options = _zero_options(config)
+    if not (options.get(ROUND_ROBIN) and _reorders_masters(options.get("stage"), ranks)):
+        return False
+    options[ROUND_ROBIN] = False
+    return True
 
 
 def refuse_hidden_engine(parameters: Mapping[str, Tensor]) -> None:
@@ -51,29 +73,35 @@ def refuse_hidden_engine(parameters: Mapping[str, Tensor]) -> None:
     if "deepspeed" not in sys.modules:
         return
     for name, parameter in parameters.items():
-        # ZeRO 1 and 2 set the first attribute, and ZeRO 3 the second.
-        if hasattr(parameter, "get_full_hp_param") or hasattr(parameter, "ds_tensor"):
+        if hasattr(parameter, "get_full_hp_param") or is_partitioned(parameter):
             raise ValueError(
                 f"the parameter {name!r} belongs to DeepSpeed. Call deepspeed.initialize first, "
-                f"and pass its engine as the model, not a module inside of it. {WHAT_WORKS}"
+                "and pass its engine as the model, not a module inside of it"
             )
 
 
-def move_masters(parameters: Iterable[Tensor]) -> None:
-    """After a write to ``parameters``, move each master by as much as its parameter has moved.
+def _zero_options(config: Mapping[str, Any]) -> dict[str, Any]:
+    options = config.get("zero_optimization")
+    return options if isinstance(options, dict) else {}  # DeepSpeed also takes true or false
 
-    A master thus keeps its *remainder*: the sum of the steps that were too small for 16 bits.
-    All ranks must call this together, with the same parameters in the same order.
-    """
-    deepspeed = sys.modules["deepspeed"]
-    for parameter in parameters:
-        master = deepspeed.utils.safe_get_full_fp32_param(parameter)
-        if master is None:  # the optimizer does not train it
-            continue
-        written = parameter.data
-        remainder = master.sub_(master.to(written.dtype))
-        moved = remainder.add_(written)
-        # A master must round to its parameter. The remainder of a much larger value, or of a NaN,
-        # would spoil the commit that has just repaired it.
-        fits = moved.to(written.dtype) == written
-        deepspeed.utils.safe_set_full_fp32_param(parameter, torch.where(fits, moved, written))
+
+def _refuse(features: Mapping[str, object]) -> None:
+    for feature, is_used in features.items():
+        if is_used:
+            raise ValueError(
+                f"DeepSpeed's {feature} is not supported. Use ZeRO without it, or shard the model "
+                "with fully_shard (FSDP2)"
+            )
+
+
+def _reorders_masters(stage: object, ranks: int) -> bool:
+    """Whether round robin has an effect. DeepSpeed's public functions then miss the masters."""
+    return stage in (1, 2) and ranks > 1
+
+
+def _check_round_robin(stage: object, ranks: int) -> None:
+    if _reorders_masters(stage, ranks):
+        raise ValueError(
+            f'set "{ROUND_ROBIN}": false in DeepSpeed\'s configuration. With that option, '
+            "DeepSpeed would write a commit into the float32 copies of the wrong parameters"
+        )
