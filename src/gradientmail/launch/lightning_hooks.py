@@ -2,7 +2,9 @@
 
 from typing import Any
 
+from gradientmail.integrations.lightning_hooks import uses_deepspeed
 from gradientmail.launch import trainings
+from gradientmail.launch.deepspeed import adapt_config
 
 
 class LaunchHooks:
@@ -22,6 +24,8 @@ class LaunchHooks:
         self._has_joined = False
         if any(isinstance(callback, self._callback_class) for callback in trainer.callbacks):
             return
+        if stage == "fit" and uses_deepspeed(trainer):
+            adapt_config(trainer.strategy.config, trainer.global_rank, trainer.world_size)
         self._stop_on = trainings.stop_signals()
         self._added = trainings.make_callback(self._callback_class, self._stop_on)
         callbacks = list(trainer.callbacks)  # the trainer is iterating over its own list

@@ -5,6 +5,7 @@ from typing import Any
 
 from gradientmail.integrations.transformers import GradientMailCallback, Trainer, offer_checkpoints
 from gradientmail.launch import trainings
+from gradientmail.launch.deepspeed import adapt_config
 
 
 class _AddedCallback(GradientMailCallback):
@@ -21,6 +22,12 @@ class _AddedCallback(GradientMailCallback):
         trainings.end(self.stop_signal)
 
 
+def adapt_arguments(args: Any) -> None:
+    """Adapt or refuse the configuration of DeepSpeed in ``TrainingArguments``, if they have one."""
+    if args.deepspeed_plugin is not None:
+        adapt_config(args.deepspeed_plugin.deepspeed_config, args.process_index, args.world_size)
+
+
 @cache
 def add_callback_early() -> None:
     """Wrap ``Trainer.train``, so that a trainer has its callback before its checkpoint."""
@@ -31,6 +38,7 @@ def add_callback_early() -> None:
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         callbacks = trainer.callback_handler.callbacks
         if not any(isinstance(callback, GradientMailCallback) for callback in callbacks):
+            adapt_arguments(trainer.args)  # they may be older than the import hook's wrapper
             add_callback(trainer.callback_handler)
         return method(trainer, *args, **kwargs)
 
