@@ -1,7 +1,8 @@
 """Runs at the start of every Python below ``gradientmail run``, which puts it on PYTHONPATH.
 
-transformers has no plugins, so one import hook wraps two events of ``CallbackHandler``. The file
-must work in any Python 3, and imports GradientMail only when the process imports a trainer.
+transformers has no plugins, so one import hook wraps two events of ``CallbackHandler``, and the
+checks of ``TrainingArguments``. The file must work in any Python 3, and imports GradientMail only
+when the process imports a trainer.
 """
 
 import fcntl
@@ -34,6 +35,12 @@ class _WrappingLoader(SourceFileLoader):
         super().exec_module(module)
         original_init_end = module.CallbackHandler.on_init_end
         original_train_begin = module.CallbackHandler.on_train_begin
+        original_post_init = module.TrainingArguments.__post_init__
+
+        def post_init(self: Any) -> None:
+            original_post_init(self)
+            if self.deepspeed_plugin is not None:  # tools load their model only after this
+                import_module("gradientmail.launch.transformers").adapt_arguments(self)
 
         def on_init_end(self: Any, *args: Any, **kwargs: Any) -> Any:
             import_module("gradientmail.launch.transformers").add_callback_early()
@@ -45,6 +52,7 @@ class _WrappingLoader(SourceFileLoader):
 
         module.CallbackHandler.on_init_end = on_init_end
         module.CallbackHandler.on_train_begin = on_train_begin
+        module.TrainingArguments.__post_init__ = post_init
 
 
 def _require_gradientmail() -> None:
