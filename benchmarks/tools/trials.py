@@ -56,6 +56,31 @@ ZERO2 = {
     "train_micro_batch_size_per_gpu": "auto",
     "gradient_accumulation_steps": "auto",
 }
+LLAMAFACTORY = ("llamafactory==0.9.5", "transformers==5.6.0")
+LLAMAFACTORY_CLI = (
+    "llamafactory-cli train --model_name_or_path model --stage sft --do_train true "
+    f"--finetuning_type full --dataset_dir . --dataset pairs --template default {TRAINER_FLAGS}"
+)
+ZERO3 = {
+    "zero_optimization": {
+        "stage": 3,
+        "overlap_comm": False,
+        "reduce_bucket_size": "auto",
+        "stage3_prefetch_bucket_size": "auto",
+        "stage3_param_persistence_threshold": "auto",
+        "stage3_gather_16bit_weights_on_model_save": True,
+    },
+    "train_micro_batch_size_per_gpu": "auto",
+    "gradient_accumulation_steps": "auto",
+    "gradient_clipping": "auto",
+    "zero_allow_untested_optimizer": True,
+    "fp16": {"enabled": "auto"},
+    "bf16": {"enabled": "auto"},
+}
+"""The settings of LLaMA-Factory's ``ds_z3_config.json``, which its wheel lacks, less the defaults.
+
+``train_batch_size`` is left out too: on CPUs, ``zero.Init`` checks it before it knows of two ranks.
+"""
 LIGHTNING = ("lightning==2.6.6", "jsonargparse[signatures]==4.55.0", "safetensors==0.8.0")
 LIGHTNING_CLI = (
     "python {here}/lightning_cli.py fit --model.examples {examples} --trainer.max_epochs 1 "
@@ -71,6 +96,8 @@ class Trial:
     packages: tuple[str, ...]
     interruption: signal.Signals | None = None
     """Node b gets this signal during the training, and is then started again."""
+    command_of_b: str | None = None
+    """Node b's command, if it differs."""
 
 
 TRIALS = {
@@ -82,11 +109,11 @@ TRIALS = {
         ("deepspeed==0.20.4", *TRL),
         signal.SIGTERM,
     ),
-    "llamafactory": Trial(
-        "llamafactory-cli train --model_name_or_path model --stage sft --do_train true "
-        "--finetuning_type full --dataset_dir . --dataset pairs --template default "
-        f"{TRAINER_FLAGS}",
-        ("llamafactory==0.9.5", "transformers==5.6.0"),
+    "llamafactory": Trial(LLAMAFACTORY_CLI, LLAMAFACTORY),
+    "llamafactory-zero3": Trial(
+        f"env FORCE_TORCHRUN=1 NPROC_PER_NODE=2 {LLAMAFACTORY_CLI} --deepspeed zero3.json",
+        (*LLAMAFACTORY, "deepspeed==0.20.4"),
+        command_of_b=LLAMAFACTORY_CLI,
     ),
     "swift": Trial(
         "swift sft --model model --model_type llama --template default --tuner_type full "
@@ -150,6 +177,7 @@ def write_inputs(folder: Path, examples: int) -> None:
         "pairs.json": [{"instruction": "say", "input": "", "output": word} for word in words],
         "dataset_info.json": {"pairs": {"file_name": "pairs.json"}},
         "zero2.json": ZERO2,
+        "zero3.json": ZERO3,
     }
     for name, content in files.items():
         (folder / name).write_text(json.dumps(content))
@@ -189,7 +217,8 @@ class Nodes:
     @contextmanager
     def _started(self, node: str) -> Iterator[subprocess.Popen]:
         values = {"node": node, "here": HERE, "examples": self.examples}
-        command = [word.format(**values) for word in self.trial.command.split()]
+        line = (self.trial.command_of_b if node == "b" else None) or self.trial.command
+        command = [word.format(**values) for word in line.split()]
         variables = {
             "PATH": f"{self.programs}{os.pathsep}{os.environ['PATH']}",
             "HF_HOME": str(self.folder / f"cache-{node}"),
