@@ -77,6 +77,12 @@ class _TransformersLoader(SourceFileLoader):
         super().exec_module(module)
         original_init_end = module.CallbackHandler.on_init_end
         original_train_begin = module.CallbackHandler.on_train_begin
+        original_post_init = module.TrainingArguments.__post_init__
+
+        def post_init(self: Any) -> None:
+            original_post_init(self)
+            if self.deepspeed_plugin is not None:  # tools load their model only after this
+                import_module("gradientmail.launch.transformers").adapt_arguments(self)
 
         def on_init_end(self: Any, *args: Any, **kwargs: Any) -> Any:
             import_module("gradientmail.launch.transformers").add_callback_early()
@@ -88,6 +94,7 @@ class _TransformersLoader(SourceFileLoader):
 
         module.CallbackHandler.on_init_end = on_init_end
         module.CallbackHandler.on_train_begin = on_train_begin
+        module.TrainingArguments.__post_init__ = post_init
 
 
 def _require_gradientmail() -> None:
