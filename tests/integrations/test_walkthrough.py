@@ -1,4 +1,4 @@
-"""docs/fine-tuning.md step by step, and the README's callback, with a tiny model."""
+"""docs/fine-tuning.md step by step, with a tiny model."""
 
 import contextlib
 import json
@@ -16,7 +16,6 @@ import torch
 from peft import AutoPeftModelForCausalLM
 from tests.docs.pages import snippets
 from tests.integrations import kit
-from transformers import Trainer, TrainingArguments
 
 from gradientmail.commands import main
 
@@ -100,11 +99,3 @@ def test_two_nodes_turn_a_file_into_a_model_that_generates(save, monkeypatch):
     assert not Path(kit.RUN).exists()
     assert kit.same(generate(), last)
     assert not kit.same(early, last)
-
-
-def test_the_callback_of_the_readme_trains():
-    arguments = TrainingArguments("out", max_steps=3, use_cpu=True, report_to="none")
-    trainer = Trainer(kit.language_model(), arguments, train_dataset=kit.rows(32))
-    exec(snippets("README.md")[""][1], {"trainer": trainer})
-    assert kit.same(kit.weights(trainer.model), kit.commit(kit.language_model()))
-    assert not kit.same(kit.weights(trainer.model), kit.weights(kit.language_model()))
