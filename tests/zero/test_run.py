@@ -129,7 +129,8 @@ from transformers import Trainer, TrainingArguments
 
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 deepspeed.get_accelerator().create_op_builder = lambda name: None
-TrainingArguments("out", use_cpu=True, deepspeed={"tensor_parallel": {"autotp_size": 2}})
+config = {"zero_optimization": {"stage": 2}, "tensor_parallel": {"autotp_size": 2}}
+TrainingArguments("out", use_cpu=True, deepspeed=config)
 print("loading the model")
 """
 
