@@ -5,10 +5,12 @@ from typing import Any
 
 from gradientmail.backend.torch.zero import ROUND_ROBIN, check_config, turn_off_round_robin
 from gradientmail.events.reporting import logger
+from gradientmail.launch.trainings import use_terminal
 
 
 def adapt_config(config: Mapping[str, Any], rank: int, ranks: int) -> None:
     """Change ``config`` where that alters only the speed; ``ValueError`` if it is still refused."""
+    use_terminal()
     if turn_off_round_robin(config, ranks) and rank == 0:
         logger.warning(
             "DeepSpeed's %s is turned off, since commits would reach the wrong parameters. That "
