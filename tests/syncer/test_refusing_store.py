@@ -1,5 +1,7 @@
 """While a store refuses a call, payloads are not moved again at every poll."""
 
+import asyncio
+
 import pytest
 from tests.syncer.worlds import World
 
@@ -40,3 +42,29 @@ def test_retries_back_off_to_half_a_minute_and_the_run_goes_on_afterwards(prefix
         await node.close()
 
     run_virtual(main, limit_seconds=2000)
+
+
+def test_a_store_that_refuses_everything_gets_few_requests():
+    refused = []
+    is_refusing = []
+
+    class Revoked(WrappedMailbox):
+        async def around(self, call, act):
+            if is_refusing:
+                refused.append(call.key)
+                raise MailboxRefused("access is denied")
+            return await act()
+
+    async def main():
+        world = World(DiLoCo(8, 4))
+        team = [world.node(name, poll=1.0, wrap=Revoked) for name in "ab"]
+        for node in team:
+            await node.join()
+        await asyncio.gather(*(node.train(20) for node in team))
+        is_refusing.append(True)
+        await asyncio.gather(*(node.train(20) for node in team))
+        for node in team:
+            await node.kill()
+
+    run_virtual(main)
+    assert 20 < len(refused) < 4 * 2 * 20  # a poll, a renewal and an upload in a second

@@ -229,9 +229,11 @@ class Watch:
                 await self._poll()
             except Exception as error:
                 failures.failed("poll", error, self.next_round)
+                pause = self.poll  # the requests after the failed one are still due
             else:
                 failures.worked("poll")
-            await wait_or_sleep(self._clock, self._pause(), poke)
+                pause = self._pause()
+            await wait_or_sleep(self._clock, pause, poke)
 
     def _pause(self) -> float:
         """The time until a request is due. After a poll, the watch looks at the leases anyway."""
