@@ -168,14 +168,14 @@ class SnapshotWaiter:
             await watch.refresh_leases()
         elif self._were_all_in_time():
             await watch.look_for_newcomers()
-        else:  # the listing finds late snapshots, which tell what their learners need
+        else:  # the listing finds the snapshots of learners that are late, or have left
             await all_ended((watch.list_snapshots(round_number), watch.look_for_newcomers()))
 
     def _were_all_in_time(self) -> bool:
-        """Whether the last round has merged the deltas of all live learners."""
+        """Whether the last round has merged all live learners, and none that has left since."""
         latest = self._watch.progress.latest
         merged = {part.learner for part in latest.participants} if latest else set[str]()
-        return self._watch.roster.live <= merged
+        return self._watch.roster.live == merged
 
     def _is_new(self, round_number: int) -> bool:
         """Whether this node has seen too few rounds to know the run's timing."""
