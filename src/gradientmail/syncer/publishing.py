@@ -99,7 +99,7 @@ class Publisher:
             return  # after Ctrl-C it may be posted twice
         self._last_taken = round_number, outgoing.started
         context.measurements.began_snapshot()
-        context.watch.note_snapshot(round_number, outgoing.local_step)
+        context.watch.note_snapshot(round_number, outgoing.local_step, is_final=outgoing.final)
         if outgoing.final:
             if not self._commits.holds_back_finals:
                 self._own_deltas.finals_sent.clear()

@@ -3,6 +3,7 @@
 import asyncio
 import signal
 
+import pytest
 from tests.syncer.worlds import World, happened
 
 from gradientmail.algorithm.diloco import DiLoCo
@@ -33,3 +34,17 @@ def test_the_final_snapshots_of_a_follower_are_merged_after_it_has_gone():
     finals = [event.round for event in happened(follower, SnapshotPublished) if event.final]
     learners = {seen.round: seen.learners for seen in happened(closer, RoundSeen)}
     assert [sorted(learners[number]) for number in finals] == [["a", "b"]] * 4
+
+
+@pytest.mark.parametrize("rounds", [4, 5, 6])  # the leases are listed in every third round
+def test_a_follower_that_leaves_after_the_closer_merges_its_own_final_snapshots(rounds):
+    async def main():
+        closer, follower = await after(rounds)
+        training = asyncio.ensure_future(follower.train(100))
+        await closer.close()
+        await asyncio.sleep(10)
+        training.cancel()
+        follower.life.hurry(signal.SIGTERM)
+        return await follower.close()
+
+    assert run_virtual(main) == ()

@@ -99,6 +99,8 @@ class Watch:
         self._listing_seconds = 0.0
         self._is_joining = True
         """True until the first poll has read the rounds that closed during the download."""
+        self._is_leaving = False
+        """True from this node's first final snapshot. Commits are then expected at once."""
 
     @property
     def next_round(self) -> int:
@@ -119,7 +121,8 @@ class Watch:
 
     @property
     def _commit_times(self) -> polls.CommitTimes:
-        return polls.CommitTimes(self.poll, self._commits.since, self._commits.lengths)
+        lengths = None if self._is_leaving else self._commits.lengths
+        return polls.CommitTimes(self.poll, self._commits.since, lengths)
 
     @property
     def late_at(self) -> float:
@@ -155,8 +158,9 @@ class Watch:
                 self.agenda.await_snapshots(round_number, self._clock.now())
             self._poke.set()
 
-    def note_snapshot(self, round_number: int, step: int) -> None:
+    def note_snapshot(self, round_number: int, step: int, *, is_final: bool) -> None:
         """The learner has taken a snapshot, so the others' are expected soon."""
+        self._is_leaving = is_final
         if round_number >= self.next_round:
             self.agenda.took_snapshot(round_number, step, self._clock.now())
             self._poke.set()
