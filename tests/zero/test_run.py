@@ -13,7 +13,7 @@ from tests.zero.kit import BUCKETS, masters, weights
 from tests.zero.test_trainers import BATCHES, ZERO, lightning_strategy
 
 import gradientmail as gm
-from gradientmail.events.reporting import logger
+from gradientmail.events.reporting import STORY, logger
 from gradientmail.launch import VARIABLE
 from gradientmail.launch.folder import LaunchFolder
 
@@ -88,10 +88,11 @@ def with_lightning():
 def launches(train):
     folder = LaunchFolder(Path(f"launch-{dist.get_rank()}").absolute())
     folder.path.mkdir()
-    folder.write_arguments({"mailbox": "run", "total_samples": "trainer"})
+    folder.write_arguments({"mailbox": "run", "total_samples": "trainer", "level": STORY})
     with (
         patch.dict(os.environ, {VARIABLE: str(folder.path)}),
         patch("gradientmail.events.spelling._in_use", {}),
+        patch("gradientmail.events.reporting._terminal.level", None),
         patch.object(logger, "warning") as warning,
     ):
         engine, plain = train()
