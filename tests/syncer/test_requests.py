@@ -78,7 +78,7 @@ def test_a_round_takes_few_requests_per_node(nodes: int, round_seconds: float, s
     print({operation: round(count / share, 2) for operation, count in total.items()})
     assert rounds in (steps // 5, steps // 5 - 1)
     assert total["list"] / share <= 1.25
-    assert total["get"] / share <= 8
+    assert total["get"] / share <= 9
     assert total["put_if_absent"] / share <= 5.2
     assert cost(total) / share <= QUARTER
     expected = requests_of(

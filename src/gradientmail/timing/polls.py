@@ -102,6 +102,11 @@ def closer_poll_pause(commits: CommitTimes) -> float:
     return max(4 * commits.poll, min(commits.length / 3, LONGEST_PAUSE))
 
 
+def quiet_pause(commits: CommitTimes, slow_poll: float) -> float:
+    """The time between a closer's looks for snapshots before its own: a node may be leaving."""
+    return max(min(commits.length / 4, LONGEST_PAUSE), 5 * slow_poll)
+
+
 def are_leases_due(
     commits: CommitTimes,
     now: float,

@@ -48,3 +48,19 @@ def test_a_follower_that_leaves_after_the_closer_merges_its_own_final_snapshots(
         return await follower.close()
 
     assert run_virtual(main) == ()
+
+
+def test_a_follower_that_leaves_need_not_wait_for_the_closers_next_snapshot():
+    async def main():
+        closer, follower = await after(4)
+        training = asyncio.ensure_future(closer.train(65))
+        now = asyncio.get_running_loop().time
+        began = now()
+        missed = await follower.close()
+        training.cancel()
+        await closer.kill()
+        return missed, now() - began
+
+    missed, seconds = run_virtual(main)
+    assert missed == ()
+    assert seconds < 45

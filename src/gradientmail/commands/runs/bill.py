@@ -23,7 +23,7 @@ from gradientmail.schema import BITS, Schema, TensorSpec
 from gradientmail.slices import whole_schema
 from gradientmail.syncer.settings import REMOTE_POLL
 from gradientmail.timing import period
-from gradientmail.timing.polls import LEASE_POLLS, LEASE_ROUNDS
+from gradientmail.timing.polls import LEASE_POLLS, LEASE_ROUNDS, CommitTimes, quiet_pause
 
 MONTH_HOURS = 730
 MONTH_SECONDS = MONTH_HOURS * 3600.0
@@ -212,7 +212,9 @@ def _round_lists(plan: Workload) -> float:
 def _round_gets(plan: Workload, part: Sizes) -> float:
     followers = plan.nodes - 1
     per_follower = FOLLOWER_MISSES + 1 + _gets(part.read)
-    closer_misses = CLOSER_MISSES * math.ceil(followers / 3)
+    quiet = quiet_pause(CommitTimes(plan.poll, 0.0, (plan.round_seconds,) * 2), plan.poll)
+    looks = math.ceil(plan.round_seconds / quiet) - 1
+    closer_misses = (CLOSER_MISSES + looks) * math.ceil(followers / 3)
     # It reads each snapshot and delta, and an old record to see that the run is still its own.
     closer_reads = followers * (1 + _gets(part.delta)) + 1
     return followers * per_follower + closer_misses + closer_reads

@@ -260,13 +260,17 @@ class Watch:
 
     def _snapshots_due(self, round_number: int) -> float:
         """When to ask for the others' snapshots of a round."""
-        next_poll = self._snapshots_asked_at.get(round_number, -math.inf) + self.poll
+        asked = self._snapshots_asked_at.get(round_number, -math.inf)
+        next_poll = asked + self.poll
         if not (self._is_closing(round_number) and self.snapshots.missing(round_number)):
             return next_poll
         if wait := self.agenda.snapshot_waits.get(round_number):
             return wait.next_request(self.poll)
-        is_quiet = self.keeps_up and self._sought.get("learner") != round_number
-        return max(next_poll, self.late_at) if is_quiet else next_poll
+        if not self.keeps_up or self._sought.get("learner") == round_number:
+            return next_poll
+        commits = self._commit_times
+        pause = polls.quiet_pause(commits, self._settings.poll_interval)
+        return max(next_poll, min(max(asked, commits.since) + pause, commits.late_at))
 
     def _sought_rounds(self) -> list[int]:
         return sorted({sought for sought in self._sought.values() if sought is not None})
