@@ -363,7 +363,7 @@ def test_the_json_has_the_expected_keys(cli):
 
 @pytest.mark.parametrize(
     "change",
-    [{"sync_every": 400}, {"fragments": 5}, {"poll": 5.0}, {"nodes": 2}, {"delta_dtype": "F4"}],
+    [{"sync_every": 400}, {"fragments": 5}, {"poll": 60.0}, {"nodes": 2}, {"delta_dtype": "F4"}],
 )
 def test_each_saving_lowers_the_bill(change):
     usual = Workload(nodes=4, parameters=350_000_000, fragments=10)

@@ -31,7 +31,7 @@ def test_the_code_that_the_tour_names_exists() -> None:
 
 
 def test_the_picture_has_every_part_and_imports_point_down() -> None:
-    tree = re.search(r"^src/gradientmail/\n(.*?)^```$", TOUR, re.MULTILINE | re.DOTALL)
+    tree = re.search(r"^src/gradientmail/\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
     assert tree is not None
     shown = re.findall(r"^  (\w+)(?:/|\.py) ", tree[1], re.MULTILINE)
     contracts = ConfigParser()

@@ -78,7 +78,7 @@ def test_a_fork_waits_for_a_piece_of_the_merge(monkeypatch: pytest.MonkeyPatch) 
     inside = threading.Event()
     of_blas = threading.Lock()
 
-    def multiply(*_: object) -> None:
+    def multiply(*_: object, **__: object) -> None:
         with of_blas:
             inside.set()
             time.sleep(0.2)

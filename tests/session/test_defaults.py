@@ -28,7 +28,7 @@ def test_a_short_run_keeps_all_steps_and_logs_little(tmp_path, caplog, monkeypat
     assert [float(values[0]) for values in own.values()] == pytest.approx([30, 30], rel=0.1)
     assert session.samples_seen == 120
     assert len([record for record in caplog.records if record.levelno == logging.INFO]) <= 4
-    assert "100% of its steps" in caplog.messages[-1]
+    assert "left the run after 30 steps" in caplog.messages[-1]
     with gm.Session(model(), tmp_path) as late:
         assert late.samples_seen == 120
 
