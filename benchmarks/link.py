@@ -73,7 +73,9 @@ from botocore.exceptions import BotoCoreError, ClientError
 from tests.mailbox.s3 import servers
 while True:
     try:
-        servers.client(sys.argv[1]).put_object(Bucket=sys.argv[2], Key="first", Body=b"write")
+        for key in ("first", "second"):
+            servers.client(sys.argv[1]).put_object(Bucket=sys.argv[2], Key=key, Body=b"write")
+            time.sleep(0.5)
         break
     except (BotoCoreError, ClientError) as error:
         print(error, flush=True)
@@ -81,7 +83,8 @@ while True:
 pathlib.Path("bucket").touch()
 time.sleep(60)
 """
-"""Runs in a node's namespace. The first write makes the bucket and its volumes."""
+"""Runs in a node's namespace. The first write makes the bucket. SeaweedFS holds the second until it
+has all its volumes, 15 s after its start, and that wait must not count as joining."""
 
 
 class CaseError(Exception):

@@ -155,7 +155,7 @@ class Election:
                     claim = newest
                     began = self._clock.now()
                     continue
-            pause = self._watch.poll
+            pause = self._watch.poll if self._has_doubts() else self._watch.until_late
             if claim is not None:  # no need to poll: the watch signals a lost lease
                 pause = max(pause, began + self._timeout() - self._clock.now())
             is_idle = self._loses_momentum and not self._watch.snapshots.of(round_number)

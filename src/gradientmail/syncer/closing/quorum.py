@@ -115,7 +115,7 @@ class SnapshotWaiter:
                         watch.snapshots.forget_others(collector.round)
                     self._tell_what_lacks(collector)
                     is_in_grace = False
-                    await wait_or_sleep(clock, watch.poll, changed, self._stopping)
+                    await wait_or_sleep(clock, watch.until_late, changed, self._stopping)
                 case State.AWAIT_FINALS:
                     self._commits.yield_uplink()
                     await wait_any(changed, self._finals_sent, self._stopping)

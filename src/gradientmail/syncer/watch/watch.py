@@ -130,6 +130,11 @@ class Watch:
         return self._commit_times.late_at
 
     @property
+    def until_late(self) -> float:
+        """The seconds until the next commit counts as late, but a poll at least."""
+        return max(self.late_at - self._clock.now(), self.poll)
+
+    @property
     def keeps_up(self) -> bool:
         """Whether the last round has merged this node's delta, so that the next will await it."""
         latest = self.progress.latest
@@ -240,10 +245,10 @@ class Watch:
             await wait_or_sleep(self._clock, pause, poke)
 
     def _pause(self) -> float:
-        """The time until a request is due. After a poll, the watch looks at the leases anyway."""
-        poll = self.poll
+        """The time until a request is due, or the leases may need a look."""
         due = min([self._record_due(), *map(self._snapshots_due, self._sought_rounds())])
-        return min(max(due - self._clock.now(), poll / 100), poll)
+        longest = min(self.until_late, max(self._settings.poll_interval, self.poll))
+        return min(max(due - self._clock.now(), self.poll / 100), longest)
 
     def _is_due(self, due: float) -> bool:
         return self._clock.now() >= due - self.poll / 100
