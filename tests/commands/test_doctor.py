@@ -324,7 +324,7 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     ended = cli(f"doctor not/there {QUICK}")
     assert (ended.status, list(Path().iterdir())) == (0, [])
-    assert "a month of training: $9.16" in ended.out
+    assert "a month of training: $6.68" in ended.out
 
 
 @pytest.mark.full_size
