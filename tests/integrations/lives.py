@@ -161,6 +161,7 @@ SCRIPTS = {"transformers": transformers, "lightning": lightning}
 def live(script, life):
     """Be the command of one ``gradientmail run``, and return the exit status."""
     import gradientmail as gm
+    from gradientmail.events.reporting import STORY
     from gradientmail.launch import VARIABLE
     from gradientmail.launch.folder import LaunchFolder
 
@@ -170,6 +171,7 @@ def live(script, life):
         {
             "mailbox": life.mailbox,
             "total_samples": "trainer",
+            "level": STORY,
             "algorithm": gm.DiLoCo.auto(sync_every=3, sync_warmup=0, fragments=1),
             "learner_id": life.name,
             "lease_timeout": 4.0,
