@@ -53,10 +53,15 @@ class Progress:
         self._check(record, self.next_round)
         self._take_in(record)
 
-    async def read_next(self, *, expects_one: bool = False) -> bool:
-        """Poll once for the next record, and return whether it exists.
+    def merges(self, learner: str) -> bool:
+        """Whether the newest record has a delta of this learner."""
+        return self.latest is not None and self.latest.part_of(learner) is not None
 
-        Catch up if more follow, unless the caller ``expects_one`` and this saves the request.
+    async def read_next(self, *, published_by: str = "") -> bool:
+        """Poll once for the next record, and return whether it exists. Catch up if more follow.
+
+        If the round was ``published_by`` a learner and has merged it, that learner is not behind,
+        and the request for a further record is saved.
 
         Raises ``ProtocolError`` while an invalid object occupies the next record's key. If later
         rounds exist, that object is a damaged record, and this node skips it as soon as it can.
@@ -76,7 +81,7 @@ class Progress:
         self.blocked = None
         if not found:
             return False
-        if not expects_one and await self._read_one():  # one more has come already
+        if not self.merges(published_by) and await self._read_one():  # one more has come already
             await self.catch_up()
         return True
 

@@ -137,9 +137,7 @@ class Watch:
     @property
     def keeps_up(self) -> bool:
         """Whether the last round has merged this node's delta, so that the next will await it."""
-        latest = self.progress.latest
-        is_in_latest = latest is not None and latest.part_of(self._settings.learner) is not None
-        return is_in_latest and not self.ending.is_due
+        return self.progress.merges(self._settings.learner) and not self.ending.is_due
 
     async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
         """Wait a poll, or up to ``seconds`` while ``round_number`` is open. A flag ends it."""
@@ -301,14 +299,15 @@ class Watch:
         now = self._clock.now()
         wait = self.agenda.record_wait
         self._record_asked_at = now
+        publisher = "" if wait is None else self._settings.learner
         was_found = False
         try:
-            was_found = await self.progress.read_next(expects_one=wait is not None)
+            was_found = await self.progress.read_next(published_by=publisher)
         finally:
             self._is_joining = False
             if wait is not None:
                 wait.answered(now, is_found=was_found)
-        if wait is not None or not was_found:  # else it may have taken several requests
+        if self.progress.merges(publisher) or not was_found:  # else it took several requests
             self._latencies.append(self._clock.now() - now)
 
     def _update_pace(self) -> None:
