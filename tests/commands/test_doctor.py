@@ -377,11 +377,10 @@ def test_each_saving_lowers_the_bill(change):
     ("flags", "periods", "limit"),
     [
         ("--params 1B --uplink 20 --downlink 100", [273, 273, 221], "uplink"),
-        # A simulated closer of this run needs 141 s, and a learner 18 s.
-        ("--params 7B --nodes 8 --uplink 1e4", [141, 141, 122], "arithmetic"),
+        ("--params 7B --nodes 32 --uplink 1e5", [99, 99, 94], "arithmetic"),
         ("--uplink 1e4 --sync-every 90", [90] * 3, ""),
         ("--params 1B --uplink 1e4 --poll 1", [72, 72, 72], "polls"),
-        ("--params 1B --uplink 1e4", [16, 16, 16], "overhead"),
+        ("--params 1B --uplink 1e4", [24, 24, 24], "overhead"),
         ("--params 4M --uplink 10 --step-seconds 2", [24, 5, 4], "delay"),
     ],
 )

@@ -68,7 +68,7 @@ def test_a_metric_arrives_although_its_snapshot_misses_the_round():
         training = asyncio.ensure_future(quick.train(600))
         await slow.join()
         await slow.train(20)
-        slow.learner.note({"held_out": 1.5})
+        slow.learner.snapshots.note({"held_out": 1.5})
         await asyncio.gather(slow.train(580), training)
         await asyncio.gather(quick.kill(), slow.kill())
         assert "held_out" not in str(records(world.archive))

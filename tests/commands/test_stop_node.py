@@ -137,7 +137,7 @@ def test_the_evaluations_of_a_node_that_is_left_out_do_not_count_for_the_run():
     async def evaluating(node, steps):
         await node.join()
         await node.train(steps)
-        node.learner.note({"held_out_loss": steps})
+        node.learner.snapshots.note({"held_out_loss": steps})
         await node.train(300 - steps)
         await node.close()
 

@@ -148,7 +148,8 @@ def test_a_fork_has_finished_the_units_of_its_state(tmp_path):
         for unit in units:
             node.train(10)  # two rounds
             until(lambda n=unit: len(list(tmp_path.glob("old/queue/done/*"))) == n)
-    assert main(["fork", old, new, "--round", "7"]) == main(["fork", new, third]) == 0
+    # Round 5 counts the steps of the third unit, and round 7 those of the last.
+    assert main(["fork", old, new, "--round", "6"]) == main(["fork", new, third]) == 0
     assert rest(new, 4) == rest(third, 4) == [3]
 
 

@@ -695,8 +695,9 @@ def test_the_interpreter_exits_without_close(tmp_path: Path) -> None:
     errors = {how: (tmp_path / f"{how}.err").read_text() for how in hows}
     assert said == {how: "" if how == "raises" else "body ends True\n" for how in hows}
     for how in ("ends", "raises", "waits"):
-        warned = [line for line in errors[how].splitlines() if not line.startswith("gradientmail:")]
-        assert warned == [str(events.NeverClosed(learner="a"))]
+        lines = errors[how].splitlines()
+        assert all(line.startswith("gradientmail: ") for line in lines)
+        assert lines.count(f"gradientmail: {events.NeverClosed(learner='a')}") == 1
     assert "Traceback" not in errors["hangs"]
     assert "Exception" not in errors["hangs"]
     for how in ("ends", "raises", "waits"):

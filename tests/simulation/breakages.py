@@ -43,6 +43,7 @@ from gradientmail.syncer.watch import roster
 from gradientmail.syncer.watch.roster import Roster
 from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike, ending_plan
 from gradientmail.testing.simulated import Connection
+from gradientmail.timing.controller import capacity_of
 from gradientmail.verification.reading import memory
 
 type Patch = Callable[[pytest.MonkeyPatch], None]
@@ -134,6 +135,10 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     _accepts("zero_steps")(monkeypatch)
     original = Run.weight
     monkeypatch.setattr(Run, "weight", lambda *counts: original(*counts) or 1.0)
+    monkeypatch.setattr(
+        "gradientmail.timing.controller.capacity_of",
+        lambda record: capacity_of(replace(record, steps=record.steps or 1)),
+    )
 
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -451,7 +456,7 @@ RACE = plan(
 STRUCK = plan(
     FAST,
     3,
-    strikes=tuple(Strike(0, call, "pause after") for call in range(40, 400, 23)),
+    strikes=tuple(Strike(0, call, "pause after") for call in range(40, 400, 17)),
     seconds=120.0,
 )
 TURNS = plan(FAST, 2, *(at(10.0 + 35 * n, "pause", n % 2, 25.0) for n in range(5)), seconds=180.0)

@@ -24,7 +24,7 @@ from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import VirtualClock, run_virtual
 from gradientmail.testing.world import SimulatedNode, Training
-from gradientmail.timing.period import Capacity, Traffic, choose
+from gradientmail.timing.period import MOST_OVERHEAD, Capacity, Traffic, choose
 from gradientmail.verification import verify
 
 OPEN = DiLoCo.auto(delta_dtype="F4", full_every=16, fragments=4)
@@ -117,7 +117,7 @@ def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll
 
     async def train(node):
         while True:
-            node.learner.note({"loss": 3.0})
+            node.learner.snapshots.note({"loss": 3.0})
             await node.train(1)
             assert len(node.learner.snapshots.in_flight()) <= options.in_flight
 
@@ -190,7 +190,7 @@ def test_a_run_that_is_known_to_be_short_spends_more_on_copies():
         return fleet.run(500)[-1].period.even
 
     assert seconds(None) == pytest.approx((2 * 4 * 10.5 * 1500 / 24) ** 0.5, rel=0.12)
-    assert seconds(250) == pytest.approx((2 * 4 * 11.3 * 250 / 24) ** 0.5, rel=0.12)
+    assert seconds(250) == pytest.approx(4 / MOST_OVERHEAD)  # the objective alone gives 31 s
 
 
 def test_a_slow_link_gets_the_period_that_doctor_predicts():
@@ -268,8 +268,9 @@ def test_the_period_weighs_copies_against_the_gain_of_more_periods():
     slow_down_copies(fleet, 2)
     last = fleet.run(300)[-1]
     assert period_limit(last) == "n0's overhead"
-    # A step takes 1.25 s with its share of the copies.
-    assert last.period.even == pytest.approx((2 * 4 * 2 * 1.25 * 1500 / 24) ** 0.5, rel=0.1)
+    # Copies of 8 s would be a twelfth of 96 s, but that would cost over half of the gain.
+    step = 1 + 8 / 64
+    assert last.period.even == pytest.approx(step * 1500 / 24, rel=0.1)
 
 
 @pytest.mark.parametrize(
@@ -403,8 +404,11 @@ def test_a_slow_merger_gives_the_role_up_for_good():
 @pytest.mark.full_size
 def test_a_merger_on_a_busy_machine_keeps_the_role_beside_quick_steps():
     fleet = Fleet(link(), steps=[0.01], options=replace(THIN, adaptive=False, overlap_steps=0))
-    found = fleet.run(40, fleet.merger(link(latency=0.1), after=1))
-    assert {record.merger for record in found[-10:]} == {"merge--1"}
+    found = fleet.run(60, fleet.merger(link(latency=0.1), after=1))
+    closers = [record.merger for record in found]
+    since_first = closers[closers.index("merge--1") :]
+    assert len(since_first) >= 10
+    assert set(since_first) == {"merge--1"}
 
 
 @pytest.mark.full_size

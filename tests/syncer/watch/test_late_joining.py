@@ -90,4 +90,4 @@ def test_rounds_during_the_first_download_are_neither_missed_nor_timed(trains, m
 
     opened, warnings, seconds = run_virtual(main, limit_seconds=1000)
     assert [w.rounds[-1] + 1 - w.missed for w in warnings[:1]] == ([] if trains else [opened])
-    assert seconds == pytest.approx(6, rel=0.15)
+    assert seconds == pytest.approx(6 if trains else 7.5, rel=0.15)  # a waits ever longer for b
