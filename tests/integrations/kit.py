@@ -122,3 +122,10 @@ def passes_only(ours, naive):
         return checked
 
     return decorate
+
+
+def let_cpu_ranks_resume():
+    """Teach torch.load "cpu:0", onto which transformers 4 resumes several CPU processes."""
+    torch.serialization.register_package(
+        99, lambda _: None, lambda storage, where: storage if where == "cpu:0" else None
+    )

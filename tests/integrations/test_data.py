@@ -186,7 +186,8 @@ def test_a_script_still_finds_its_stream_in_lightning_and_a_tuner_reads_it():
     trainer = L.Trainer(callbacks=callbacks, max_steps=60, **QUIET)
     trainer.fit(model := Tuned(None), DataLoader(stream := Stream(ROWS), 2))
     assert found[-1] is stream
-    assert (model.read[:2], model.read[-60:]) == (ALL[:2], ALL)
+    start = 6 if L.__version__.startswith("2.4.") else 0  # 2.4 reads on after its tuner
+    assert (model.read[:2], model.read[-60:]) == (ALL[:2], ALL[start:] + ALL[:start])
     assert "process_dataloader" not in vars(trainer.strategy)
 
 

@@ -193,6 +193,7 @@ def test_a_node_that_finds_another_nodes_checkpoint_in_the_folder_takes_its_own(
 
 
 def resuming_ranks(folder):
+    kit.let_cpu_ranks_resume()
     [[evaluations]] = [test_plain_script.late_ranks(folder, [(transformers, "trainer", {})])]
     return evaluations
 

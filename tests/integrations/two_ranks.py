@@ -127,10 +127,7 @@ def with_snippet(heading):
 
 if __name__ == "__main__":
     gc.freeze()
-    # transformers 4 resumes several CPU processes onto "cpu:0", which torch.load does not know.
-    torch.serialization.register_package(
-        99, lambda _: None, lambda storage, where: storage if where == "cpu:0" else None
-    )
+    kit.let_cpu_ranks_resume()
     dist.init_process_group("gloo")
     for name, train in {
         "transformers": with_transformers,
