@@ -87,13 +87,13 @@ part_deepspeed() {
 part_oldest_torch() {
     use_versions -r .ci/oldest-torch.txt
     pytest -n 0 tests/backend tests/commands/test_doctor_device.py \
-        -k "not mlx and not TestNumpyBackend"
+        --ignore tests/backend/numpy/test_kernels.py -k "not mlx and not TestNumpyBackend"
 }
 
 part_oldest_extras() {
     use_versions -r .ci/oldest-extras.txt
     pytest -n 0 tests/algorithm/test_recorded_runs.py tests/exchange/test_compression.py \
-        tests/backend/test_mlx_sessions.py tests/backend/numpy/test_sessions.py \
+        tests/backend/test_mlx_sessions.py tests/backend/numpy/test_{sessions,kernels}.py \
         tests/session/test_agreement.py tests/mailbox/s3/test_training.py -m "not soak"
 }
 

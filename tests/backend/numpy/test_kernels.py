@@ -142,7 +142,7 @@ from gradientmail.backend import compiler
 compiler.KERNELS = "slow_kernels"
 sys.loading = threading.Event()
 assert compiler.COMPILER.kernels_for(compiler.ENOUGH) is None
-sys.loading.wait()
+assert sys.loading.wait(60)
 if sys.argv[1] == "fork":
     if not os.fork():
         print("forked", flush=True)
