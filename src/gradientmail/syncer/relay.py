@@ -71,7 +71,7 @@ class Relay:
 
         A commit that waits in the handoff counts as seen, because one step may both apply it and
         publish the next round. By then, the learner must know how many others have published,
-        unless rounds go out in bursts anyway.
+        unless rounds go out in bursts anyway, or that step comes sooner than a poll.
         """
         plan = self._handoff.plan
         after_arrivals = self._snapshot_buffers.next_round()
@@ -79,7 +79,8 @@ class Relay:
             return plan
         latest = self._context.watch.progress.latest
         has_bursts = latest is not None and latest.period is not None and latest.period.bursts
-        due_seconds = plan.step_seconds if has_bursts else math.inf
+        is_quick = plan.step_seconds <= self._context.watch.poll
+        due_seconds = plan.step_seconds if has_bursts or is_quick else math.inf
         return PublishPlan(after_arrivals, due_seconds, plan.step_seconds)
 
     def _update_handoff(self, round_number: int | None) -> None:

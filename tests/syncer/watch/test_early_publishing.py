@@ -94,3 +94,27 @@ def test_a_slow_learner_publishes_an_awaited_round_as_soon_as_it_is_next(
             await node.kill()
 
     run_virtual(main, limit_seconds=1000)
+
+
+def test_quick_steps_are_not_hurried_for_less_than_a_poll() -> None:
+    """On a busy machine, b's thread gets to each commit a moment after a has published again."""
+
+    async def train(node, delay: float) -> None:
+        for number in range(6):
+            await node.train(5)
+            while node.node.watch.next_round <= number:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            await asyncio.sleep(delay)
+
+    async def main() -> None:
+        nodes = [world.node(name, change=drift(0), step_seconds=1e-3, poll=0.5) for name in "ab"]
+        for node in nodes:
+            await node.join()
+        await asyncio.gather(train(nodes[0], 0.0), train(nodes[1], 0.2))
+        for node in nodes:
+            await node.kill()
+
+    world = World(DiLoCo(5, 1, in_flight=1, overlap_steps=1, quorum_size=2))
+    run_virtual(main, limit_seconds=100)
+    snapshots = [world.archive.ever[f"snapshots/{number:010}/b.json"][0] for number in range(6)]
+    assert [json.loads(snapshot)["local_step"] for snapshot in snapshots] == [5, 10, 15, 20, 25, 30]
