@@ -1,15 +1,15 @@
 """Train a small byte-level language model with several processes that share nothing but a folder.
 
-    uv run examples/byte_lm.py                      four learners and, for comparison, one alone
+    uv run examples/byte_lm.py                      four nodes and, for comparison, one alone
     uv run examples/byte_lm.py --mailbox runs/x     the same in that folder, or joins the run in it
 
-The text is the source of the Python standard library, which every machine has. Each learner draws
-its own batches from it. The learners never connect to each other: they exchange only the changes
+The text is the source of the Python standard library, which every machine has. Each node draws
+its own batches from it. The nodes never connect to each other: they exchange only the changes
 of their parameters, through the mailbox. At the end, the script prints the held-out loss of their
 shared model, and that of a process that took as many steps alone.
 
-While it runs, start it with the same --mailbox in a second terminal. The new learners join, and
-the run ends sooner. Or kill a learner, and the others go on. The number at the end of a learner's
+While it runs, start it with the same --mailbox in a second terminal. The new nodes join, and
+the run ends sooner. Or kill a node, and the others go on. The number at the end of a node's
 name is its process id. Ctrl-C ends everything, and so does ``gradientmail stop``.
 """
 
@@ -125,7 +125,7 @@ def held_out_loss(model: ByteModel) -> float:
 def train(
     model: ByteModel, steps: int, progress: Progress, pipe: Connection, session: gm.Session | None
 ) -> None:
-    """The training loop. The learners follow the run; the baseline has no session."""
+    """The training loop. The nodes follow the run; the baseline has no session."""
     text = source_text(0, parts=1)
     generator = torch.Generator()
     generator.manual_seed(session.seed if session else 0)
@@ -155,7 +155,7 @@ def train(
 
 
 def learn_together(options: Options, pipe: Connection) -> None:
-    """The main function of a learner's process: join the run and train."""
+    """The main function of a node's process: join the run and train."""
     model = options.new_model()
     progress = Progress()
 
@@ -188,9 +188,7 @@ def report(options: Options, learners: list[Row[Options]], alone: list[Row[Optio
     together = held_out_loss(model)
     steps = [row.progress.made for row in learners]
     print(f"\nBits per byte of held-out text, lower is better, after {last + 1} rounds:")
-    print(
-        f"  together  {together:.3f}  learners here: {len(steps)}, {max(steps)} steps each at most,"
-    )
+    print(f"  together  {together:.3f}  nodes here: {len(steps)}, {max(steps)} steps each at most,")
     print(f"                   {sum(steps) * BATCH * CONTEXT:,} bytes read")
     for row in alone:
         loss_alone = row.progress.held_out
@@ -204,7 +202,7 @@ def report(options: Options, learners: list[Row[Options]], alone: list[Row[Optio
 
 
 def was_stopped(learners: list[Row[Options]]) -> bool:
-    """Whether the learners have ended before the run's end, as ``gradientmail stop`` makes them."""
+    """Whether the nodes have ended before the run's end, as ``gradientmail stop`` makes them."""
     return not any(row.running or row.progress.step == row.steps for row in learners)
 
 
@@ -250,7 +248,7 @@ def main() -> int:
             stop(alone)
             alone = []
         if not any(row.state == "done" for row in learners):
-            raise SystemExit("\nNo learner finished.")
+            raise SystemExit("\nNo node finished.")
         report(options, learners, alone)
     except KeyboardInterrupt:
         stop(rows)

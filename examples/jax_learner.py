@@ -1,4 +1,4 @@
-"""A learner in JAX with optax. It can share a run with its twin, ``torch_learner.py``.
+"""A node in JAX with optax. It can share a run with its twin, ``torch_learner.py``.
 
     uv run --group frameworks examples/jax_learner.py runs/twins --learners 2     in one terminal
     uv run examples/torch_learner.py runs/twins --learners 2                      in another

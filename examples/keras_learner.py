@@ -1,8 +1,8 @@
-"""A learner in Keras. Start it in several terminals, each with any of Keras's backends.
+"""A node in Keras. Start it in several terminals, each with any of Keras's backends.
 
     KERAS_BACKEND=jax uv run --group frameworks examples/keras_learner.py runs/keras
 
-A small network predicts the next byte of Python source. All learners end when the run has its
+A small network predicts the next byte of Python source. All nodes end when the run has its
 samples.
 """
 
@@ -22,7 +22,7 @@ def main() -> None:
     """Train in the run, and evaluate its last commit."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", help="the folder of an existing or a new run")
-    parser.add_argument("--samples", type=int, default=2_000_000, help="of all learners together")
+    parser.add_argument("--samples", type=int, default=2_000_000, help="of all nodes together")
     options = parser.parse_args()
 
     text = read_text()

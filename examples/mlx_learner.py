@@ -1,4 +1,4 @@
-"""A learner in MLX. ``torch_learner.py`` beside this file is its twin, and both join one run.
+"""A node in MLX. ``torch_learner.py`` beside this file is its twin, and both join one run.
 
     uv run examples/torch_learner.py runs/twins --learners 2     in one terminal
     uv run examples/mlx_learner.py runs/twins --learners 2       in another

@@ -8,7 +8,7 @@ kind: Job
 metadata:
   name: gradientmail
 spec:
-  completionMode: Indexed # a replacement gets the same index, and so the same learner id
+  completionMode: Indexed # a replacement gets the same index, and so the same name
   completions: 4
   parallelism: 4
   backoffLimit: 6

@@ -1,4 +1,4 @@
-"""What the learners in PyTorch, JAX and MLX share: the text, the options and the output."""
+"""What the nodes in PyTorch, JAX and MLX share: the text, the options and the output."""
 
 import argparse
 import sys
@@ -20,7 +20,7 @@ type Batch = list[list[int]]
 
 
 class Text:
-    """The windows of text that a learner reads."""
+    """The windows of text that a node reads."""
 
     def __init__(self) -> None:
         """Hold out the last tenth."""
@@ -39,7 +39,7 @@ class Text:
 
 
 def begin_together(session: gm.Session, options: argparse.Namespace, framework: str) -> None:
-    """Wait until ``--learners`` learners have joined."""
+    """Wait until ``--learners`` nodes have joined."""
     if options.learners > 1:
         print(f"{session.learner_id} waits until {options.learners} are there", flush=True)
     barrier = Barrier(mailbox=options.folder, learner_id=session.learner_id)
@@ -64,7 +64,7 @@ def main(train: Callable[[argparse.Namespace], None], about: str) -> None:
     add = parser.add_argument
     add("folder", help="the folder of an existing or a new run")
     add("--rounds", type=int, default=300, help="train until the run has this many rounds")
-    add("--learners", type=int, default=1, help="begin when this many learners have joined")
+    add("--learners", type=int, default=1, help="begin when this many nodes have joined")
     try:
         train(parser.parse_args())
     except KeyboardInterrupt:

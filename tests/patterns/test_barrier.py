@@ -68,7 +68,7 @@ def test_a_second_arrival_counts_once_and_a_late_node_passes_at_once() -> None:
     box = gm.MemoryMailbox()
     assert barrier(box, "a").wait("x", parties=1) == {"a"}
     for _ in range(2):  # the second as after a restart: another object of the same id
-        with pytest.raises(TimeoutError, match=r"'x': 1 of 2 learners had arrived \(a\)"):
+        with pytest.raises(TimeoutError, match=r"'x': 1 of 2 nodes had arrived \(a\)"):
             barrier(box, "a").wait("x", parties=2, timeout=0.03)
     assert barrier(box, "b").wait("x", parties=2, timeout=0) == {"a", "b"}
     assert barrier(box, "late").wait("x", parties=2, timeout=0) == {"a", "b", "late"}
@@ -90,7 +90,7 @@ def test_foreign_keys_are_not_counted_as_arrivals() -> None:
     for junk in ("NOT-AN-ID", ".DS_Store", "b/c", "notes.txt"):
         asyncio.run(box.put_if_absent(f"barriers/x/{junk}", b""))
     asyncio.run(box.put_if_absent("barriers/xx/b", b""))
-    with pytest.raises(TimeoutError, match=r"1 of 2 learners had arrived \(a\)"):
+    with pytest.raises(TimeoutError, match=r"1 of 2 nodes had arrived \(a\)"):
         barrier(box, "a").wait("x", parties=2, timeout=0.01)
 
 
@@ -192,7 +192,7 @@ def test_a_store_that_does_not_answer_does_not_outlast_the_timeout() -> None:
         async def around(self, call: Call, act: Callable[[], Awaitable[Any]]) -> Any:
             await asyncio.Event().wait()
 
-    with pytest.raises(TimeoutError, match="0 of 1 learners"):
+    with pytest.raises(TimeoutError, match="0 of 1 nodes"):
         barrier(Hangs(gm.MemoryMailbox()), "a").wait("x", parties=1, timeout=0.05)
 
 
@@ -341,7 +341,7 @@ def test_a_mount_that_hangs_at_the_first_look_does_not_outlast_the_timeout(tmp_p
     answers = threading.Event()
     monkeypatch.setattr(gm.FilesystemMailbox, "was_deleted", lambda _: not answers.wait(30))
     try:
-        with pytest.raises(TimeoutError, match="0 of 1 learners"):
+        with pytest.raises(TimeoutError, match="0 of 1 nodes"):
             waiting.wait("x", parties=1, timeout=0.05)
     finally:
         answers.set()
@@ -353,7 +353,7 @@ def test_a_long_wait_is_logged_with_the_nodes_that_have_arrived(tmp_path, monkey
     box = gm.FilesystemMailbox(tmp_path)
     waiting = started(lambda: barrier(box, "a").wait("start", parties=2, timeout=100))
     try:
-        until(lambda: "; 1 of 2 learners have arrived (a)." in caplog.text)
+        until(lambda: "; 1 of 2 nodes have arrived (a)." in caplog.text)
     finally:
         barrier(box, "b").wait("start", parties=2)
     assert waiting.result() == {"a", "b"}

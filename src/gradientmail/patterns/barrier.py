@@ -30,7 +30,7 @@ GRACE_SECONDS = 1.0
 """After the timeout, ``wait`` allows this many more seconds for a pending store call to finish."""
 WARN_SECONDS = 30.0
 WAITING = (
-    "barrier %r%s has waited %g s; %d of %d learners have arrived (%s). Each needs the same "
+    "barrier %r%s has waited %g s; %d of %d nodes have arrived (%s). Each needs the same "
     "mailbox address and an id of its own"
 )
 
@@ -193,6 +193,6 @@ def _timeout_message(meeting: Meeting, seconds: float, store: Store) -> str:
         doubt = f"More may have arrived: the store has not answered the last listing{failure}"
         details = f"{doubt}. {details}"
     return (
-        f"barrier {meeting.name!r}: {len(meeting.arrived)} of {meeting.parties} learners had "
+        f"barrier {meeting.name!r}: {len(meeting.arrived)} of {meeting.parties} nodes had "
         f"arrived{who} after {seconds:g} s. {details}"
     )

@@ -69,7 +69,7 @@ class Merger:
                 return
             await self._clock.sleep(self._settings.poll_interval)
         raise self._handoff.failure or GradientMailError(
-            "this node does not get its rounds closed, so it leaves them to the learners. Mend "
+            "this node does not get its rounds closed, so it leaves them to the others. Mend "
             "the errors above, or start it on a quicker machine or link"
         )
 

@@ -196,7 +196,7 @@ class NodePresence:
             return True
         self._announce(LeaseLost(learner=learner))
         error = LearnerReplaced(
-            f"a newer session has joined this run with the learner id {learner!r}, so this one "
+            f"a newer session has joined this run with the name {learner!r}, so this one "
             "publishes nothing more. Stop it, or give every session a learner_id of its own (the "
             "sessions of one process share the default)"
         )

@@ -316,5 +316,5 @@ def test_a_merger_that_closes_no_round_gives_up(speed, gives_up):
         await merger(world, 225, link(speed))
         await training
 
-    with pytest.raises(GradientMailError, match="to the learners") if gives_up else nullcontext():
+    with pytest.raises(GradientMailError, match="to the others") if gives_up else nullcontext():
         run_virtual(main)
