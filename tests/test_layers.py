@@ -155,7 +155,7 @@ def test_the_interpreter_is_left_alone() -> None:
     frames = ("_getframe", "_current_frames", "currentframe", "tb_frame", "f_locals")
     found = in_all_files(attributes(*hooks, *frames))
     found += in_all_files(lambda path: {"dis"}.intersection(imported_names(nodes_of(path))))
-    allowed = ("testing/", "integrations/callers.py", "launch/startup/")
+    allowed = ("testing/", "integrations/common/callers.py", "launch/startup/")
     assert [use for use in found if not use.startswith(allowed)] == []
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from gradientmail.integrations.counting import Count, tokens_or_samples_in
+from gradientmail.integrations.common.counting import Count, tokens_or_samples_in
 
 IDS = torch.ones(3, 4, dtype=torch.long)
 

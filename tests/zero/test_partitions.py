@@ -11,7 +11,7 @@ from torch import nn
 
 import gradientmail as gm
 from gradientmail.events import UntrainedPartsDiffer
-from gradientmail.integrations.weights import WeightSample
+from gradientmail.integrations.common.weights import WeightSample
 
 FRUGAL = {"stage3_max_reuse_distance": 0, "stage3_prefetch_bucket_size": 1}
 """Like a large model, a tiny one then frees each tensor after its use, and fetches the next."""

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from gradientmail.errors import MissingExtra
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
-from gradientmail.integrations.watching import pass_evaluation, show_progress
+from gradientmail.integrations.common.watching import pass_evaluation, show_progress
 
 try:
     import keras
@@ -29,7 +29,7 @@ except ModuleNotFoundError as error:
 
 from gradientmail.backend.keras import refuse_replicas
 from gradientmail.events.reporting import logger
-from gradientmail.integrations import length
+from gradientmail.integrations.common import length
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.checks import count_of
 from gradientmail.session.session import Session, member_of

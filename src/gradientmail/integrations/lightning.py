@@ -7,7 +7,7 @@ try:
 except ModuleNotFoundError as error:
     raise MissingExtra("lightning", "lightning") from error
 
-from gradientmail.integrations.lightning_hooks import LightningHooks
+from gradientmail.integrations.lightning_trainer.hooks import LightningHooks
 
 __all__ = ["GradientMailCallback"]
 

@@ -2,7 +2,7 @@
 
 import math
 
-from gradientmail.integrations.length import TrainerSession
+from gradientmail.integrations.common.length import TrainerSession
 
 DIGITS = 6
 """Positions are rounded to so many digits, so that a float's error cannot delay a step."""

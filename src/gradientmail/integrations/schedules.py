@@ -7,7 +7,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
-from gradientmail.integrations.length import has_end
+from gradientmail.integrations.common.length import has_end
 from gradientmail.integrations.position import DIGITS, RunPosition
 from gradientmail.session.session import Session
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from gradientmail.integrations.lightning_hooks import uses_deepspeed
+from gradientmail.integrations.lightning_trainer.hooks import uses_deepspeed
 from gradientmail.launch import trainings
 from gradientmail.launch.deepspeed import adapt_config
 

@@ -18,9 +18,9 @@ from gradientmail.data.contents import digest
 from gradientmail.data.generators import RandomScope, global_generators
 from gradientmail.data.probing import spread
 from gradientmail.events.reporting import STORY, logger
-from gradientmail.integrations.length import Steps, TotalSamples, TrainerSession, with_total
+from gradientmail.integrations.common.length import Steps, TotalSamples, TrainerSession, with_total
+from gradientmail.integrations.common.watching import pass_evaluation
 from gradientmail.integrations.position import DIGITS, RunPosition
-from gradientmail.integrations.watching import pass_evaluation
 from gradientmail.launch import trainings
 
 FACTOR = "gradientmail_rate_factor"

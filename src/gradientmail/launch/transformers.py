@@ -3,7 +3,11 @@
 from functools import cache, wraps
 from typing import Any
 
-from gradientmail.integrations.transformers import GradientMailCallback, Trainer, offer_checkpoints
+from gradientmail.integrations.transformers.callback import (
+    GradientMailCallback,
+    Trainer,
+    offer_checkpoints,
+)
 from gradientmail.launch import trainings
 from gradientmail.launch.deepspeed import adapt_config
 

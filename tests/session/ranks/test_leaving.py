@@ -26,7 +26,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.integrations.membership import Membership, Plan
+from gradientmail.integrations.common.membership import Membership, Plan
 from gradientmail.session.ranks import link, rendezvous
 
 

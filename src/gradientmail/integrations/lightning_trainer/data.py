@@ -10,7 +10,7 @@ from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.parts import length_of
 from gradientmail.data.samplers import has_state, indexed_loader
 from gradientmail.data.streams import StreamFeed
-from gradientmail.integrations import lightning_internals as internals
+from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.session.reading import open_feed
 from gradientmail.session.session import Session, member_of
 

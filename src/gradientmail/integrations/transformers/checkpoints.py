@@ -21,9 +21,9 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from gradientmail.data.contents import digest
 from gradientmail.events.reporting import logger
-from gradientmail.integrations.membership import Membership
-from gradientmail.integrations.node_folders import NodeFolders, inner_name
-from gradientmail.integrations.origin import Origin, optimizer_digest, state_digest
+from gradientmail.integrations.common.membership import Membership
+from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
+from gradientmail.integrations.common.origin import Origin, optimizer_digest, state_digest
 
 STATE_FILE = "gradientmail.pt"
 """The file in a checkpoint's folder that holds the session's state."""

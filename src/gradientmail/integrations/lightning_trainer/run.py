@@ -9,9 +9,9 @@ from numbers import Integral
 from typing import Any
 
 from gradientmail.events.reporting import logger
-from gradientmail.integrations import lightning_internals as internals
-from gradientmail.integrations.length import has_end
-from gradientmail.integrations.membership import Plan
+from gradientmail.integrations.common.length import has_end
+from gradientmail.integrations.common.membership import Plan
+from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.position import RunPosition
 from gradientmail.integrations.schedules import RunSchedule, can_follow
 from gradientmail.session.session import Session

@@ -18,7 +18,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import Unit
 from gradientmail.exchange.scale import propose_scale, read_scale
-from gradientmail.integrations.jobs import enter_job, is_known_job
+from gradientmail.integrations.common.jobs import enter_job, is_known_job
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.run import lengthening, other_job

@@ -5,7 +5,7 @@ import sys
 from contextlib import ExitStack
 from typing import Any
 
-from gradientmail.integrations import lightning_internals as internals
+from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.position import RunPosition
 
 

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gradientmail.integrations.membership import Membership
+from gradientmail.integrations.common.membership import Membership
 
 CLAIM = "_gradientmail-"
 """A claim's name is this, and the run's id."""

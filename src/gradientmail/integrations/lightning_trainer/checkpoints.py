@@ -11,11 +11,11 @@ from typing import Any
 import torch
 
 from gradientmail.events.reporting import logger
-from gradientmail.integrations import lightning_internals as internals
-from gradientmail.integrations.length import has_end
-from gradientmail.integrations.membership import Membership, Plan
-from gradientmail.integrations.node_folders import NodeFolders, inner_name
-from gradientmail.integrations.origin import Origin, optimizer_digest, state_digest
+from gradientmail.integrations.common.length import has_end
+from gradientmail.integrations.common.membership import Membership, Plan
+from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
+from gradientmail.integrations.common.origin import Origin, optimizer_digest, state_digest
+from gradientmail.integrations.lightning_trainer import internals
 
 ORIGIN = "gradientmail"
 """The entry of a checkpoint that holds its ``Origin``."""

@@ -12,19 +12,19 @@ from torch import Tensor
 
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.data.loaders import checked_deal
-from gradientmail.integrations import lightning_internals as internals
-from gradientmail.integrations import lightning_run
-from gradientmail.integrations.counting import Count
-from gradientmail.integrations.length import TotalSamples
-from gradientmail.integrations.lightning_checkpoints import Checkpoints
-from gradientmail.integrations.lightning_data import (
+from gradientmail.integrations.common.counting import Count
+from gradientmail.integrations.common.length import TotalSamples
+from gradientmail.integrations.common.membership import Membership
+from gradientmail.integrations.lightning_trainer import internals
+from gradientmail.integrations.lightning_trainer import run as lightning_run
+from gradientmail.integrations.lightning_trainer.checkpoints import Checkpoints
+from gradientmail.integrations.lightning_trainer.data import (
     Loaders,
     Stream,
     WrappingStreams,
     release_streams,
 )
-from gradientmail.integrations.lightning_epochs import LightningEpochs
-from gradientmail.integrations.membership import Membership
+from gradientmail.integrations.lightning_trainer.epochs import LightningEpochs
 from gradientmail.integrations.schedules import RunSchedule, rate_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session

@@ -15,42 +15,31 @@ from functools import cache, partial, update_wrapper, wraps
 from pathlib import Path
 from typing import Any
 
-from gradientmail.errors import MissingExtra
-
-try:
-    import accelerate.utils  # noqa: F401 - the checkpoints need it
-    import torch
-    from transformers import (
-        EarlyStoppingCallback,
-        PrinterCallback,
-        ProgressCallback,
-        Trainer,
-        TrainerCallback,
-    )
-except ModuleNotFoundError as error:
-    # A dependency of these may have another name in the package index than its module has.
-    _module = (error.name or "").partition(".")[0]
-    _package = _module if _module in ("torch", "accelerate") else "transformers"
-    raise MissingExtra("transformers", _package) from error
+import torch
+from transformers import (
+    EarlyStoppingCallback,
+    PrinterCallback,
+    ProgressCallback,
+    Trainer,
+    TrainerCallback,
+)
 
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.loaders import checked_deal
 from gradientmail.data.streams import StreamFeed
 from gradientmail.events.metrics import PREFIX
-from gradientmail.integrations.callers import calling_trainer
-from gradientmail.integrations.counting import Count
-from gradientmail.integrations.length import TotalSamples, has_end
-from gradientmail.integrations.membership import Membership, Plan, tell_of_rest
+from gradientmail.integrations.common.callers import calling_trainer
+from gradientmail.integrations.common.counting import Count
+from gradientmail.integrations.common.length import TotalSamples, has_end
+from gradientmail.integrations.common.membership import Membership, Plan, tell_of_rest
 from gradientmail.integrations.schedules import RunSchedule, can_follow, rate_of
-from gradientmail.integrations.transformers_checkpoints import Checkpoints, Saved
-from gradientmail.integrations.transformers_epochs import TransformersEpochs
-from gradientmail.integrations.transformers_fractions import TransformersFractions
+from gradientmail.integrations.transformers.checkpoints import Checkpoints, Saved
+from gradientmail.integrations.transformers.epochs import TransformersEpochs
+from gradientmail.integrations.transformers.fractions import TransformersFractions
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.reading import open_feed
 from gradientmail.session.session import Session, member_of
-
-__all__ = ["GradientMailCallback"]
 
 PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))
 """The run's metrics in the trainer's log line. Its loggers get all."""

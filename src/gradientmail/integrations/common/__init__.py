@@ -1,0 +1,1 @@
+"""What the callbacks of all trainers share. No module here imports a trainer."""

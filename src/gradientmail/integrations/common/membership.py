@@ -1,0 +1,461 @@
+"""A trainer's part in a run, whatever the framework: joining, counting, state, metrics, leaving."""
+
+import inspect
+import signal
+import threading
+import weakref
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from multiprocessing import parent_process
+from multiprocessing.util import Finalize
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from gradientmail.data.feed import Feed
+from gradientmail.events import Event, RunUnfinished, log_events
+from gradientmail.events.metrics import ROUND, metrics_of
+from gradientmail.events.reporting import Announcer, checked, logger
+from gradientmail.integrations.common.advice import Advice
+from gradientmail.integrations.common.callers import is_handling_signal
+from gradientmail.integrations.common.counting import Count, counter_for
+from gradientmail.integrations.common.length import (
+    Steps,
+    TotalSamples,
+    TrainerSession,
+    warn_if_short,
+    with_total,
+)
+from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.run_ids import run_id_in
+from gradientmail.integrations.common.watching import pass_evaluation, show_progress
+from gradientmail.integrations.common.weights import WeightSample
+from gradientmail.integrations.position import RunPosition
+from gradientmail.integrations.rates import scale_rates
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.runtime import stop_signals, workers
+from gradientmail.session.session import Session, member_of
+from gradientmail.syncer.last_round import EarlyStop
+
+STRIPPED = (
+    "this callback was sent to a process during a training, so it lacks its options: make a new "
+    "GradientMailCallback"
+)
+
+_joined = threading.local()
+"""``last`` is a weak reference to the ``Membership`` that has joined last on this thread."""
+
+
+class Plan(NamedTuple):
+    """What a trainer would do alone."""
+
+    steps: float
+    """The optimizer's steps; −1 or infinity if they are unknown."""
+    batch_size: int
+    """The examples in a batch of one rank."""
+    accumulation: int
+    done: int = 0
+    """The steps in the checkpoint that it resumes from."""
+
+
+class Membership:
+    """Opens a session when training starts, and closes it when training ends.
+
+    Each training gets a new session. Every rank of the trainer makes the same calls.
+    """
+
+    _is_stripped = False
+    shows_progress = False
+    """Whether to print the run's progress now and then."""
+    _evaluated: TrainerSession | None = None
+    """The session that gets the trainer's evaluations. The last one comes after its ``close``."""
+    _unit = ""
+    """How this node counts its batches: the ``count`` of its session."""
+    _advice: Advice | None = None
+    _plan = Plan(steps=-1, batch_size=1, accumulation=1)
+    _step_samples = 0
+    """About the samples of all ranks in the last step; 0 before the first."""
+    position: RunPosition | None = None
+    """Where the run is; None if it has no length."""
+    _own_steps = 0
+    _own_samples = 0
+    """The samples of this rank since it joined."""
+    _gathered_at: float | None = None
+    """The session's progress when the ranks last added up their samples."""
+    _model: nn.Module | None = None
+    _commit: WeightSample | None = None
+    """A sample of the weights that ``close`` has left in the model."""
+    _closed_at: int | None = None
+    """The round of that commit."""
+    _is_stopped_early = False
+    _has_told_of_rest = False
+    """Whether the closing session has said that the run is unfinished."""
+
+    def __init__(
+        self,
+        mailbox: Mailbox | str | Path,
+        count: Count,
+        total_samples: TotalSamples,
+        options: Mapping[str, Any],
+    ) -> None:
+        """``options`` are passed to ``Session``. An unknown name raises ``TypeError`` at once."""
+        known = inspect.signature(Session).parameters.keys() - {"model", "mailbox"}
+        if unknown := sorted(options.keys() - known):
+            raise TypeError(
+                f"GradientMailCallback has no option {unknown[0]!r}. It takes those of Session "
+                f"({', '.join(sorted(known))}); the run's go into algorithm=gm.DiLoCo.auto(...)"
+            )
+        self._mailbox = mailbox
+        self.place = mailbox, options.get("learner_id")
+        """The run and the id under which this trainer joins."""
+        self._count = count
+        self._counter = counter_for(count)
+        self._is_planned = total_samples == "trainer"
+        if self._is_planned and callable(count):
+            raise ValueError(
+                'total_samples="trainer" counts a step by the trainer\'s batch size: leave out '
+                "count=, or give total_samples as a number in its unit"
+            )
+        callbacks = checked(options.get("callbacks", (log_events,)))
+        self._options = with_total({**options, "callbacks": callbacks}, total_samples)
+        self._samples: int | Tensor = 0
+        self._metrics: dict[str, float] = {}
+        self._ranks = 1
+        self._readers = 1
+        """The number of ranks that get different batches."""
+        self._is_reader = True
+        """Whether this rank counts its batches: of those that share them, only the first does."""
+        self.session: TrainerSession | None = None
+        """The open session; None before and after the training."""
+        self.stop_signal: int | None = None
+        """The signal of ``stop_on`` that ends this training or ended the last, on all ranks."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a copy, which has not joined."""
+        idle = dict.fromkeys(("session", "position", "_evaluated", "_advice", "_model", "_commit"))
+        return vars(self) | idle | {"_samples": 0, "_metrics": self._metrics.copy()}
+
+    @classmethod
+    def stripped(cls) -> Self:
+        """Make a membership without options, which can always be pickled but cannot join."""
+        member = cls(mailbox="", count="samples", total_samples=None, options={})
+        member._is_stripped = True
+        return member
+
+    @property
+    def name(self) -> str:
+        """The node's ``learner_id``; empty if it gets a new one at each start."""
+        return self._options.get("learner_id") or ""
+
+    def find_run(self) -> str | None:
+        """The id of the run in the mailbox, if it holds one. Only the first rank may call it."""
+        store = None if self.session is None else member_of(self.session).store
+        return run_id_in(self._mailbox if store is None else store)
+
+    def stamped(self, origin: Origin) -> Origin:
+        """``origin``, with the round that the model holds now."""
+        held = self._closed_at if self.session is None else self.session.rounds_seen
+        return replace(origin, round=held, is_commit=self._closed_at is not None)
+
+    def is_current(self, origin: Origin | None) -> bool:
+        """Whether the run has had no commit since that checkpoint of it."""
+        session = self.session
+        return session is not None and origin is not None and origin.round == session.rounds_seen
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the open session's run is finished."""
+        return self.session is not None and self.session.progress == 1
+
+    def is_result(self, origin: Origin) -> bool:
+        """Whether the run is finished, and that checkpoint of it holds its last commit."""
+        return self.is_finished and origin.is_commit and self.is_current(origin)
+
+    def shield_workers(self) -> None:
+        """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""
+        workers.shield(self, stop_signals.checked(self._options.get("stop_on", ())))
+
+    def join(
+        self,
+        model: nn.Module,
+        plan: Plan,
+        *,
+        ranks: int,
+        sharing: int = 1,
+        beside: Mapping[str, object] | None = None,
+        optimizer: str = "",
+    ) -> None:
+        """Open the session. If the trainer has several ``ranks``, they are one node.
+
+        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
+        among ``beside`` give names to parameters that are trained, but are not in ``model``.
+        ``optimizer`` is as in ``TrainerSession``.
+        """
+        if self._is_stripped:
+            raise ValueError(STRIPPED)
+        rank = dist.get_rank() if ranks > 1 else 0
+        self._plan = plan
+        self._ranks = ranks
+        self._readers = ranks // sharing
+        self._is_reader = rank % sharing == 0
+        self._forget_last_training()
+        callbacks = self._options["callbacks"]
+        if rank == 0:
+            callbacks = [partial(self._pass_on, Announcer(callbacks))]
+        options = self._options | {"callbacks": (*callbacks, self._note)}
+        step_samples = plan.batch_size * plan.accumulation * self._readers
+        steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples)
+        if ranks > 1:
+            options.setdefault("group", dist.group.WORLD)
+        self._end_predecessor()
+        names = {
+            id(parameter): name
+            for prefix, module in (beside or {}).items()
+            if isinstance(module, nn.Module)
+            for name, parameter in module.named_parameters(prefix)
+        }
+        session = TrainerSession(
+            model,
+            self._mailbox,
+            options,
+            self._wanted_unit(),
+            steps,
+            names=names,
+            scales_rate=True,
+            optimizer=optimizer,
+        )
+        self.session = session
+        self._evaluated = session
+        self._model = model
+        self._unit = session.count
+        if session.progress is not None:
+            known_samples = step_samples if self._unit == "trainer" else 0
+            self.position = RunPosition(session, plan.steps, known_samples)
+        if not callable(self._count):
+            self._counter = counter_for("auto" if self._unit == "auto" else "samples")
+        workers.release(self)  # the session has taken over
+        self._advice = Advice(session) if rank == 0 else None
+        _joined.last = weakref.ref(self)
+        if parent_process() is not None and threading.current_thread() is threading.main_thread():
+            # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
+            Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
+
+    def scale_rates(self, optimizer: Any, undo: ExitStack) -> None:
+        """If the run has a ``rate_factor``, apply it to ``optimizer`` until ``undo`` closes."""
+        session = self.session
+        if session is not None and session.algorithm.rate_factor is not None:
+            scale_rates(optimizer, lambda: session.rate_factor, undo)
+
+    def _forget_last_training(self) -> None:
+        self.stop_signal = None
+        self.position = None
+        self._samples = 0
+        self._step_samples = 0
+        self._own_steps = 0
+        self._own_samples = 0
+        self._gathered_at = None
+        self._commit = None
+        self._closed_at = None
+        self._metrics.clear()
+
+    def _wanted_unit(self) -> str:
+        if callable(self._count):
+            return ""
+        return "trainer" if self._is_planned else self._count
+
+    def _end_predecessor(self) -> None:
+        """End a session that an interrupted trainer has left open in this node's place.
+
+        The new session would replace it anyway, and the old one would log that as an error.
+        """
+        last: Membership | None = getattr(_joined, "last", lambda: None)()
+        if last is not None and last.place == self.place:
+            last.abandon()
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load a saved state. If it is unusable or from another run, warn and keep the commit."""
+        try:
+            if self.session is not None:
+                self.session.load_state_dict(state)
+        except ValueError as error:
+            logger.warning(
+                "training goes on from the run's parameters, without the checkpoint's session "
+                "state (%s)",
+                error,
+            )
+
+    def state(self) -> dict[str, Any]:
+        """The state for a checkpoint. It is empty except on rank 0 of an open session.
+
+        It is also empty if several ranks save in a signal handler, as Lightning does on Slurm. The
+        signal reaches each rank at another point, so they cannot call the session together.
+        """
+        if self.session is None or (self._ranks > 1 and is_handling_signal()):
+            return {}
+        return self.session.state_dict()
+
+    def count(self, batch: object, feed: Feed | None = None) -> None:
+        """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
+        if self._unit == "trainer":  # on every rank, so that all know the node's count
+            self._samples += self._plan.batch_size
+        elif self._is_reader:
+            self._samples = self._samples + self._counter(batch)
+        if self._advice is not None:
+            self._advice.see_batch(batch, feed)
+
+    def see_rate(self, rate: float) -> None:
+        """Note the rate of a schedule that began at 0 and ignores the run."""
+        if self._advice is not None:
+            self._advice.see_rate(rate, self._plan.steps * self._step_samples)
+
+    def step(self, loss: object) -> None:
+        """End an optimizer step over the batches counted since the last one."""
+        counted = self._samples
+        self._samples = 0
+        session = self.session
+        if session is None:
+            return
+        # Count a step even if its batches had no labels. It still moves the parameters, and all
+        # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
+        least = self._plan.batch_size * self._plan.accumulation if self._unit == "trainer" else 1
+        samples = max(int(counted), least)
+        session.count_step(samples if self._is_reader else 0, loss)
+        self._own_steps += 1
+        self._own_samples += samples
+        self._step_samples = samples * self._readers
+        self._update_position(session)
+        if self._own_steps == 1 and self._advice is not None and not self._is_planned:
+            warn_if_short(session, self._plan.steps, self._step_samples, self._unit_of(counted))
+        self.stop_signal = self.stop_signal or session.stop_signal
+
+    def _update_position(self, session: Session) -> None:
+        if self.position is None:
+            return
+        if self._ranks == 1 or self._unit == "trainer":
+            self.position.update(self._own_steps, self._own_samples * self._readers)
+        elif session.progress != self._gathered_at:  # the ranks have just met in ``step`` anyway
+            self._gathered_at = session.progress
+            group = self._options.get("group")
+            counts = [0] * dist.get_world_size(group)
+            dist.all_gather_object(counts, self._own_samples if self._is_reader else 0, group)
+            self.position.update(self._own_steps, sum(counts))
+
+    def _unit_of(self, counted: int | Tensor) -> str:
+        """Name what the counter has counted, for a message."""
+        if callable(self._count):
+            return "the results of count="
+        return "tokens" if isinstance(counted, Tensor) else "samples"
+
+    def check_evaluated_weights(self) -> None:
+        """Note whether the model holds the commit. Call it at an evaluation's first batch."""
+        if self._evaluated is not None and self._commit is not None:
+            self._evaluated.note_weights(are_commit=self._commit.is_unchanged())
+
+    def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
+        """Pass on an evaluation from between ``join`` and ``abandon``."""
+        pass_evaluation(self._evaluated, metrics)
+
+    @property
+    def awaits_signal(self) -> bool:
+        """Whether ``check_signal`` may still find a signal of ``stop_on``."""
+        return bool(self.session and self._options.get("stop_on") and not self.stop_signal)
+
+    def check_signal(self, device: torch.device) -> None:
+        """Update ``stop_signal`` between two steps, where the ranks of a session do not meet."""
+        if not self.awaits_signal:
+            return
+        own = stop_signals.caught(self._options["stop_on"])
+        self.stop_signal = self.maximum(own, device) or None
+        if self.stop_signal and not own:
+            signal.raise_signal(self.stop_signal)  # so that this rank's session hurries too
+
+    def maximum(self, value: int, device: torch.device) -> int:
+        """The largest ``value`` of all ranks."""
+        if self._ranks == 1:
+            return value
+        largest = torch.tensor(value, device=device)
+        dist.all_reduce(largest, dist.ReduceOp.MAX)
+        return int(largest)
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the run's end or a signal of ``stop_on`` ends the training."""
+        return self.session is not None and self.session.stopping
+
+    def close(self, *, stopped_early: bool, has_converged: bool = False) -> None:
+        """Leave the run, with the newest commit in the model.
+
+        A trainer has ``stopped_early`` if a callback has asked it to end before its limit. It
+        ``has_converged`` if its own early stopping has run out of patience.
+        """
+        session = self.session
+        if session is None or self._model is None:
+            return
+        self.session = None
+        self._is_stopped_early = stopped_early
+        self._has_told_of_rest = False
+        is_at_own_limit = not (stopped_early or session.stopping)
+        if stopped_early and not session.stopping:
+            is_for_good = has_converged and session.progress is not None
+            member_of(session).stop_early(EarlyStop.CONVERGED if is_for_good else EarlyStop.ASKED)
+        session.close()
+        if is_at_own_limit and not self._has_told_of_rest:
+            tell_of_rest(session)
+        self._commit = WeightSample(self._model)
+        self._closed_at = session.rounds_seen
+        self._metrics[ROUND] = session.rounds_seen
+        self.stop_signal = session.stop_signal
+
+    def abandon(self, error: BaseException | None = None) -> None:
+        """Leave the run at once; the model stays as it is. The other ranks report ``error``."""
+        session = self.session
+        self.session = None
+        self.position = None
+        self._evaluated = None
+        self._model = None
+        self._commit = None
+        workers.release(self)
+        if session is not None:
+            session.__exit__(BaseException, error if isinstance(error, Exception) else None, None)
+
+    def metrics(self) -> dict[str, float]:
+        """The round that the model holds, and the newest value of every other metric."""
+        metrics = self._metrics.copy()
+        if self.session is not None:
+            metrics[ROUND] = self.session.rounds_seen
+        return metrics
+
+    def _pass_on(self, announce: Announcer, event: Event) -> None:
+        """Give an event to the user's callbacks, except advice to restart after a wanted stop."""
+        if not (self._is_stopped_early and isinstance(event, RunUnfinished)):
+            announce(event)
+
+    def _note(self, event: Event) -> None:
+        self._metrics.update(metrics_of(event))
+        self._has_told_of_rest |= isinstance(event, RunUnfinished)
+        if self.shows_progress:
+            show_progress(event)
+
+
+def tell_of_rest(session: Session) -> None:
+    """Warn on the first rank if the trainer has ended before the run."""
+    if (
+        session.progress is not None
+        and not session.stopping
+        and member_of(session).store is not None
+    ):
+        logger.warning(
+            "this trainer has reached its own limit of steps or epochs at %d%% of the run, so its "
+            "model is not the run's result. To go on, start it again",
+            100 * session.progress,
+        )
+
+
+def _leave_at_exit(member: weakref.ref[Membership]) -> None:
+    if (alive := member()) is not None:
+        alive.abandon()
