@@ -37,6 +37,12 @@ def table_net() -> nn.Module:
     return nn.Sequential(nn.Embedding(24, 4), nn.Linear(4, 2))
 
 
+def adapter_net() -> nn.Module:
+    """Two narrow matrices after a frozen base, so that its run is a fine-tuning job."""
+    base = nn.Linear(12, 12).requires_grad_(False)
+    return nn.Sequential(base, nn.Linear(12, 2, bias=False), nn.Linear(2, 12, bias=False))
+
+
 def deep_net() -> nn.Module:
     """Three numbered blocks, each with the buffers of a batch norm."""
     blocks = [nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3)) for _ in range(3)]
@@ -108,6 +114,7 @@ PROGRAMS = {
     "auto-waiting": Program(plain_net, gm.DiLoCo.auto(**WAITING, sync_warmup=0, total_samples=500)),
     "cut": Program(table_net, gm.DiLoCo(**WAITING, cut_tensors=True)),
     "auto-cut": Program(table_net, gm.DiLoCo.auto(**WAITING, sync_warmup=0, cut_tensors=True)),
+    "adapters": Program(adapter_net, gm.DiLoCo.auto(**WAITING, sync_warmup=0, total_samples=5000)),
     "fork": Program(plain_net, gm.DiLoCo(**WAITING), fork_of="plain"),
 }
 

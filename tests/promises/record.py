@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from tests.promises.commands import record_command, tokens_of_files
 from tests.promises.dealing import record_dealing
+from tests.promises.finished import record_finished
 from tests.promises.interface import described, flags, to_implement
 from tests.promises.programs import (
     PROGRAMS,
@@ -113,6 +114,7 @@ if __name__ == "__main__":
         record_run(program, target / name)
     take_units(target / "queue", "node-0", 3)
     record_dealing(target / "dealing")
+    record_finished(target / "finished")
     record_reading(target / "reading")
     record_command(target / "command")
     (target / "training_files.json").write_text(json.dumps(tokens_of_files()) + "\n")

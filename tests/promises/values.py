@@ -25,3 +25,6 @@ def values():
     yield gm.DiLoCo.auto(total_samples=1000, merge=gm.Spectral(), full_every=8, guard=False)
     yield gm.DiLoCo.auto(cut_tensors=False)
     yield gm.events.DataDiffers(learner="a", other="b", kind="fields", fields=("label",))
+    yield gm.DiLoCo.auto(total_samples=1000, rate_factor="sqrt")
+    yield gm.events.RateScaled(factor=1.5)
+    yield gm.events.RunCreated(fragments=2, parameters=48)

@@ -1,0 +1,37 @@
+"""A run that a release finished keeps its result, its best state and its options."""
+
+import json
+import shutil
+
+import pytest
+from tests.promises.finished import JOB, exported
+from tests.promises.interface import GOLDEN
+from tests.promises.programs import values
+
+import gradientmail as gm
+from gradientmail.commands import main
+
+RECORDED = GOLDEN / "version-0.7.0" / "finished"
+
+
+@pytest.fixture
+def run(tmp_path):
+    return shutil.copytree(RECORDED / "run", tmp_path / "run")
+
+
+def test_a_finished_run_keeps_its_result_and_its_best_state(run):
+    states = json.loads((RECORDED / "states.json").read_text("utf-8"))
+    model = JOB.model()
+    with JOB.session(model, run, "node-0") as session:
+        assert session.stopping
+    assert states["result"].items() <= values(model).items()
+    assert exported(run) == states["result"]
+    assert exported(run, "--best") == states["best"] != states["result"]
+    assert main(["verify", str(run)]) == 0
+
+
+def test_a_fork_of_a_fine_tuning_job_keeps_its_rules(run, tmp_path):
+    assert main(["fork", str(run), str(tmp_path / "fork"), "--set", "total_samples=960"]) == 0
+    with gm.Session(JOB.model(), tmp_path / "fork") as session:
+        options = session.algorithm
+    assert (options.merge, options.rate_factor, options.outer_momentum) == (gm.Rda(), "sqrt", 0.9)
