@@ -29,7 +29,7 @@ from pretrained_tasks import JOBS, Task, lines
 from pretrained_trainer import Trainer, epoch
 
 import gradientmail as gm
-from gradientmail.integrations.rates import scale_rates
+from gradientmail.loops.rates import scale_rates
 from gradientmail.syncer.settings import Settings
 from gradientmail.testing.simulated import Connection, SimulatedStore
 from gradientmail.testing.virtual_time import run_virtual

@@ -38,6 +38,7 @@ FOLDERS = {
     "commands": {"rich"},
     "training_files": {"datasets", "pyarrow"},
     "launch": {"lightning", "mlx", "mlx_lm", "pytorch_lightning", "sitecustomize"},
+    "loops": {"torch"},
     "session/ranks": {"torch"},
     "integrations": {
         "accelerate",

@@ -20,8 +20,8 @@ from gradientmail.data.probing import spread
 from gradientmail.events.reporting import STORY, logger
 from gradientmail.integrations.common.length import Steps, TotalSamples, TrainerSession, with_total
 from gradientmail.integrations.common.watching import pass_evaluation
-from gradientmail.integrations.position import DIGITS, RunPosition
 from gradientmail.launch import trainings
+from gradientmail.loops.position import DIGITS, RunPosition
 
 FACTOR = "gradientmail_rate_factor"
 """A key in the optimizer's state. The compiled step would not see a change of anything else."""

@@ -19,6 +19,7 @@ from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import Unit
 from gradientmail.exchange.scale import propose_scale, read_scale
 from gradientmail.integrations.common.jobs import enter_job, is_known_job
+from gradientmail.loops.position import has_end
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.run import lengthening, other_job
@@ -262,14 +263,6 @@ def with_plan(options: Mapping[str, Any], steps: float, step_samples: int) -> di
         )
     algorithm = replace(options["algorithm"], total_samples=int(steps) * step_samples)
     return {**options, "algorithm": algorithm}
-
-
-def has_end(session: Session, steps: float) -> bool:
-    """Whether both the run and a trainer that plans so many ``steps`` have a length.
-
-    A trainer that plans more steps than the run has samples is meant to have no end.
-    """
-    return 0 < steps <= (session.algorithm.total_samples or 0)
 
 
 def warn_if_short(session: Session, steps: float, step_samples: int, unit: str) -> None:

@@ -35,8 +35,8 @@ from gradientmail.integrations.common.origin import Origin
 from gradientmail.integrations.common.run_ids import run_id_in
 from gradientmail.integrations.common.watching import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample
-from gradientmail.integrations.position import RunPosition
-from gradientmail.integrations.rates import scale_rates
+from gradientmail.loops.position import RunPosition
+from gradientmail.loops.rates import scale_rates
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import stop_signals, workers
 from gradientmail.session.session import Session, member_of

@@ -5,7 +5,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Self
 
 from gradientmail.data.contents import digest
-from gradientmail.integrations.rates import innermost
+from gradientmail.loops.rates import innermost
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.integrations.position import RunPosition
+from gradientmail.loops.position import RunPosition
 
 
 class LightningEpochs:

@@ -25,7 +25,7 @@ from gradientmail.integrations.lightning_trainer.data import (
     release_streams,
 )
 from gradientmail.integrations.lightning_trainer.epochs import LightningEpochs
-from gradientmail.integrations.schedules import RunSchedule, rate_of
+from gradientmail.loops.schedules import RunSchedule, rate_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 

@@ -12,8 +12,8 @@ from gradientmail.events.reporting import logger
 from gradientmail.integrations.common.length import has_end
 from gradientmail.integrations.common.membership import Plan
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.integrations.position import RunPosition
-from gradientmail.integrations.schedules import RunSchedule, can_follow
+from gradientmail.loops.position import RunPosition
+from gradientmail.loops.schedules import RunSchedule, can_follow
 from gradientmail.session.session import Session
 
 

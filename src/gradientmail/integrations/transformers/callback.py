@@ -33,10 +33,10 @@ from gradientmail.integrations.common.callers import calling_trainer
 from gradientmail.integrations.common.counting import Count
 from gradientmail.integrations.common.length import TotalSamples, has_end
 from gradientmail.integrations.common.membership import Membership, Plan, tell_of_rest
-from gradientmail.integrations.schedules import RunSchedule, can_follow, rate_of
 from gradientmail.integrations.transformers.checkpoints import Checkpoints, Saved
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
+from gradientmail.loops.schedules import RunSchedule, can_follow, rate_of
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.reading import open_feed
 from gradientmail.session.session import Session, member_of

@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from gradientmail.integrations.position import RunPosition
+from gradientmail.loops.position import RunPosition
 
 
 class TransformersEpochs:

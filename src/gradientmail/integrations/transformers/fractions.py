@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from gradientmail.integrations.position import DIGITS, RunPosition
+from gradientmail.loops.position import DIGITS, RunPosition
 
 FLAGS = {"logging": "should_log", "eval": "should_evaluate", "save": "should_save"}
 """For each kind of interval, the field of ``TrainerControl`` that says that it is over."""

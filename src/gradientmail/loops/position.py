@@ -1,17 +1,49 @@
 """Where the run is, in a trainer's own terms. The trainer's schedules and epochs follow this."""
 
 import math
+from typing import Protocol
 
-from gradientmail.integrations.common.length import TrainerSession
+from gradientmail.algorithm.diloco import DiLoCo
 
 DIGITS = 6
 """Positions are rounded to so many digits, so that a float's error cannot delay a step."""
 
 
+class RunProgress(Protocol):
+    """The part of a ``Session`` that says how long the run is, and how far it has come."""
+
+    @property
+    def algorithm(self) -> DiLoCo:
+        """The run's options."""
+        ...
+
+    @property
+    def progress(self) -> float | None:
+        """The fraction of the run that is done; None if the run has no length."""
+        ...
+
+
+class TrainerProgress(RunProgress, Protocol):
+    """A session that also knows the run's length in a trainer's unit."""
+
+    @property
+    def length(self) -> float:
+        """The run's ``total_samples``, as the trainer counts samples."""
+        ...
+
+
+def has_end(session: RunProgress, steps: float) -> bool:
+    """Whether both the run and a trainer that plans so many ``steps`` have a length.
+
+    A trainer that plans more steps than the run has samples is meant to have no end.
+    """
+    return 0 < steps <= (session.algorithm.total_samples or 0)
+
+
 class RunPosition:
     """The position of a run that has ``total_samples``. It is the same on all ranks of a node."""
 
-    def __init__(self, session: TrainerSession, planned_steps: float, step_samples: int) -> None:
+    def __init__(self, session: TrainerProgress, planned_steps: float, step_samples: int) -> None:
         """``step_samples`` is what a step of this node counts, or 0 if its batches must show it."""
         self._session = session
         self._planned_steps = planned_steps if planned_steps > 0 else math.inf

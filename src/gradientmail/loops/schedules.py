@@ -7,12 +7,10 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
-from gradientmail.integrations.common.length import has_end
-from gradientmail.integrations.position import DIGITS, RunPosition
-from gradientmail.session.session import Session
+from gradientmail.loops.position import DIGITS, RunPosition, RunProgress, has_end
 
 
-def can_follow(session: Session, scheduler: object, length: float) -> bool:
+def can_follow(session: RunProgress, scheduler: object, length: float) -> bool:
     """Whether the run has a length, and the rate depends on a position from 0 to ``length``."""
     return _position_of(scheduler) is not None and has_end(session, length)
 
