@@ -27,8 +27,7 @@ THIRD_PARTY = {
     "ml_dtypes": {"backend/numpy/chunks.py"},
     "numba": {"backend/compiler.py", "backend/numpy/kernels.py"},
     "boto3": {"mailbox/s3/client.py"},
-    "botocore": {"mailbox/s3/client.py", "mailbox/s3/server.py"},
-    "urllib3": {"mailbox/s3/server.py"},
+    "botocore": {"mailbox/s3/client.py"},
     "obstore": {"mailbox/cloud/bucket.py"},
     "zstandard": {"exchange/compression.py"},
 }
@@ -147,7 +146,6 @@ def test_the_environment_is_read_only_for_credentials() -> None:
         "commands/base.py: environ",
         "mailbox/cloud/azure.py: environ",
         "mailbox/redacting.py: environ",
-        "mailbox/s3/client.py: environ",  # REQUESTS_CA_BUNDLE, which boto3 honours too
     }
 
 

@@ -48,7 +48,7 @@ def test_an_unusable_argument_is_refused_at_once(arguments):
 
 
 def test_too_old_a_boto3_is_refused(monkeypatch):
-    monkeypatch.setattr("boto3.__version__", "1.40.9")
+    monkeypatch.delattr("botocore.response.StreamingBody.readinto")
     with pytest.raises(gm.MissingExtra, match="pip install -U boto3"):
         gm.S3Mailbox("b", "p")
 

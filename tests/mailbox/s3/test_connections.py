@@ -4,11 +4,12 @@ import socket
 import threading
 
 import pytest
-from tests.mailbox.s3.boxes import always, get, keys, mailbox, put
+from botocore.handlers import BUILTIN_HANDLERS
+from tests.mailbox.s3.boxes import always, get, keys, mailbox, payload, put
 from tests.mailbox.s3.fault_proxy import Fault
 
 from gradientmail import MailboxUnavailable
-from gradientmail.mailbox.s3 import server
+from gradientmail.mailbox.s3 import client
 
 LISTING = "<R><IsTruncated>false</IsTruncated><Contents><Key>run/a</Key></Contents></R>"
 CHUNKED = ("Transfer-Encoding: chunked", 'ETag: "1"', "Content-Range: bytes 0-75/76")
@@ -64,7 +65,7 @@ def test_a_broken_answer_is_an_outage(answering, answer):
 def test_a_large_body_is_sent_to_a_server_that_never_asks_for_it(answering):
     box = answering("HTTP/1.1 200 OK\r\nETag: 1\r\nContent-Length: 0\r\n\r\n", end=b"end")
     box._connections().has_conditions = True
-    assert put(box, "a", bytes(server.CONTINUE_BYTES) + b"end")
+    assert put(box, "a", bytes(client.CONTINUE_BYTES) + b"end")
 
 
 def test_a_connection_that_the_server_has_ended_is_not_used(proxy):
@@ -74,3 +75,23 @@ def test_a_connection_that_the_server_has_ended_is_not_used(proxy):
     proxy.stop()
     proxy.start()
     assert keys(box) == ["a"]
+
+
+def test_an_upload_in_parts_may_be_completed_with_an_empty_etag(box, proxy, part_bytes):
+    """Ceph 17 answers like this."""
+    body = "<CompleteMultipartUploadResult><ETag></ETag></CompleteMultipartUploadResult>"
+    proxy.decide = always(Fault("answer", 200, body=body), "POST", "uploadId")
+    assert put(box, *payload(2 * part_bytes))
+
+
+def test_requests_pass_the_hook_that_mock_aws_uses(proxy):
+    def intercept(**_):
+        raise LookupError("mocked")
+
+    BUILTIN_HANDLERS.append(("before-send", intercept))
+    try:
+        with pytest.raises(LookupError, match="mocked"):
+            keys(mailbox(proxy.endpoint, "run"))
+    finally:
+        BUILTIN_HANDLERS.remove(("before-send", intercept))
+    assert not proxy.requests

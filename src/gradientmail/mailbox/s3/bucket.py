@@ -12,15 +12,12 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import partial
 from io import BytesIO
 from typing import Any
-from xml.etree.ElementTree import Element, SubElement, tostring
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
-from gradientmail.mailbox.s3.answers import Answer
 from gradientmail.mailbox.s3.body import Body
-from gradientmail.mailbox.s3.client import Client, Options, Request
+from gradientmail.mailbox.s3.client import Client, Options
 from gradientmail.mailbox.s3.errors import CREDENTIALS, Failure, status_of, translate
-from gradientmail.mailbox.s3.server import Response, network_errors
 from gradientmail.mailbox.transfers import Content
 
 PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0, 8.0)
@@ -35,7 +32,6 @@ FILL_BYTES = 2**18
 """Bytes read from a connection at a time."""
 DIRECTORY_BUCKETS = ("--x-s3", "--xa-s3")
 """The ends of the names of directory buckets, and of their access points."""
-NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
 
 
 def persist[T](attempt: Callable[[], T], abandoned: threading.Event | None = None) -> T:
@@ -63,12 +59,12 @@ class Bucket:
         self.options = options
         at = f" at {options.endpoint_url}" if options.endpoint_url else ""
         self.where = f"bucket {name!r}{at}"
-        self.last_put: Mapping[str, str] = {}
-        """The headers of the answer to the last put that created an object."""
+        self.last_put: Mapping[str, Any] = {}
+        """The answer to the last put that created an object."""
         self._name = name
         self._sends_checksums = options.checksums == "when_supported"
         self._lock = threading.Lock()
-        self._client = Client(name, options)
+        self._client = Client(options)
         self._renewed_at = -math.inf
         self._upload_seconds: dict[int, float] = {}
         self._answered = False
@@ -82,15 +78,16 @@ class Bucket:
 
     def put(self, name: str, body: bytes | Body, *, condition: bool = True) -> bool:
         """Write an object in one request. With ``condition``, return False if it exists."""
-        headers = {"If-None-Match": "*"} if condition else {}
+        params: dict[str, Any] = {"IfNoneMatch": "*"} if condition else {}
         if self._sends_checksums:
+            # Some stores ignore a checksum unless its algorithm is named.
             sha256 = body.sha256() if isinstance(body, Body) else hashlib.sha256(body).digest()
-            headers |= _checksum_headers("SHA256", _base64(sha256))
-        request = Request("put_object", name, headers=headers, body=body)
-        answer = self.call(f"putting {name!r}", request, (304, 412))
+            params |= {"ChecksumAlgorithm": "SHA256", "ChecksumSHA256": _base64(sha256)}
+        doing = f"putting {name!r}"
+        answer = self.call(doing, "put_object", (304, 412), Key=name, Body=body, **params)
         if isinstance(answer, Failure):
             return False
-        self.last_put = answer.response.headers
+        self.last_put = answer
         return True
 
     def create(self, name: str, body: bytes | Body, *, again: bool = True) -> bool:
@@ -114,41 +111,46 @@ class Bucket:
 
     def begin(self, name: str) -> str:
         """Begin an upload in parts, and return its id."""
-        headers = {"x-amz-checksum-algorithm": "CRC32"} if self._sends_checksums else {}
-        request = Request("create_multipart_upload", name, headers=headers)
-        return persist(partial(self.call, f"putting {name!r}", request)).field("UploadId")
+        params = {"ChecksumAlgorithm": "CRC32"} if self._sends_checksums else {}
+        request = partial(
+            self.call, f"putting {name!r}", "create_multipart_upload", Key=name, **params
+        )
+        return persist(request)["UploadId"]
 
     def put_part(
         self, name: str, upload: str, number: int, view: memoryview, abandoned: threading.Event
-    ) -> dict[str, str]:
+    ) -> dict[str, Any]:
         """Send one part; return its entry for ``complete``."""
-        part = {"PartNumber": str(number)}
-        headers: dict[str, str] = {}
+        part: dict[str, Any] = {"PartNumber": number}
+        params = {"Key": name, "UploadId": upload}
         if self._sends_checksums:
-            part["ChecksumCRC32"] = _crc32(view)
-            headers = _checksum_headers("CRC32", part["ChecksumCRC32"])
-        query = {"partNumber": str(number), "uploadId": upload}
+            part["ChecksumCRC32"] = _base64(zlib.crc32(view).to_bytes(4))
+            params["ChecksumAlgorithm"] = "CRC32"
         with view:
-            request = Request("upload_part", name, query, headers, Body(view, abandoned))
-            answer = persist(partial(self.call, f"putting a part of {name!r}", request), abandoned)
-            return {**part, "ETag": answer.field("ETag")}
+            body = Body(view, abandoned)
+            doing = f"putting a part of {name!r}"
+            request = partial(self.call, doing, "upload_part", Body=body, **params, **part)
+            answer = persist(request, abandoned)
+            return {**part, "ETag": answer["ETag"]}
 
     def complete(
-        self, name: str, upload: str, parts: Sequence[Mapping[str, str]], abandoned: threading.Event
+        self, name: str, upload: str, parts: Sequence[object], abandoned: threading.Event
     ) -> None:
         """Join the parts into an object."""
         doing = f"putting {name!r}"
-        body = _xml("CompleteMultipartUpload", "Part", parts)
-        request = Request("complete_multipart_upload", name, {"uploadId": upload}, body=body)
-        answer = persist(partial(self.call, doing, request, (404,)), abandoned)
+        params = {"Key": name, "UploadId": upload, "MultipartUpload": {"Parts": parts}}
+        request = partial(self.call, doing, "complete_multipart_upload", (404,), **params)
+        answer = persist(request, abandoned)
         # The upload is unknown also if an earlier try has completed it, and lost its answer.
         if isinstance(answer, Failure) and not persist(partial(self.exists, name), abandoned):
             raise self._error(doing, answer) from answer
 
     def abort(self, name: str, upload: str) -> None:
         """Remove the parts of an upload."""
-        request = Request("abort_multipart_upload", name, {"uploadId": upload})
-        persist(partial(self.call, f"aborting {name!r}", request, (404,)))
+        params = {"Key": name, "UploadId": upload}
+        persist(
+            partial(self.call, f"aborting {name!r}", "abort_multipart_upload", (404,), **params)
+        )
 
     # Reading
 
@@ -159,16 +161,16 @@ class Bucket:
         """
         doing = f"getting {name!r}"
         span = f"bytes={start}-{stop - 1}"
-        answer = self.call(doing, Request("get_object", name, headers={"Range": span}), (404, 416))
+        answer = self.call(doing, "get_object", (404, 416), Key=name, Range=span)
         if isinstance(answer, Failure):
             if answer.status == 416:
                 return Content(BytesIO(), stop=0, total=0)
             self._confirm_missing(doing, name, answer)
             return None
-        first, end, total = _range_of(answer.response)
+        first, end, total = _range_of(answer)
         if first == start and min(stop, total) <= end <= total:
-            return Content(answer.response, end, total, answer.field("ETag"))
-        answer.response.close()
+            return Content(answer["Body"], end, total, answer["ETag"])
+        answer["Body"].close()
         raise MailboxUnavailable(
             f"{doing} in {self.where}: the answer does not hold {span}. Bypass any proxy or cache "
             "that changes ranges"
@@ -184,13 +186,12 @@ class Bucket:
                     raise EOFError
                 done += count
             found.body.read(1)  # finds the end of an answer in chunks, which keeps the connection
-        except (*network_errors(), EOFError) as error:
+        except Exception as error:  # botocore translates only some of urllib3's errors here
+            found.body.close()
             raise Unreadable(
                 f"getting {name!r} in {self.where}: only {done} of {view.nbytes} bytes arrived "
                 f"({type(error).__name__}); {MAYBE_DAMAGED}"
             ) from error
-        finally:
-            found.body.close()
 
     def exists(self, name: str) -> bool:
         """Whether the object exists. It reads one byte, as the errors of a HEAD have no code."""
@@ -217,61 +218,62 @@ class Bucket:
         if self._name.endswith(DIRECTORY_BUCKETS):
             prefix = prefix[: prefix.rfind("/") + 1]
             start_after = ""
-        query = {"prefix": prefix}
+        params = {"Prefix": prefix}
         if start_after:
-            query["start-after"] = start_after
-        return [name for page in self._pages(query) for name in page.keys("Contents")]
+            params["StartAfter"] = start_after
+        return [entry["Key"] for page in self._pages(params) for entry in page.get("Contents", ())]
 
     def list_folders(self, prefix: str) -> list[str]:
         """The folders directly in ``prefix``, each with that prefix and a final ``/``."""
-        pages = self._pages({"prefix": prefix, "delimiter": "/"})
-        return [name for page in pages for name in page.keys("CommonPrefixes", "Prefix")]
+        pages = self._pages({"Prefix": prefix, "Delimiter": "/"})
+        return [entry["Prefix"] for page in pages for entry in page.get("CommonPrefixes", ())]
 
-    def _pages(self, query: dict[str, str]) -> Iterator[Answer]:
-        doing = f"listing {query['prefix']!r}"
-        spent_tokens = {""}
-        page = self.call(doing, Request("list_objects_v2", query=query))
+    def _pages(self, params: dict[str, str]) -> Iterator[Any]:
+        prefix = params["Prefix"]
+        request = partial(self.call, f"listing {prefix!r}", "list_objects_v2", **params)
+        spent_tokens = {None, ""}
+        page = request()
         while True:
             yield page
-            if page.field("IsTruncated") != "true":
+            if not page["IsTruncated"]:
                 return
-            token = page.field("NextContinuationToken")
+            token = page.get("NextContinuationToken")
             if token in spent_tokens:
-                raise MailboxUnavailable(f"{doing} in {self.where}: its pages never end")
+                raise MailboxUnavailable(f"listing {prefix!r} in {self.where}: its pages never end")
             spent_tokens.add(token)
-            request = Request("list_objects_v2", query={**query, "continuation-token": token})
-            page = persist(partial(self.call, doing, request))
+            page = persist(partial(request, ContinuationToken=token))
 
     # Deleting
 
     def delete(self, name: str) -> None:
         """Remove an object, if it exists."""
         doing = f"deleting {name!r}"
-        answer = self.call(doing, Request("delete_object", name), (404,))
+        answer = self.call(doing, "delete_object", (404,), Key=name)
         if isinstance(answer, Failure):
             self._confirm_missing(doing, name, answer)
 
     def delete_batch(self, names: Sequence[str]) -> Sequence[str] | None:
         """Remove up to 1,000 objects, and return those that stay. None if the store refuses."""
-        body = _xml("Delete", "Object", [{"Key": name} for name in names], Quiet="true")
-        headers = _checksum_headers("CRC32", _crc32(body))  # S3 requires one
-        request = Request("delete_objects", headers=headers, body=body)
-        answer = self.call(f"deleting {len(names)} objects", request, (400, 403, 405, 501))
+        batch = {"Objects": [{"Key": name} for name in names], "Quiet": True}
+        doing = f"deleting {len(names)} objects"
+        answer = self.call(doing, "delete_objects", (400, 403, 405, 501), Delete=batch)
         if isinstance(answer, Failure):
             return None
-        return answer.keys("Error")
+        return [error["Key"] for error in answer.get("Errors", ())]
 
     # One request
 
-    def call(self, doing: str, request: Request, expected: Container[int] = ()) -> Any:
-        """Return the ``Answer`` to ``request``, or a ``Failure`` whose status is ``expected``.
+    def call(
+        self, doing: str, operation: str, expected: Container[int] = (), /, **params: Any
+    ) -> Any:
+        """Return the answer to one of boto3's operations, or a ``Failure`` that is ``expected``.
 
         If the credentials may be to blame, it looks them up again and repeats the request.
         """
         client = self._client
-        answer = self._request(client, request)
+        answer = self._request(client, operation, params)
         if isinstance(answer, Failure) and self._renew(client, answer):
-            answer = self._request(self._client, request)
+            answer = self._request(self._client, operation, params)
         if not isinstance(answer, Failure):
             self._answered = True
             return answer
@@ -279,25 +281,27 @@ class Bucket:
             self._answered = True
         if answer.status in expected:
             return answer
-        may_be_damaged = answer.status == 500 or answer.code == "SlowDownRead"
-        if request.operation == "get_object" and may_be_damaged:
+        if operation == "get_object" and (answer.status == 500 or answer.code == "SlowDownRead"):
             raise Unreadable(f"{self._error(doing, answer)}; {MAYBE_DAMAGED}") from answer
         raise self._error(doing, answer) from answer
 
-    def _request(self, client: Client, request: Request) -> Answer | Failure:
+    def _request(self, client: Client, operation: str, params: Mapping[str, Any]) -> Any:
         """Make a request. An upload may wait twice as long as the last one of its size has taken.
 
         A proxy may take a body at once, and pass it on over a slow link. With a fixed timeout,
         every try would fail.
         """
-        if not isinstance(request.body, Body):
-            return client.request(request, TIMEOUTS_SECONDS[0])
-        size_class = len(request.body).bit_length()
+        params = {"Bucket": self._name, **params}
+        body = params.get("Body")
+        if not isinstance(body, Body):
+            return client.request(operation, TIMEOUTS_SECONDS[0], params)
+        size_class = len(body).bit_length()
         began = time.monotonic()
         needed = 2 * self._upload_seconds.get(size_class, 0.0)
         long_enough = (limit for limit in TIMEOUTS_SECONDS if limit > needed)
         timeout = next(long_enough, TIMEOUTS_SECONDS[-1])
-        answer = client.request(request, timeout)
+        body.seek(0)
+        answer = client.request(operation, timeout, params)
         self._upload_seconds[size_class] = time.monotonic() - began
         return answer
 
@@ -307,7 +311,7 @@ class Bucket:
             return False
         with self._lock:
             if self._client is client and time.monotonic() - self._renewed_at >= RENEW_SECONDS:
-                self._client = Client(self._name, self.options)
+                self._client = Client(self.options)
                 self._renewed_at = time.monotonic()
             return self._client is not client
 
@@ -315,41 +319,17 @@ class Bucket:
         return translate(failure, f"{doing} in {self.where}", answered=self._answered)
 
 
-def _range_of(response: Response) -> tuple[int, int, int]:
+def _range_of(answer: Mapping[str, Any]) -> tuple[int, int, int]:
     """Where an answer's bytes start and stop, and the object's size. All are -1 if unknown."""
-    length = response.length_remaining
-    found = re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", response.headers.get("content-range", ""))
+    length = answer.get("ContentLength")
+    found = re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", answer.get("ContentRange", ""))
     if found:
         start, last, total = map(int, found.groups())
         if length in (None, last + 1 - start):
             return start, last + 1, total
-    if length == 0 or (length and response.status == 200):
+    if length == 0 or (length and answer["ResponseMetadata"]["HTTPStatusCode"] == 200):
         return 0, length, length
     return -1, -1, -1
-
-
-def _xml(root: str, tag: str, entries: Sequence[Mapping[str, str]], **fields: str) -> bytes:
-    """A document with an element called ``tag`` for each of ``entries``, and with ``fields``."""
-    document = Element(root, xmlns=NAMESPACE)
-    for entry in entries:
-        element = SubElement(document, tag)
-        for name, text in entry.items():
-            SubElement(element, name).text = text
-    for name, text in fields.items():
-        SubElement(document, name).text = text
-    return tostring(document, encoding="unicode").encode()
-
-
-def _checksum_headers(algorithm: str, checksum: str) -> dict[str, str]:
-    """Some stores ignore a checksum unless its algorithm is named."""
-    return {
-        "x-amz-sdk-checksum-algorithm": algorithm,
-        f"x-amz-checksum-{algorithm.lower()}": checksum,
-    }
-
-
-def _crc32(data: bytes | memoryview) -> str:
-    return _base64(zlib.crc32(data).to_bytes(4))
 
 
 def _base64(digest: bytes) -> str:

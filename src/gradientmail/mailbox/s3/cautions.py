@@ -1,12 +1,12 @@
 """Warns if a bucket bills the objects that a run has deleted, or deletes those that it needs."""
 
 import re
-from xml.etree.ElementTree import Element
+from collections.abc import Mapping
+from typing import Any
 
 from gradientmail.errors import GradientMailError
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.s3.bucket import Bucket
-from gradientmail.mailbox.s3.client import Request
 
 MOST_DAYS = 7
 """A lifecycle rule prevents the warning if it expires versions within this many days."""
@@ -21,14 +21,14 @@ VERSIONS = Caution(
 
 def bucket_cautions(bucket: Bucket, base: str) -> list[Caution]:
     """What the answer to the last put reveals about the objects below ``base``."""
-    headers = bucket.last_put
+    answer = bucket.last_put
     cautions: list[Caution] = []
     # R2 has no versions, but answers each put with a version id.
     is_r2 = ".r2.cloudflarestorage.com" in (bucket.options.endpoint_url or "")
-    has_version = headers.get("x-amz-version-id", "") not in ("", "null") and not is_r2
+    has_version = answer.get("VersionId") not in (None, "", "null") and not is_r2
     if has_version and not any(_expires_versions(rule, base) for rule in _rules(bucket)):
         cautions.append(VERSIONS)
-    expiry = re.search(r'expiry-date="([^"]{1,40})"', headers.get("x-amz-expiration", ""))
+    expiry = re.search(r'expiry-date="([^"]{1,40})"', answer.get("Expiration", ""))
     if expiry:
         detail = (
             f"a lifecycle rule of the bucket deletes objects written now at {expiry[1]}. Once it "
@@ -39,29 +39,24 @@ def bucket_cautions(bucket: Bucket, base: str) -> list[Caution]:
     return cautions
 
 
-def _rules(bucket: Bucket) -> list[Element]:
+def _rules(bucket: Bucket) -> list[Mapping[str, Any]]:
     """The bucket's lifecycle rules; none if they cannot be read."""
     try:
-        answer = bucket.call("reading rules", Request("get_bucket_lifecycle_configuration"))
+        return bucket.call("reading rules", "get_bucket_lifecycle_configuration").get("Rules", [])
     except GradientMailError:
         return []
-    return answer.entries("Rule")
 
 
-def _expires_versions(rule: Element, base: str) -> bool:
+def _expires_versions(rule: Mapping[str, Any], base: str) -> bool:
     """Whether a rule soon removes all noncurrent versions below ``base``."""
-    filters = {each.tag for each in rule.iterfind("Filter//*") if _is_set(each.text)}
-    days = rule.findtext("NoncurrentVersionExpiration/NoncurrentDays", "")
-    kept_versions = rule.findtext("NoncurrentVersionExpiration/NewerNoncurrentVersions")
+    filters = rule.get("Filter") or {}
+    filters = {name: value for name, value in filters.get("And", filters).items() if value}
+    prefix = filters.pop("Prefix", rule.get("Prefix") or "")
+    expiration = rule.get("NoncurrentVersionExpiration", {})
     return (
-        rule.findtext("Status") == "Enabled"
-        and all(base.startswith(prefix.text or "") for prefix in rule.iter("Prefix"))
-        and filters <= {"Prefix"}  # a filter by tag or size would miss some objects
-        and days.isdecimal()
-        and 0 < int(days) <= MOST_DAYS
-        and not _is_set(kept_versions)  # would keep each key's only version
+        rule.get("Status") == "Enabled"
+        and base.startswith(prefix)
+        and not filters  # a filter by tag or size would miss some objects
+        and 0 < expiration.get("NoncurrentDays", 0) <= MOST_DAYS
+        and not expiration.get("NewerNoncurrentVersions")  # would keep each key's only version
     )
-
-
-def _is_set(text: str | None) -> bool:
-    return (text or "").strip() not in ("", "0")

@@ -3,16 +3,15 @@
 import secrets
 import time
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import timedelta
 from email.utils import parsedate_to_datetime
 from functools import partial
+from typing import Any
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import RESERVED
 from gradientmail.mailbox.parts import named_hash
-from gradientmail.mailbox.s3.answers import Answer
 from gradientmail.mailbox.s3.bucket import Bucket, persist
-from gradientmail.mailbox.s3.client import Request
 from gradientmail.mailbox.s3.errors import status_of
 
 PROBES = f"{RESERVED}/create-once-"
@@ -54,17 +53,16 @@ def tidy(bucket: Bucket, base: str) -> None:
     They cost money, but no listing of the mailbox shows them. Those of other programs stay.
     """
     with suppress(GradientMailError):
-        answer = bucket.call("tidying", Request("list_multipart_uploads", query={"prefix": base}))
-        for name, upload in zip(answer.keys("Upload"), answer.entries("Upload"), strict=True):
-            is_payload = "/blobs/" in f"/{name}" and named_hash(name)
-            if is_payload and _is_old(upload.findtext("Initiated", ""), answer):
-                bucket.abort(name, upload.findtext("UploadId", ""))
+        answer = bucket.call("tidying", "list_multipart_uploads", Prefix=base)
+        for upload in _old_entries(answer, "Uploads", "Initiated"):
+            if "/blobs/" in f"/{upload['Key']}" and named_hash(upload["Key"]):
+                bucket.abort(upload["Key"], upload["UploadId"])
     with suppress(GradientMailError):
-        answer = bucket.call("tidying", Request("list_objects_v2", query={"prefix": base + PROBES}))
-        for name, probe in zip(answer.keys("Contents"), answer.entries("Contents"), strict=True):
-            if _is_old(probe.findtext("LastModified", ""), answer):
-                bucket.delete(name)
+        answer = bucket.call("tidying", "list_objects_v2", Prefix=base + PROBES)
+        for probe in _old_entries(answer, "Contents", "LastModified"):
+            bucket.delete(probe["Key"])
 
 
-def _is_old(timestamp: str, answer: Answer) -> bool:
-    return parsedate_to_datetime(answer.field("date")) - datetime.fromisoformat(timestamp) > OLD
+def _old_entries(answer: Any, list_field: str, time_field: str) -> list[Any]:
+    now = parsedate_to_datetime(answer["ResponseMetadata"]["HTTPHeaders"]["date"])
+    return [entry for entry in answer.get(list_field, ()) if now - entry[time_field] > OLD]

@@ -304,7 +304,7 @@ async def _send_parts(lanes: Lanes, bucket: Bucket, name: str, view: memoryview)
         return False
     pieces = cut(view.nbytes, lanes.bulk_width)
     abandoned = threading.Event()
-    parts: list[Mapping[str, str]] = [{}] * len(pieces)
+    parts: list[object] = [None] * len(pieces)
     upload = await lanes.run(bucket.begin, name)
 
     async def send(index: int) -> None:
