@@ -2,19 +2,23 @@
 
 Compiling holds the interpreter's lock for many seconds, so a child process does it, and fills
 numba's cache. A thread then loads the kernels from there. Until then NumPy computes, and it goes on
-doing so if anything fails.
+doing so if anything fails. If that cache is damaged or read-only, both use a temporary copy of the
+module, which numba caches separately.
 """
 
 import atexit
 import logging
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from importlib.util import find_spec
+from importlib.util import find_spec, module_from_spec, spec_from_file_location
+from pathlib import Path
 from types import ModuleType
 
 from gradientmail.runtime import exiting
@@ -59,14 +63,32 @@ class Compiler:
         try:
             if find_spec("numba") is None:
                 logger.info(arithmetic_line())
-            elif _compile_in_child():
-                # A forked child would inherit the locks of the imports and of numba, held for ever.
-                # As the newest hook this one runs first, before the others take their locks.
-                os.register_at_fork(before=partial(thread.join, LOAD_SECONDS))
-                self.load()
-                logger.debug("fused kernels do the arithmetic from now on")
+            else:
+                self._compile_and_load()
         except Exception as error:  # NumPy gives the same results
             logger.warning(_without_kernels(error))
+
+    def _compile_and_load(self) -> None:
+        spec = find_spec(KERNELS)
+        # In a frozen program, ``sys.executable`` is the program itself.
+        if getattr(sys, "frozen", False) or spec is None or spec.origin is None:
+            raise ImportError("no separate process can compile them")
+        try:
+            self._load_after_child(spec.origin)
+        except ImportError as error:
+            logger.debug("compiling the kernels again, with a temporary cache: %s", error)
+            with tempfile.TemporaryDirectory(prefix="gradientmail-kernels-") as folder:
+                self._load_after_child(
+                    str(shutil.copyfile(spec.origin, Path(folder, "kernels.py")))
+                )
+
+    def _load_after_child(self, path: str) -> None:
+        if _compile_in_child(path):
+            # A forked child would inherit the locks of the imports and of numba, held for ever.
+            # As the newest hook this one runs first, before the others take their locks.
+            os.register_at_fork(before=partial(threading.current_thread().join, LOAD_SECONDS))
+            self._kernels = import_file(KERNELS, path)
+            logger.debug("fused kernels do the arithmetic from now on")
 
 
 COMPILER = Compiler()
@@ -89,13 +111,24 @@ def _without_kernels(error: Exception) -> str:
     )
 
 
-def _compile_in_child() -> bool:
+def import_file(name: str, path: str) -> ModuleType:
+    """Import the source file at ``path`` as the module ``name``."""
+    spec = spec_from_file_location(name, path)
+    if spec is None or spec.loader is None:
+        raise ImportError(f"{path} is not a Python module")
+    module = sys.modules[name] = module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _compile_in_child(path: str) -> bool:
     """Fill numba's cache. Return False if a signal ends that; raise ``ImportError`` if it fails."""
-    if getattr(sys, "frozen", False):  # ``sys.executable`` is then the program itself
-        return True
-    code = f"import sys; sys.path[:] = sys.argv[1:]; import {KERNELS}"
+    code = (
+        "import sys; sys.path[:] = sys.argv[3:]; "
+        f"from {__name__} import import_file; import_file(*sys.argv[1:3])"
+    )
     with subprocess.Popen(  # noqa: S603
-        [sys.executable, "-c", code, *sys.path],
+        [sys.executable, "-c", code, KERNELS, path, *sys.path],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,

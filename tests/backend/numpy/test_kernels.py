@@ -159,17 +159,36 @@ def test_a_fork_and_the_exit_wait_until_the_kernels_have_loaded(end, lines, tmp_
     assert ended.stdout == lines
 
 
+ONE_KERNEL = """
+import numba
+@numba.njit("i8(i8)", cache=True)
+def double(x):
+    return 2 * x
+"""
+PRINT_CACHE_HITS = """
+import sys, threading
+from gradientmail.backend import compiler
+compiler.KERNELS, name = sys.argv[1:]
+compiler.COMPILER.kernels_for(compiler.ENOUGH)
+threading.enumerate()[-1].join()
+kernels = compiler.COMPILER.kernels_for(1)
+print(kernels and getattr(kernels, name).stats.cache_hits.total())
+"""
+
+
+def cache_hits(module, kernel, locator, folder):
+    command = [sys.executable, "-c", PRINT_CACHE_HITS, module, kernel]
+    settings = {"NUMBA_CACHE_LOCATOR_CLASSES": locator, "NUMBA_CACHE_DIR": "/dev/null/cache"}
+    return subprocess.check_output(command, cwd=folder, env=os.environ | settings, text=True)
+
+
 @pytest.mark.full_size
-def test_the_kernels_compile_where_no_folder_can_hold_a_cache():
-    program = (
-        "import threading\n"
-        "from gradientmail.backend.compiler import COMPILER, ENOUGH\n"
-        "COMPILER.kernels_for(ENOUGH)\n"
-        "threading.enumerate()[-1].join()\n"
-        "assert COMPILER.kernels_for(1).decode.stats.cache_path is None\n"
-    )
-    nowhere = {
-        "NUMBA_CACHE_LOCATOR_CLASSES": "UserProvidedCacheLocator",
-        "NUMBA_CACHE_DIR": "/dev/null/cache",
-    }
-    subprocess.run([sys.executable, "-c", program], env=os.environ | nowhere, check=True)
+def test_kernels_in_a_read_only_folder_are_loaded_from_a_temporary_cache(tmp_path):
+    (tmp_path / "one_kernel.py").write_text(ONE_KERNEL)
+    (tmp_path / "__pycache__").touch()  # not even root can write below a file
+    assert cache_hits("one_kernel", "double", "InTreeCacheLocator", tmp_path) == "1\n"
+
+
+@pytest.mark.full_size
+def test_the_training_process_compiles_nothing_if_no_folder_can_hold_a_cache(tmp_path):
+    assert cache_hits(compiler.KERNELS, "decode", "UserProvidedCacheLocator", tmp_path) == "None\n"

@@ -40,14 +40,7 @@ _inlined: Any = numba.njit(forceinline=True)
 
 def _kernel(*arguments: Any) -> Callable[[Any], Any]:
     """Compile a function for these types of arguments, or load it from numba's cache."""
-
-    def compiled(function: Any) -> Any:
-        try:
-            return numba.njit([arguments], nogil=True, cache=True)(function)
-        except Exception:  # the cache is damaged, or no folder can hold it
-            return numba.njit([arguments], nogil=True)(function)
-
-    return compiled
+    return numba.njit([arguments], nogil=True, cache=True)
 
 
 @_inlined
