@@ -30,6 +30,7 @@ from gradientmail.mailbox.s3.arguments import PARAMETERS, check_place
 from gradientmail.mailbox.s3.errors import KEY_VARIABLE
 from gradientmail.mailbox.s3.store import S3Mailbox
 from gradientmail.mailbox.ssh.address import SshAddress
+from gradientmail.mailbox.ssh.pool import DEFAULT_LIMIT
 from gradientmail.mailbox.ssh.store import SshMailbox
 from gradientmail.runtime.fork_safety import lock_over_forks
 
@@ -64,7 +65,8 @@ CLOUD_URL = re.compile(
 )
 SSH_URL = re.compile(
     r"ssh://((?P<user>\w[\w.@-]*)@)?(?P<host>\w[\w.-]*|\[[\da-f:.]+\])(:(?P<port>\d{1,5}))?"
-    r"/(?P<home>~/)?(?P<path>[^~?#][^?#]*?)/?",
+    r"/(?P<home>~/)?(?P<path>[^~?#][^?#]*?)/?"
+    r"(\?connections=(?P<connections>[1-9]\d?))?",
     re.IGNORECASE | re.ASCII,
 )
 """No user or host can pass for an option of ssh, or mean something to a shell."""
@@ -94,6 +96,7 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
 
     ``ssh://user@host:port/path`` is a folder that the program ``ssh`` reaches without asking. User
     and port may be left out. The path is absolute, or begins with ``/~/`` for the home folder.
+    ``?connections=N`` limits the connections in each direction, which are 8 at most by default.
 
     An ``s3://`` URL takes these options of ``S3Mailbox``. Credentials come from boto3, never from
     the URL.
@@ -124,7 +127,7 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     if _scheme(url) == "s3":
         return S3Mailbox(**s3_arguments(url))
     if _scheme(url) == "ssh":
-        return SshMailbox(ssh_address(url), create=create)
+        return SshMailbox(ssh_address(url), create=create, connections=_ssh_connections(url))
     return _memory(url)
 
 
@@ -214,8 +217,8 @@ def ssh_address(url: str) -> SshAddress:
     if found is None or not 0 < int(found["port"] or 22) < 2**16:
         raise ValueError(
             "write ssh://user@host:port/absolute/path or ssh://user@host:port/~/path, with a "
-            "folder of its own for each run. It takes no password and no options: ssh uses your "
-            "keys and ~/.ssh/config"
+            "folder of its own for each run. Its only option is ?connections=N, from 1 to 99. It "
+            "takes no password: ssh uses your keys and ~/.ssh/config"
         )
     path = check_key(_decoded(found["path"]))
     return SshAddress(
@@ -224,6 +227,11 @@ def ssh_address(url: str) -> SshAddress:
         user=found["user"] or "",
         port=int(found["port"]) if found["port"] else None,
     )
+
+
+def _ssh_connections(url: str) -> int:
+    found = SSH_URL.fullmatch(url)
+    return int(found["connections"]) if found and found["connections"] else DEFAULT_LIMIT
 
 
 def _options(query: str | None, known: Sequence[str]) -> dict[str, str]:

@@ -7,10 +7,10 @@ import pytest
 from tests.mailbox.ssh.server import SSH, SSHD, Sshd
 
 
-def _server(factory, sftp=""):
+def _server(factory, sftp="", settings=""):
     if not (SSH and SSHD):
         pytest.skip("needs OpenSSH's client and server")
-    return Sshd(factory.mktemp("sshd"), sftp)
+    return Sshd(factory.mktemp("sshd"), sftp, settings)
 
 
 @pytest.fixture(scope="session")
@@ -22,11 +22,11 @@ def shared_sshd(tmp_path_factory):
 @pytest.fixture
 def start_sshd(tmp_path_factory, monkeypatch):
     """Starts a server that a test may change or stop, and makes ``ssh`` lead to it."""
-    monkeypatch.setattr("gradientmail.mailbox.ssh.connection.APART_SECONDS", 0)
+    monkeypatch.setattr("gradientmail.mailbox.ssh.logins.PAUSE_SECONDS", 0)
     with ExitStack() as stack:
 
-        def start(sftp=""):
-            server = stack.enter_context(_server(tmp_path_factory, sftp))
+        def start(sftp="", settings=""):
+            server = stack.enter_context(_server(tmp_path_factory, sftp, settings))
             monkeypatch.setenv("PATH", str(server.bin), prepend=os.pathsep)
             return server
 

@@ -18,10 +18,11 @@ SSH = shutil.which("ssh")
 class Sshd:
     """With ``bin`` on the path, ``ssh`` reads only ``config``, where this server is ``host``.
 
-    SFTP starts in ``home``. ``sftp`` is the server's command, or its flags.
+    SFTP starts in ``home``. ``sftp`` is the server's command, or its flags. ``settings`` are lines
+    that override its configuration.
     """
 
-    def __init__(self, folder: Path, sftp: str = "") -> None:
+    def __init__(self, folder: Path, sftp: str = "", settings: str = "") -> None:
         self.folder = folder
         self.home = folder / "home"
         self.bin = folder / "bin"
@@ -36,6 +37,7 @@ class Sshd:
         if not sftp or sftp.startswith("-"):
             sftp = f"internal-sftp -d {self.home} {sftp}"
         (folder / "sshd_config").write_text(f"""
+            {settings}
             ListenAddress 127.0.0.1:{self.port}
             HostKey {folder}/host_key
             AuthorizedKeysFile {folder}/user_key.pub

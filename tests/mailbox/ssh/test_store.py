@@ -13,12 +13,14 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tests.mailbox.s3.boxes import delete, get, keys, payload, put
 
 import gradientmail as gm
 from gradientmail.mailbox.base import get_at_most
+from gradientmail.mailbox.billing import is_private
 from gradientmail.mailbox.filesystem import staging
 from gradientmail.mailbox.ssh import sftp
 
@@ -79,9 +81,10 @@ def test_a_folder_that_has_gone_is_an_outage_until_it_is_back(url, root, tmp_pat
     assert keys(box) == ["a", "b"]
 
 
-def test_new_files_and_folders_get_the_rights_of_a_shared_folder(start_sshd):
+@pytest.mark.parametrize("mode", [0o2770, 0o3770])
+def test_new_files_and_folders_get_the_rights_of_a_shared_folder(mode, start_sshd):
     server = start_sshd("-u 077")
-    server.home.chmod(0o2770)
+    server.home.chmod(mode)
     put(gm.open_mailbox(HOME_RUN), "a/b/c", b"1")
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in server.home.glob("**/[!0-9]")}
     assert modes == {"a": 0o2775, "b": 0o2775, "c": 0o664}
@@ -150,6 +153,40 @@ def test_the_bytes_are_flushed_before_the_link_and_the_folders_after(start_sshd,
     ]
 
 
+def test_a_server_without_fsync_works_with_a_caution(start_sshd):
+    for flags, subjects in ("-P fsync", ["fsync"]), ("", []):
+        start_sshd(flags)
+        box = gm.open_mailbox(HOME_RUN)
+        assert [put(box, "a/b", b"1"), put(box, "a/b", b"2"), get(box, "a/b")] == [
+            True,
+            False,
+            b"1",
+        ]
+        assert [caution.subject for caution in asyncio.run(box.cautions())] == subjects
+
+
+def test_calls_wait_until_another_user_has_shared_a_new_folder(
+    start_sshd, sftp_server, root, monkeypatch
+):
+    unprivileged = "setpriv --bounding-set -all " if os.geteuid() == 0 else ""
+    start_sshd(f"{unprivileged}{sftp_server}")
+    (root / "a").mkdir(parents=True)
+    root.chmod(0o2770)
+    box = gm.open_mailbox(f"ssh://host{root}")
+    sharing = SimpleNamespace(sleep=lambda _: (root / "a").chmod(0o2775))
+    monkeypatch.setattr("gradientmail.mailbox.ssh.folder.time", sharing, raising=False)
+    for expected, call, *arguments in (True, put, "a/b", b"1"), (b"1", get, "a/b"), (["a/b"], keys):
+        (root / "a").chmod(0)
+        assert call(box, *arguments) == expected
+
+
+def test_an_alias_is_billed_like_the_name_that_it_stands_for(start_sshd):
+    aliases = "Host gpu\nHostName gpu.example.com\nHost nas.example.com\nHostName 10.0.0.5\n"
+    start_sshd().config.write_text(f"ProxyCommand false\n{aliases}")
+    assert not is_private(gm.open_mailbox("ssh://gpu/run", create=False))
+    assert is_private(gm.open_mailbox("ssh://nas.example.com/run", create=False))
+
+
 # Refusals
 
 
@@ -175,7 +212,6 @@ def test_a_key_that_ssh_would_ask_about_is_refused(level, change, start_sshd):
     ("command", "reason"),
     [
         ("-P hardlink", "hard links"),
-        ("-P fsync", "fsync"),
         ("-P mkdir", "permission denied"),
         ("echo Welcome home", "Welcome.*bashrc"),
     ],
@@ -227,7 +263,7 @@ def test_a_jump_host_is_followed_and_never_asked_about(start_sshd, tmp_path, mon
         gm.open_mailbox("ssh://far/~/run")
 
 
-def test_a_connection_that_the_user_shares_is_not_joined(start_sshd):
+def test_a_connection_that_the_user_shares_is_not_joined_if_a_separate_login_works(start_sshd):
     """Behind such a master, ssh would send no keepalives, and wait on a silent link for ever."""
     server = start_sshd()
     control = server.folder / "m"

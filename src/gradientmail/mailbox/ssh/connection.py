@@ -1,34 +1,30 @@
-"""Connections to an SFTP server, which many threads share.
+"""A connection to an SFTP server, which many threads share.
 
 A caller sends several requests at once, and the server does them in that order. So an operation
 costs a round trip only where a request depends on an earlier reply.
 """
 
 import itertools
-import os
 import socket
 import threading
 import time
-import weakref
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Literal
 
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.address import SshAddress
 from gradientmail.mailbox.ssh.program import BUFFER_BYTES, Failure, SshProgram
 from gradientmail.mailbox.ssh.sftp import Reply, Request, Status
+from gradientmail.mailbox.ssh.window import Window
 
 BATCH_REQUESTS = BUFFER_BYTES // sftp.CHUNK_BYTES
 BATCHES_AHEAD = 3
 """A transfer keeps this many batches under way, which exceeds ssh's own window of 2 MiB."""
-APART_SECONDS = 1.0
-"""A connection is made again at most this often, however many calls are being retried."""
-
-type Purpose = Literal["short", "upload", "download"]
+LOGIN_SECONDS = 120.0
+"""A login is cancelled after this many seconds, which is also sshd's default limit."""
 
 
 @dataclass(slots=True)
@@ -36,6 +32,10 @@ class _Batch:
     """Requests that were sent together."""
 
     count: int
+    nbytes: int = 0
+    """The bytes of the requests, and of the replies so far."""
+    sent_at: float = 0.0
+    delivered_before: int = 0
     replies: list[Reply] = field(default_factory=list)
     ended: threading.Event = field(default_factory=threading.Event)
 
@@ -43,19 +43,37 @@ class _Batch:
 class Connection:
     """One login. Its methods block, and raise the ``failure`` once the connection has ended."""
 
-    def __init__(self, address: SshAddress) -> None:
-        """Begin to connect."""
-        self.started_at = time.monotonic()
+    def __init__(self, address: SshAddress, *, uses_master: bool = False) -> None:
+        """Begin to connect, through the user's ``ControlMaster`` if ``uses_master`` is set."""
+        self._started_at = time.monotonic()
+        self.window = Window()
         self.failure: Failure | None = None
         self.extensions: frozenset[str] = frozenset()
         """The server's extensions of SFTP; known once it has answered a request."""
         self._address = address
-        self._program = SshProgram(address)
+        self._program = SshProgram(address, uses_master=uses_master)
         self._sending = threading.Lock()
         self._numbers = itertools.count()
         self._waiting: deque[_Batch] = deque()
         self._greeted = threading.Event()
         threading.Thread(target=self._receive, name="gradientmail-ssh", daemon=True).start()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the login has succeeded, and the connection has not ended."""
+        return self._greeted.is_set() and self.failure is None
+
+    def wait_for_login(self, seconds: float) -> bool:
+        """Return whether the login has succeeded or failed, at most ``seconds`` after it began."""
+        return self._greeted.wait(self._started_at + seconds - time.monotonic())
+
+    def stalled(self) -> Failure:
+        """Describe a login that is still in progress."""
+        return self._program.stalled(time.monotonic() - self._started_at)
+
+    def flushes(self, *handles: bytes) -> list[Request]:
+        """The requests that flush open files to the disk; none if the server has no fsync."""
+        return list(map(sftp.fsync, handles)) if sftp.FSYNC in self.extensions else []
 
     def ask(self, *requests: Request) -> list[Reply]:
         """The replies to ``requests``, after one round trip."""
@@ -98,6 +116,9 @@ class Connection:
                 return batch
             packets = (request.pieces(next(self._numbers)) for request in requests)
             data = b"".join(itertools.chain.from_iterable(packets))
+            batch.nbytes = len(data)
+            batch.sent_at = time.monotonic()
+            batch.delivered_before = self.window.delivered
             self._waiting.append(batch)
             try:
                 self._program.socket.sendall(data)
@@ -137,41 +158,16 @@ class Connection:
     def _hand_out_replies(self) -> None:
         self._program.socket.sendall(sftp.HELLO)
         with self._program.socket.makefile("rb", BUFFER_BYTES) as stream:
+            self._program.socket.settimeout(LOGIN_SECONDS)
             self.extensions = sftp.read_extensions(stream)
+            self._program.socket.settimeout(None)
             self._greeted.set()
             for number in itertools.count():
                 reply = sftp.read_reply(stream, number)
                 batch = self._waiting[0]
                 batch.replies.append(reply)
+                batch.nbytes += len(reply.fields)
                 if len(batch.replies) == batch.count:
+                    seconds = time.monotonic() - batch.sent_at
+                    self.window.record(batch.nbytes, seconds, batch.delivered_before)
                     self._waiting.popleft().ended.set()
-
-
-class Connections:
-    """The connections of one mailbox in one process. They end when this object is gone.
-
-    Each ``Purpose`` has its own, so that neither a beat nor a download waits behind an upload.
-    """
-
-    def __init__(self, address: SshAddress) -> None:
-        """Connect to nothing yet."""
-        self._address = address
-        self._lock = threading.Lock()
-        self._made: dict[Purpose, Connection] = {}
-        finalizer = weakref.finalize(self, _close, self._made, os.getpid())
-        # At exit a session may still be leaving. Later, ssh ends by itself when its input does.
-        finalizer.atexit = False  # pyrefly: ignore[missing-attribute] - it is a property
-
-    def get(self, purpose: Purpose) -> Connection:
-        """The connection for ``purpose``; a new one if the last has ended."""
-        with self._lock:
-            last = self._made.get(purpose)
-            if not last or (last.failure and time.monotonic() - last.started_at >= APART_SECONDS):
-                self._made[purpose] = Connection(self._address)
-            return self._made[purpose]
-
-
-def _close(connections: dict[Purpose, Connection], owner: int) -> None:
-    if os.getpid() == owner:  # a forked child shares the sockets with its parent
-        for connection in connections.values():
-            connection.close()

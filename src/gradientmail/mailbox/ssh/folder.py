@@ -1,12 +1,20 @@
 """The run's folder on the host: its paths, whether it is there, and the errors of requests."""
 
+import stat
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
+from gradientmail.mailbox.filesystem.permissions import PAUSES_SECONDS
 from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.address import SshAddress
 from gradientmail.mailbox.ssh.connection import Connection
 from gradientmail.mailbox.ssh.sftp import Attributes, Reply, Request, Status
+
+
+class Denied(MailboxRefused):
+    """The user lacks a permission on the host."""
 
 
 @dataclass(slots=True)
@@ -37,6 +45,20 @@ class RemoteFolder:
             )
         return replies
 
+    def once_shared[*A, T](self, work: Callable[[*A], T], *arguments: *A) -> T:
+        """Call ``work``. If it is denied in a group-writable root, repeat it for a few seconds.
+
+        Another user's node may be between creating a folder and giving the group access to it.
+        """
+        for pause in PAUSES_SECONDS:
+            try:
+                return work(*arguments)
+            except Denied:
+                if not (self.root and self.root.mode & stat.S_IWGRP):
+                    raise
+            time.sleep(pause)
+        return work(*arguments)
+
     def check(self, reply: Reply, doing: str, key: str, *expected: Status) -> Reply:
         """Return ``reply`` if it is ``OK`` or ``expected``. ``doing`` is a verb, as "reading"."""
         status = reply.status
@@ -45,7 +67,7 @@ class RemoteFolder:
         what = f"{doing} {self.address}/{key}"
         match status:
             case Status.DENIED:
-                raise MailboxRefused(
+                raise Denied(
                     f"{what}: permission denied; check the folder's owner and mode. A folder "
                     "below the home folder is written ssh://host/~/folder"
                 )

@@ -4,12 +4,14 @@ That program knows the user's configuration, keys, agent, known hosts and jump h
 encrypts in a process of its own, where it does not compete for the interpreter's lock.
 """
 
+import os
 import re
 import shlex
 import shutil
 import socket
 import subprocess
 import tempfile
+import threading
 from contextlib import ExitStack
 from dataclasses import dataclass
 
@@ -22,7 +24,7 @@ OPTIONS = (
     "ConnectTimeout=20",
     "ServerAliveInterval=15",  # a silent link counts as dropped after a minute
     "ServerAliveCountMax=3",
-    "ControlPath=none",  # the options above do not reach a connection that the user shares
+    "ControlMaster=no",
     "LogLevel=INFO",  # its last words tell a refusal from an outage
     # What a host's entry may ask for the sake of a terminal:
     "ClearAllForwardings=yes",
@@ -37,9 +39,13 @@ REFUSALS = {
     "Host key verification failed": "run `{ssh}` once on this machine, and check the host's key",
     r"Permission denied \(|Too many authentication failures": (
         "`{ssh}` must log in without asking: install a key with ssh-copy-id, and give it to "
-        "ssh-add or name it as IdentityFile in ~/.ssh/config"
+        "ssh-add or name it as IdentityFile in ~/.ssh/config. If the host needs a password or a "
+        "second factor, keep a ControlMaster connection to it open"
     ),
-    "subsystem request failed": "the host's sshd_config needs `Subsystem sftp internal-sftp`",
+    "subsystem request failed": (
+        "connect to the machine's own sshd rather than to a proxy without SFTP, and check that its "
+        "sshd_config has `Subsystem sftp internal-sftp`"
+    ),
     "bad configuration option|Bad owner or permissions|Unable to negotiate": "try `{ssh}`",
 }
 """The words of ssh for failures that a retry does not mend, and the advice for each."""
@@ -47,6 +53,7 @@ BUFFER_BYTES = 2**20
 """Beside a busy loop, a thread waits 5 ms for the interpreter after each system call. So one call
 must move many bytes."""
 EXIT_SECONDS = 2.0
+QUERY_SECONDS = 3.0
 LAST_LINES = 4
 """So many lines of ssh hold the reason for its end, also behind a jump host."""
 
@@ -65,16 +72,20 @@ class Failure:
 class SshProgram:
     """A running ``ssh``, whose ``socket`` leads to the host's SFTP server."""
 
-    def __init__(self, address: SshAddress) -> None:
+    def __init__(self, address: SshAddress, *, uses_master: bool) -> None:
         """Start it, without waiting for the login."""
         program = shutil.which("ssh")
         if program is None:
             raise MailboxRefused(f"{address} needs the program ssh: install openssh-client")
         options = [f"-o{option}" for option in OPTIONS]
+        if not uses_master:
+            options.append("-oControlPath=none")
         # The ssh for a jump host gets no options. It cannot ask without a terminal or a dialog.
         command = ["/usr/bin/env", "SSH_ASKPASS_REQUIRE=never", program, *options]
         command += ["-s", *address.arguments, "sftp"]
         self._address = address
+        self._ssh = shlex.join(["ssh", *address.arguments])
+        self._reading = threading.Lock()
         with ExitStack() as on_failure:
             self._words = on_failure.enter_context(tempfile.TemporaryFile())
             with _starting:
@@ -102,14 +113,53 @@ class SshProgram:
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()
-        with self._words as file:
-            file.seek(0)
-            lines = file.read().decode(errors="replace").strip().splitlines()
-        printable = ("".join(filter(str.isprintable, line)) for line in lines[-LAST_LINES:])
-        words = "; ".join(line.rstrip(".") for line in printable if line)
+        words = self._last_words()
+        with self._reading:
+            self._words.close()
         message = f"{self._address}: {words or 'the connection has ended'}"
         for pattern, advice in REFUSALS.items():
             if re.search(pattern, words):
-                ssh = shlex.join(["ssh", *self._address.arguments])
-                return Failure(MailboxRefused, f"{message}; {advice.format(ssh=ssh)}")
+                return Failure(MailboxRefused, f"{message}; {advice.format(ssh=self._ssh)}")
         return Failure(MailboxUnavailable, message)
+
+    def stalled(self, seconds: float) -> Failure:
+        """Describe a login that has been in progress for ``seconds``."""
+        words = self._last_words() or "ssh has printed nothing"
+        message = f"{self._address}: still logging in after {seconds:.0f} s: {words}"
+        return Failure(MailboxUnavailable, f"{message} (try `{self._ssh}`)")
+
+    def _last_words(self) -> str:
+        with self._reading:
+            if self._words.closed:
+                return ""
+            file = self._words.fileno()
+            data = os.pread(file, os.fstat(file).st_size, 0)  # ssh shares the file's position
+        lines = data.decode(errors="replace").strip().splitlines()
+        printable = ("".join(filter(str.isprintable, line)) for line in lines[-LAST_LINES:])
+        return "; ".join(line.rstrip(".") for line in printable if line)
+
+
+def has_master(address: SshAddress) -> bool:
+    """Whether the user has a running ``ControlMaster`` for the host."""
+    return _query("-O", "check", *address.arguments) is not None
+
+
+def host_name(address: SshAddress) -> str:
+    """The host's name or address, after ssh's configuration has resolved any alias."""
+    found = re.search(r"^hostname (\S+)", _query("-G", *address.arguments) or "", re.MULTILINE)
+    return found[1] if found else address.host
+
+
+def _query(*arguments: str) -> str | None:
+    """The output of an ssh command that does not contact the host; None if it fails."""
+    try:
+        with _starting:
+            return subprocess.check_output(  # noqa: S603
+                ["ssh", *arguments],  # noqa: S607
+                stdin=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                timeout=QUERY_SECONDS,
+                errors="replace",
+            )
+    except (OSError, subprocess.SubprocessError):
+        return None

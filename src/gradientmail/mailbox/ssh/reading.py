@@ -7,10 +7,12 @@ from collections.abc import Iterator, Sequence
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Abandoned, is_key
 from gradientmail.mailbox.filesystem.listing import SYSTEM_FOLDER, may_hold_keys
+from gradientmail.mailbox.parts import named_hash
 from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.connection import Connection
 from gradientmail.mailbox.ssh.folder import RemoteFolder
 from gradientmail.mailbox.ssh.sftp import Attributes, Status
+from gradientmail.mailbox.ssh.striping import Striper
 from gradientmail.runtime.buffers import Take
 
 FOLDERS_AT_ONCE = 64
@@ -20,7 +22,13 @@ READS_OF_A_FOLDER = (2, 8, 32)
 
 
 def read_object(
-    connection: Connection, folder: RemoteFolder, key: str, take: Take, abandoned: threading.Event
+    connection: Connection,
+    folder: RemoteFolder,
+    key: str,
+    take: Take,
+    *,
+    striper: Striper,
+    abandoned: threading.Event,
 ) -> memoryview | None:
     """Read the regular file of ``key`` into a buffer from ``take``; None if there is none."""
     path = folder.path(key)
@@ -30,21 +38,28 @@ def read_object(
         if attributes is None or not attributes.is_file or opened.status is Status.MISSING:
             return None
         folder.check(opened, "reading", key)
-        (handle,) = handles
-        buffer = take(attributes.size)
-        offsets = range(0, attributes.size, sftp.CHUNK_BYTES)
-        reads = (sftp.read(handle, offset) for offset in offsets)
-        replies = connection.stream(itertools.chain([sftp.fstat(handle)], reads))
-        of_handle = next(replies).attributes
-        if of_handle is None or of_handle.size != attributes.size:
-            raise MailboxUnavailable(f"{folder.address}/{key} was replaced while it was read")
-        for offset, reply in zip(offsets, replies, strict=True):
-            if abandoned.is_set():
-                raise Abandoned
-            data = folder.check(reply, "reading", key).data
-            if len(data) != min(sftp.CHUNK_BYTES, attributes.size - offset):
-                raise MailboxUnavailable(f"{folder.address}/{key} has arrived only in part")
-            buffer[offset : offset + len(data)] = data
+        size = attributes.size
+        buffer = take(size)
+
+        def read(connection: Connection, handle: bytes, offsets: Iterator[int]) -> None:
+            to_request, requested = itertools.tee(offsets)
+            reads = (sftp.read(handle, offset) for offset in to_request)
+            replies = connection.stream(itertools.chain(reads, [sftp.fstat(handle)]))
+            for offset, reply in zip(requested, replies, strict=False):
+                if abandoned.is_set():
+                    raise Abandoned
+                data = folder.check(reply, "reading", key).data
+                if len(data) != min(sftp.CHUNK_BYTES, size - offset):
+                    raise MailboxUnavailable(f"{folder.address}/{key} has arrived only in part")
+                buffer[offset : offset + len(data)] = data
+            of_handle = next(replies).attributes
+            if of_handle is None or of_handle.size != size:
+                raise MailboxUnavailable(f"{folder.address}/{key} was replaced while it was read")
+
+        if named_hash(key):
+            striper.transfer(connection, handles[0], sftp.open_to_read(path), size, read)
+        else:  # opened a second time, it could be another object
+            read(connection, handles[0], iter(range(0, size, sftp.CHUNK_BYTES)))
         return buffer
 
 

@@ -96,6 +96,11 @@ def open_new(path: str) -> Request:
     return Request(3, _string(path) + struct.pack(">II", 0x02 | 0x08 | 0x20, 0))
 
 
+def open_to_write(path: str) -> Request:
+    """Open an existing file with ``O_WRONLY``. The reply has a handle."""
+    return Request(3, _string(path) + struct.pack(">II", 0x02, 0))
+
+
 def close(handle: bytes) -> Request:
     """Close a handle. Do so only once: the server gives it out again."""
     return Request(4, _string(handle))

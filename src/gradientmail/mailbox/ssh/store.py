@@ -2,24 +2,34 @@
 
 import os
 import threading
+import weakref
 from collections.abc import Buffer, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.mailbox.base import POOLED_BYTES, check_size, flat, size_limit
+from gradientmail.mailbox.base import POOLED_BYTES, Caution, check_size, flat, size_limit
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.names import may_begin_a_key, name_of
 from gradientmail.mailbox.parts import named_hash
+from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.address import SshAddress
-from gradientmail.mailbox.ssh.connection import Connection, Connections, Purpose
+from gradientmail.mailbox.ssh.connection import Connection
 from gradientmail.mailbox.ssh.folder import RemoteFolder
+from gradientmail.mailbox.ssh.pool import DEFAULT_LIMIT, Pool, Purpose
 from gradientmail.mailbox.ssh.reading import list_folders, list_keys, read_object
+from gradientmail.mailbox.ssh.striping import Striper
 from gradientmail.mailbox.ssh.writing import Writer
 from gradientmail.runtime.buffers import HOST
 from gradientmail.runtime.lanes import Lanes
 
-CALLS_AT_ONCE = 32
+CALLS_AT_ONCE = 64
+NO_FSYNC = Caution(
+    "fsync",
+    "the host's SFTP server has no fsync, so a power loss there can damage the newest rounds",
+    "connect to OpenSSH's server instead, or export the model from time to time",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,15 +37,15 @@ class _OfProcess:
     """What a forked child cannot share with its parent."""
 
     lanes: Lanes
-    connections: Connections
+    pool: Pool
 
 
 class SshMailbox:
     """Objects as files on a host with OpenSSH. Safe from many processes, threads and loops.
 
-    ``open_mailbox`` makes one for an ``ssh://`` URL. Each process logs in up to three times with
-    the program ``ssh``, and again after a connection has dropped. A cancelled put creates the
-    object from the bytes as they were before the cancellation, or not at all.
+    ``open_mailbox`` makes one for an ``ssh://`` URL. Each process logs in several times with the
+    program ``ssh``, and again after a connection has dropped. A cancelled put creates the object
+    from the bytes as they were before the cancellation, or not at all.
 
     Raises ``MailboxUnavailable`` if the host does not answer, if its disk fails or is full, or if
     the folder has gone; a mailbox never makes it a second time. Raises ``MailboxRefused``, with
@@ -44,27 +54,31 @@ class SshMailbox:
     ``FilesystemMailbox`` refuses.
     """
 
-    def __init__(self, address: SshAddress, *, create: bool = True) -> None:
+    def __init__(
+        self, address: SshAddress, *, create: bool = True, connections: int = DEFAULT_LIMIT
+    ) -> None:
         """Make the folder and test the server. During an outage, the first put does that.
 
         ``create=False`` is for readers: it does not connect yet, and a missing folder is empty.
+        ``connections`` is the maximum for uploads, and that for downloads.
         """
-        self.__setstate__((RemoteFolder(address), create))
+        self.__setstate__((RemoteFolder(address), create, connections))
         if create:
             with suppress(MailboxUnavailable):
-                self._writer.prepare(self._of_process().connections.get("short"))
+                self._folder.once_shared(self._writer.prepare, self._of_process().pool.get("short"))
 
     def __repr__(self) -> str:
         """The class, and the place of its objects."""
         return f"SshMailbox({self.address})"
 
-    def __getstate__(self) -> tuple[RemoteFolder, bool]:
+    def __getstate__(self) -> tuple[RemoteFolder, bool, int]:
         """Pickle no connection."""
-        return self._folder, self._creates
+        return self._folder, self._creates, self._limit
 
-    def __setstate__(self, state: tuple[RemoteFolder, bool]) -> None:
+    def __setstate__(self, state: tuple[RemoteFolder, bool, *tuple[int, ...]]) -> None:
         """Set the mailbox up without connecting."""
-        self._folder, self._creates = state
+        self._folder, self._creates, *limit = state
+        self._limit = limit[0] if limit else DEFAULT_LIMIT  # version 0.7.0 pickled none
         self.address = self._folder.address
         self._writer = Writer(self._folder, creates_root=self._creates)
         self._by_process: dict[int, _OfProcess] = {}
@@ -76,7 +90,12 @@ class SshMailbox:
             purpose = "short" if view.nbytes < POOLED_BYTES else "upload"
             try:
                 return await self._run(
-                    purpose, self._writer.put, name_of("", key), view[:], abandoned
+                    purpose,
+                    self._writer.put,
+                    name_of("", key),
+                    view[:],
+                    self._striper("upload"),
+                    abandoned,
                 )
             finally:
                 abandoned.set()
@@ -92,10 +111,9 @@ class SshMailbox:
 
         abandoned = threading.Event()
         purpose = "download" if named_hash(key) else "short"
+        read = partial(read_object, striper=self._striper("download"), abandoned=abandoned)
         try:
-            found = await self._run(
-                purpose, read_object, self._folder, name_of("", key), take, abandoned
-            )
+            found = await self._run(purpose, read, self._folder, name_of("", key), take)
         finally:
             abandoned.set()
         if found is None:
@@ -121,18 +139,33 @@ class SshMailbox:
             return ()
         return await self._run("short", list_folders, self._folder, prefix)
 
+    async def cautions(self) -> Sequence[Caution]:
+        """A caution if the server cannot flush files to its disk."""
+        extensions = await self._run("short", lambda connection: connection.extensions)
+        return () if sftp.FSYNC in extensions else (NO_FSYNC,)
+
     async def _run[*A, T](
         self, purpose: Purpose, work: Callable[[Connection, *A], T], *arguments: *A
     ) -> T:
         """Call ``work`` with the connection for ``purpose``, on one of the mailbox's threads."""
         own = self._of_process()
         return await own.lanes.run(
-            lambda: work(own.connections.get(purpose), *arguments), bulk=purpose != "short"
+            lambda: self._folder.once_shared(work, own.pool.get(purpose), *arguments),
+            bulk=purpose != "short",
         )
+
+    def _striper(self, purpose: Purpose) -> Striper:
+        own = self._of_process()
+        return Striper(own.pool, purpose, own.lanes)
 
     def _of_process(self) -> _OfProcess:
         process = os.getpid()
         if process not in self._by_process:
-            own = _OfProcess(Lanes(CALLS_AT_ONCE, "gradientmail-ssh"), Connections(self.address))
+            own = _OfProcess(
+                Lanes(CALLS_AT_ONCE, "gradientmail-ssh"), Pool(self.address, self._limit)
+            )
+            finalizer = weakref.finalize(self, own.pool.close)
+            # At exit a session may still be leaving. Later, ssh ends when its input does.
+            finalizer.atexit = False  # pyrefly: ignore[missing-attribute] - it is a property
             self._by_process.setdefault(process, own)  # another thread may have been quicker
         return self._by_process[process]

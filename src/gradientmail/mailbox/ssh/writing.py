@@ -22,6 +22,7 @@ from gradientmail.mailbox.ssh.connection import Connection
 from gradientmail.mailbox.ssh.folder import RemoteFolder, folders_above
 from gradientmail.mailbox.ssh.reading import entries
 from gradientmail.mailbox.ssh.sftp import Attributes, Reply, Request, Status
+from gradientmail.mailbox.ssh.striping import Striper
 
 TRIES = 20
 """A delete may remove an empty folder that a put needs. The put makes it again this many times."""
@@ -44,8 +45,8 @@ class Writer:
         """Make the root and ``.tmp``, test the server, and remove the files of dead writers."""
         folder = self._folder
         folder.look(connection)
-        if not {sftp.HARD_LINK, sftp.FSYNC} <= connection.extensions:
-            raise self._unfit("its SFTP server has no hard links or no fsync")
+        if sftp.HARD_LINK not in connection.extensions:
+            raise self._unfit("its SFTP server has no hard links")
         if folder.root is None and self._creates_root:
             self._make_root(connection)
         if folder.root is None or not folder.root.is_folder:
@@ -62,7 +63,12 @@ class Writer:
         self._is_prepared = True
 
     def put(
-        self, connection: Connection, key: str, view: memoryview, abandoned: threading.Event
+        self,
+        connection: Connection,
+        key: str,
+        view: memoryview,
+        striper: Striper,
+        abandoned: threading.Event,
     ) -> bool:
         """Create ``key``, in four round trips and the transfer; return False if it exists.
 
@@ -72,6 +78,14 @@ class Writer:
         if not self._is_prepared:
             self.prepare(connection)
         folder = self._folder
+
+        def write(connection: Connection, handle: bytes, offsets: Iterator[int]) -> None:
+            writes = (sftp.write(handle, at, view[at : at + sftp.CHUNK_BYTES]) for at in offsets)
+            for reply in connection.stream(itertools.chain(writes, connection.flushes(handle))):
+                folder.check(reply, "putting", key)
+                if abandoned.is_set():
+                    raise Abandoned
+
         source = self._new_path()
         opened, renames, *way = folder.look(
             connection,
@@ -83,16 +97,13 @@ class Writer:
             self._is_prepared = False  # the next try makes ``.tmp`` again
         folder.check(opened, "putting", key)
         with self._removing(connection, source):
-            with connection.closing(opened) as (handle,), view:
+            with connection.closing(opened) as (handle,):
                 if renames.attributes:
                     raise self._unfit("another node reaches it by a mount without hard links")
                 if _is_file(way[-1]):
                     return False
                 connection.tell(_share_file(source, self._root))
-                for reply in connection.stream(_writes(handle, view)):
-                    folder.check(reply, "putting", key)
-                    if abandoned.is_set():
-                        raise Abandoned
+                striper.transfer(connection, handle, sftp.open_to_write(source), view.nbytes, write)
             return self._publish(connection, source, key, way)
 
     def delete(self, connection: Connection, keys: Sequence[str]) -> None:
@@ -137,7 +148,7 @@ class Writer:
             linked, found, *opened = replies[len(clearing) :]
             with connection.closing(*opened) as handles:
                 if linked.status is Status.OK:
-                    for reply in connection.ask(*map(sftp.fsync, handles)):
+                    for reply in connection.ask(*connection.flushes(*handles)):
                         # Some file systems cannot flush a folder.
                         folder.check(reply, "flushing", key, Status.INVALID, Status.UNSUPPORTED)
                     return True
@@ -165,7 +176,8 @@ class Writer:
                 requests += [sftp.mkdir(path), _share_folder(path, self._root)]
             elif not reply.attributes.is_folder:
                 raise _collision(key)
-        if way[-1].attributes:
+        found = way[-1].attributes
+        if found and found.is_folder:  # some servers' rmdir also removes files
             requests.append(sftp.rmdir(self._folder.path(key)))
         return requests
 
@@ -184,7 +196,7 @@ class Writer:
                 if made.status is Status.OK and parent:
                     if parent.mode & GROUP_FOLDER_BITS == GROUP_FOLDER_BITS:
                         connection.tell(_share_folder(str(path), parent))
-                    connection.tell(*map(sftp.fsync, handles))
+                    connection.tell(*connection.flushes(*handles))
                 elif found.attributes is None:  # another node may have been quicker
                     self._folder.check(made, "making", "", Status.FAILURE, Status.MISSING)
         self._folder.look(connection)
@@ -221,16 +233,13 @@ class Writer:
         )
 
 
-def _writes(handle: bytes, view: memoryview) -> Iterator[Request]:
-    """The requests that write ``view`` into a new file, and flush it."""
-    for offset in range(0, view.nbytes, sftp.CHUNK_BYTES):
-        yield sftp.write(handle, offset, view[offset : offset + sftp.CHUNK_BYTES])
-    yield sftp.fsync(handle)
-
-
 def _share_folder(path: str, above: Attributes) -> Request:
-    """Give a new folder the group and the rights of ``above``, which decides who gets in."""
-    return sftp.set_mode_and_group(path, stat.S_IMODE(above.mode) | 0o755, above.group)
+    """Give a new folder the group and the rights of ``above``, which decides who gets in.
+
+    The sticky bit is left out, because nodes delete each other's objects.
+    """
+    mode = stat.S_IMODE(above.mode) & ~stat.S_ISVTX
+    return sftp.set_mode_and_group(path, mode | 0o755, above.group)
 
 
 def _share_file(path: str, root: Attributes) -> Request:
