@@ -72,6 +72,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert status.pop("data_differences") == []
     assert [status.pop("is_cut_short"), status.pop("deals_data")] == [False, False]
     times = {"created_at", "committed_at", "joined_at"}
+    assert status.pop("stopped_early") is False
     assert status.keys() == {
         "options",
         "created_by",

@@ -140,18 +140,21 @@ def test_early_stopping_keeps_its_patience_over_a_restart():
 
 
 @in_both_trainers
-def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train):
-    def stopping(script):
+def test_a_run_that_has_stopped_early_goes_on_with_more_patience(train, capsys):
+    def stopping(script, patience):
         if train is lightning:
-            return train(script, L.pytorch.callbacks.EarlyStopping("held_out", patience=1))
-        return train(script, hf.EarlyStoppingCallback(1), load_best_model_at_end=True)
+            stopper = L.pytorch.callbacks.EarlyStopping("held_out", patience=patience)
+            return train(script, stopper, max_epochs=6)
+        return train(script, hf.EarlyStoppingCallback(patience), load_best_model_at_end=True)
 
-    first = stopping(node())
+    stopping(node(), patience=1)
     assert progress() < 0.7
-    assert main(["status", RUN]) == 0
-    second = stopping(node())
-    assert len(second.rates) == 1  # the step that it discards
-    assert torch.equal(second.weight, first.weight)
+    for command in ("status", "list"):
+        capsys.readouterr()
+        assert main([command, RUN]) == 0
+        assert "stopped early" in capsys.readouterr().out
+    stopping(node(), patience=100)
+    assert progress() == 1
 
 
 def test_a_run_that_a_time_limit_has_stopped_goes_on():

@@ -7,7 +7,6 @@ from tests.syncer.worlds import World, model_of, same, train_until
 
 import gradientmail as gm
 from gradientmail.exchange import layout
-from gradientmail.syncer.last_round import EarlyStop
 from gradientmail.testing.plans import ending_plan
 from gradientmail.testing.schedules import simulate
 from gradientmail.testing.virtual_time import run_virtual
@@ -102,24 +101,23 @@ def test_one_node_ends_the_run_for_all(total):
     run_virtual(main)
 
 
-@pytest.mark.parametrize("why", EarlyStop)
-def test_an_early_stop_counts_once_all_nodes_have_left(why):
+def test_an_early_stop_ends_neither_the_other_nodes_nor_the_run():
     async def main():
         world = World(gm.DiLoCo.auto(total_samples=10**6))
         first, second = await joined(world, "ab")
+        request = layout.stop_key("round", 1000)
+        world.archive.plant(request, b"{}")
         await asyncio.gather(first.train(20), second.train(20))
-        first.life.early_stop = why
+        first.life.stops_early = True
         await asyncio.gather(first.close(), second.train(20))
         assert not second.learner.outlook().stopping
-        assert world.archive.now("leases/_") == []
 
-        second.life.early_stop = why
+        second.life.stops_early = True
         await second.close()
-        stop = layout.stop_key("round", world.archive.rounds() - 1)
-        is_for_good = why is EarlyStop.CONVERGED
-        assert world.archive.now("leases/_") == [layout.END if is_for_good else stop]
+        mark = layout.early_stop_key(world.archive.rounds())
+        assert world.archive.now("leases/_") == [mark, request]
         (again,) = await joined(world, "a")
-        assert again.learner.outlook().stopping == is_for_good
+        assert not again.learner.outlook().stopping
         await again.close()
 
     run_virtual(main)

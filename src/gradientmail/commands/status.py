@@ -67,8 +67,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
             "and what is wrong. "
             "It takes about forty requests, however long the run is. Without a held-out loss, "
             f"each kept round adds {MEAN_ROUNDS}. Exit status: 1 if a PROBLEM is shown, "
-            "such as that no run is there, or that all nodes have left before total_samples or a "
-            "gradientmail stop; 2 for a wrong command line; otherwise 0."
+            "such as that no run is there, or that all nodes have left before total_samples, "
+            "early stopping or a gradientmail stop; 2 for a wrong command line; otherwise 0."
         ),
     )
     parser.add_argument("url", help=URL_HELP).required = False  # ``--watch URL`` takes it
@@ -202,7 +202,7 @@ def _ending(status: Status) -> Iterator[str]:
         left = f", about {shown_seconds(status.seconds_left)} left" if status.seconds_left else ""
         yield f"{int(100 * status.progress + 1e-9)}% of total_samples{left}"
     if status.is_cut_short:
-        yield "the training has ended early"
+        yield "a node has ended the run"
     if request := status.stop or status.passed_stop:
         unit, number = request
         point = f"round {number}" if unit == "round" else f"{number:,} samples"
@@ -214,6 +214,11 @@ def _ending(status: Status) -> Iterator[str]:
         yield f"asked to stop after {point}{outcome}"
     if status.is_finished or (status.stop_reached and not expected(status)):
         yield "the run is finished: gradientmail export writes its model"
+    elif status.stopped_early and not expected(status):
+        yield (
+            "the run has stopped early: gradientmail export writes its model. To continue it, "
+            "start its nodes again"
+        )
 
 
 def _options(status: Status) -> Iterator[str]:

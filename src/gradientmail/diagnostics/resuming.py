@@ -8,11 +8,11 @@ from gradientmail.syncer.watch.watch import Watch
 
 def resumed_state(
     watch: Watch, learner: str, now: float | None, has_other_weights: Callable[[], bool]
-) -> Literal["finished", "stopped", "idle"] | None:
+) -> Literal["finished", "ended", "stopped", "idle"] | None:
     """The state for ``RunResumed``; None if there is nothing to say. ``now`` is wall time."""
     latest = watch.progress.latest
     if watch.ending.is_due:
-        return "finished"
+        return "ended" if watch.ending.is_requested else "finished"
     if latest is not None and watch.stops.is_passed(latest):
         return "stopped"
     return "idle" if _is_idle(watch, learner, now or 0.0) and has_other_weights() else None

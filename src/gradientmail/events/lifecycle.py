@@ -515,7 +515,8 @@ class Closed(Event):
     steps: int = 0
     """The optimizer steps of this session."""
     reason: str = ""
-    """``finished``, ``stopped``, ``signal``, or ``program`` if the program has ended by itself."""
+    """``finished`` at ``total_samples``, ``ended`` by ``end_run``, ``stopped`` by the command,
+    ``signal``, ``early`` if a trainer stopped early, or ``program`` if that ended by itself."""
     progress: float | None = None
     samples_per_second: float | None = None
     """The mean speed of all nodes together during this session; None without steps."""
@@ -530,7 +531,7 @@ class Closed(Event):
         if self.rounds_seen < 0:
             when = ", before any commit had reached its model"
         text = f"{self.learner} {how}{when}{_REASONS.get(self.reason, '')}"
-        if self.progress is not None:
+        if self.progress is not None and self.reason != "ended":
             text += f"; {_done(self.progress)}"
         if self.samples_per_second is not None:
             text += f"; on average {_speeds(self.samples_per_second, self.own_samples_per_second)}"
@@ -539,6 +540,8 @@ class Closed(Event):
 
 _REASONS = {
     "finished": ", since the run has its total_samples",
+    "ended": ", since a node ended the run",
+    "early": ", since its trainer stopped early",
     "stopped": ", as gradientmail stop asked",
     "signal": ", after a signal",
     "program": ", since its training has ended",

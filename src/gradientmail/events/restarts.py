@@ -82,12 +82,14 @@ class RunResumed(Event):
 
     mailbox: str
     round: int
-    state: Literal["finished", "stopped", "idle"]
+    state: Literal["finished", "ended", "stopped", "idle"]
 
     def __str__(self) -> str:
         state = {
             "finished": "has reached its total_samples, so session.stopping is true. To train on, "
             "use gradientmail fork --set total_samples=N",
+            "ended": "was ended by one of its nodes, so session.stopping is true. To train on, "
+            "use gradientmail fork",
             "stopped": "was stopped, and now goes on past that request (gradientmail stop --cancel "
             "removes it)",
             "idle": "had nobody training, and now goes on",

@@ -36,6 +36,8 @@ OUT = "leases/_out/"
 """The prefix of the names of nodes that are taken out of the run. Older versions ignore it."""
 END = "leases/_end.json"
 """The request to end the run before its length. Older versions ignore it."""
+EARLY_STOPS = "leases/_early/"
+"""The prefix of the marks that trainers leave when they stop early. Only commands read them."""
 GATES = "gates/"
 EVALUATIONS_ALL = "evaluations/all/"
 EVALUATIONS_NEWEST = "evaluations/newest/"
@@ -115,6 +117,7 @@ _UNPARSED = re.compile(
     rf"""
     {STARTS}[0-9]{{3}}\.json
     | {STARTS}samples/[0-9a-f]{{32}}\.json
+    | {EARLY_STOPS}{_TEN_DIGITS}\.json
     | {JOBS}[0-9a-f]{{32}}
     | {UPLOADS}{_THREE_DIGITS}
     | {CATALOG}[0-9]{{4}}\.json
@@ -356,6 +359,11 @@ def parse_stop_key(key: str) -> tuple[str, int] | None:
     """The unit (``round`` or ``samples``) and the number in a stop request's key."""
     match = _STOP.fullmatch(key)
     return (match[1], int(match[2])) if match else None
+
+
+def early_stop_key(next_round: int) -> str:
+    """The key that says that a trainer has stopped early before round ``next_round``."""
+    return f"{EARLY_STOPS}{_ten_digits(next_round, 'round')}.json"
 
 
 def out_key(learner: str) -> str:

@@ -33,7 +33,6 @@ from gradientmail.integrations.common import length
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.checks import count_of
 from gradientmail.session.session import Session, member_of
-from gradientmail.syncer.last_round import EarlyStop
 
 __all__ = ["GradientMailCallback"]
 
@@ -376,7 +375,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         if session is None or not (is_last or session.stopping):
             return
         if self.model.stop_training and not session.stopping:  # another callback has stopped it
-            member_of(session).stop_early(EarlyStop.ASKED)
+            member_of(session).stop_early()
         self.model.stop_training = True
         if session.stop_signal:  # the checkpoint comes first
             return

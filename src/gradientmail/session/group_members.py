@@ -14,7 +14,6 @@ from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.companions import Companions
 from gradientmail.session.host import Host
 from gradientmail.session.member import Request, Terms
-from gradientmail.syncer.last_round import EarlyStop
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.leader import Leader
@@ -76,7 +75,7 @@ class FollowingMember:
     def end_run(self) -> None:
         """Do nothing, since the leader speaks for all ranks."""
 
-    def stop_early(self, why: EarlyStop) -> None:
+    def stop_early(self) -> None:
         """Do nothing, since the leader speaks for all ranks."""
 
     def check_closable(self) -> None:
@@ -160,9 +159,9 @@ class LeadingMember:
         """Ask all nodes to end the run. The ranks learn of it at their next meeting."""
         self._host.end_run()
 
-    def stop_early(self, why: EarlyStop) -> None:
+    def stop_early(self) -> None:
         """Note that the training chooses to end before the run, and will close."""
-        self._host.stop_early(why)
+        self._host.stop_early()
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""

@@ -33,11 +33,10 @@ from gradientmail.session.arguments import (
 )
 from gradientmail.session.companions import Companions
 from gradientmail.session.joiner import Joiner
-from gradientmail.session.lifecycle import Machine
+from gradientmail.session.lifecycle import Lifecycle, Machine
 from gradientmail.session.member import Request, Terms
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
-from gradientmail.syncer.last_round import EarlyStop
 from gradientmail.syncer.memory.scratch.machine import cores, spare_cores
 from gradientmail.syncer.node import TrainingNode
 from gradientmail.syncer.settings import Settings
@@ -266,9 +265,9 @@ class Host:
         self.handoff.length.is_cut_short = True
         self.thread.notify(self.node.end_run)
 
-    def stop_early(self, why: EarlyStop) -> None:
+    def stop_early(self) -> None:
         """Note that the training chooses to end before the run, and will close."""
-        self._life.early_stop = why
+        self._life.stops_early = True
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""
@@ -291,7 +290,8 @@ class Host:
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
         if event and learner.outlook().progress != 1 and not self._is_left_out():
             self._announce.unless_blocked(event)
-        if warning := run_unfinished(learner.outlook(), learner.counts):
+        warning = run_unfinished(learner.outlook(), learner.counts)
+        if warning and not self._life.stops_early:
             self._announce.unless_blocked(warning)
         self._stop(clean=True)
 
@@ -367,7 +367,7 @@ class Host:
             clean=clean,
             merged_share=counts.merged_share(),
             steps=counts.step - counts.resumed_at,
-            reason=_reason(handoff) if clean else "",
+            reason=_reason(self._life) if clean else "",
             progress=handoff.progress(),
             samples_per_second=speed,
             own_samples_per_second=own_speed,
@@ -395,10 +395,15 @@ class Host:
         self._pool.trim()
 
 
-def _reason(handoff: Handoff) -> str:
+def _reason(life: Lifecycle) -> str:
     """Why a session has closed, for ``Closed``."""
-    if handoff.progress() == 1:
+    handoff = life.handoff
+    if handoff.length.is_cut_short:
+        return "ended"
+    if handoff.length.is_reached:
         return "finished"
     if handoff.signal:
         return "signal"
-    return "stopped" if handoff.has_ended() else "program"
+    if handoff.has_ended():
+        return "stopped"
+    return "early" if life.stops_early else "program"

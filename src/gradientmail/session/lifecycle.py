@@ -25,7 +25,6 @@ from gradientmail.learner.flushing import Flush
 from gradientmail.learner.handoff import Handoff
 from gradientmail.learner.learner import Learner
 from gradientmail.syncer.joining import report_pauses
-from gradientmail.syncer.last_round import EarlyStop
 from gradientmail.syncer.node import TrainingNode
 
 HURRIED_SECONDS = 20.0
@@ -66,7 +65,7 @@ class Lifecycle:
         self.handoff = handoff
         self.checkpoint = checkpoint
         self.flush = Flush(learner, node.context.run, handoff)
-        self.early_stop: EarlyStop | None = None
+        self.stops_early = False
         """Set before ``finish``, if the training has chosen to end before the run."""
         self._machine = machine
         self._signalled_at = math.inf
@@ -106,7 +105,7 @@ class Lifecycle:
             warn(gave_up)
         if not gave_up or handoff.unreadable >= 0:
             failed = await self._load_newest(warn)
-        is_ending = self.early_stop is not None or self.node.watch.ending.is_due
+        is_ending = self.stops_early or self.node.watch.ending.is_due
         if is_ending and not (gave_up or failed or learner.signal or handoff.stands_by):
             await self._await_last_round()
             failed = await self._load_newest(warn)
@@ -132,7 +131,7 @@ class Lifecycle:
         learner = self.learner
         call = self._machine.call
         now = self._machine.clock.now
-        task = await call(inline(self.node.see_run_out, self.early_stop), None)
+        task = await call(inline(self.node.see_run_out, stops_early=self.stops_early), None)
         seen = learner.rounds_seen
         last_commit_at = now()
         while (

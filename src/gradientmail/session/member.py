@@ -18,7 +18,6 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.companions import Companions
 from gradientmail.syncer.creating import Counting
-from gradientmail.syncer.last_round import EarlyStop
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,7 +106,7 @@ class Member(Protocol):
         """Ask all nodes to end the run."""
         ...
 
-    def stop_early(self, why: EarlyStop) -> None:
+    def stop_early(self) -> None:
         """Note that the training chooses to end before the run, and will close."""
         ...
 

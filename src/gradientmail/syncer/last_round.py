@@ -4,35 +4,18 @@ It has given up its lease by then. So no round waits for it, and nodes that leav
 wait for each other.
 """
 
-from enum import Enum, auto
-
 from gradientmail.exchange import layout
 from gradientmail.syncer.context import Context
 from gradientmail.timing import waits
 
 
-class EarlyStop(Enum):
-    """Why a training ends before its run. It counts only if no other learner trains on."""
-
-    CONVERGED = auto()
-    """More training would not help, so the run ends for good."""
-    ASKED = auto()
-    """The reason is unknown, and may be a time limit. So the run goes on if it is started again."""
-
-
-async def stop_if_last(context: Context, why: EarlyStop) -> None:
-    """End the run, or mark it as stopped, unless another learner is still there."""
-    watch = context.watch
-    await watch.refresh_leases()
-    if watch.roster.present - {context.learner}:
-        return
-    if why is EarlyStop.CONVERGED:
-        await watch.ending.request()
-    elif watch.next_round > 0:
-        key = layout.stop_key("round", watch.next_round - 1)
-        older = set(await context.exchange.keys(layout.STOPS)) - {key}
-        await context.exchange.mailbox.put_if_absent(key, b"{}")
-        await context.exchange.delete(sorted(older))
+async def mark_early_stop(context: Context) -> None:
+    """Tell ``status`` that training has stopped on purpose. The next commit outdates the mark."""
+    await context.watch.progress.read_next()
+    key = layout.early_stop_key(context.watch.next_round)
+    await context.exchange.mailbox.put_if_absent(key, b"{}")
+    marks = filter(layout.is_run_key, await context.exchange.keys(layout.EARLY_STOPS))
+    await context.exchange.delete(mark for mark in marks if mark < key)
 
 
 async def await_last_round(context: Context) -> None:

@@ -26,7 +26,7 @@ from gradientmail.syncer.commits.whole import WholeCommits
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.fetching import Fetcher
-from gradientmail.syncer.last_round import EarlyStop, await_last_round, stop_if_last
+from gradientmail.syncer.last_round import await_last_round, mark_early_stop
 from gradientmail.syncer.origins import Origins
 from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.presence import NodePresence
@@ -113,7 +113,7 @@ class Node:
 
         self.presence.tasks.start_finite(work())
 
-    def see_run_out(self, early_stop: EarlyStop | None) -> asyncio.Task[None]:
+    def see_run_out(self, *, stops_early: bool) -> asyncio.Task[None]:
         """Take no more part in the rounds. The task ends once this node knows the last of them."""
 
         async def work() -> None:
@@ -121,8 +121,8 @@ class Node:
             await self._closer_ended.wait()
             try:
                 await self.presence.give_up_lease()
-                if early_stop is not None:
-                    await stop_if_last(self.context, early_stop)
+                if stops_early:
+                    await mark_early_stop(self.context)
                 if self.watch.ending.is_due:
                     await await_last_round(self.context)
             except Exception as error:  # the model holds a commit, and the program may save it

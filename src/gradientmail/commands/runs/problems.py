@@ -69,7 +69,7 @@ def expected(status: Status) -> list[LearnerStatus]:
 
 def _attendance(status: Status) -> Iterator[Problem]:
     present = expected(status)
-    if not present and not status.stop_reached:
+    if not present and not (status.stop_reached or status.stopped_early):
         has_length = status.progress is not None
         yield Problem(
             f"The run is {'paused' if has_length else 'finished'}: all nodes have left. "

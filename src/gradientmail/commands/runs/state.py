@@ -96,9 +96,11 @@ class Status:
     best: Best | None = None
     """The state that the run keeps for its lowest held-out loss."""
     is_cut_short: bool = False
-    """Whether a script, or the early stopping of all nodes, has ended the run for good."""
+    """Whether a node has ended the run for good."""
     deals_data: bool = False
     """Whether the nodes let the run deal their data out among them."""
+    stopped_early: bool = False
+    """Whether a trainer has stopped early, and no round has followed. The run can be continued."""
 
     @property
     def is_finished(self) -> bool:
@@ -177,6 +179,7 @@ async def read_status(
         evaluations=tuple(newest_values(evaluations)),
         best=best_of(run, records[-1] if records else None, stored),
         is_cut_short=layout.END in leases,
+        stopped_early=layout.early_stop_key(newest + 1) in leases,
         deals_data=bool(await exchange.keys(layout.CATALOG)),
     )
 

@@ -22,7 +22,7 @@ SIZED_ROUNDS = 64
 """The size of a run's commits is estimated from the records of at most this many rounds."""
 HEADINGS = ("state", "nodes", "progress", "round", "last commit", "parameters", "size")
 
-type RunState = Literal["starting", "training", "idle", "finished", "unreadable"]
+type RunState = Literal["starting", "training", "idle", "stopped early", "finished", "unreadable"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +93,8 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
     state: RunState = "training" if nodes else "idle"
     if progress == 1 or await exchange.mailbox.get(layout.END) is not None:
         state = "finished"
+    elif not nodes and await exchange.mailbox.get(layout.early_stop_key(newest + 1)) is not None:
+        state = "stopped early"
     records_bytes = (newest + 1) * len(record.to_bytes()) if record else 0
     return Summary(
         state,

@@ -40,7 +40,6 @@ from gradientmail.loops.rates import scale_rates
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import stop_signals, workers
 from gradientmail.session.session import Session, member_of
-from gradientmail.syncer.last_round import EarlyStop
 
 STRIPPED = (
     "this callback was sent to a process during a training, so it lacks its options: make a new "
@@ -387,11 +386,10 @@ class Membership:
         """Whether the run's end or a signal of ``stop_on`` ends the training."""
         return self.session is not None and self.session.stopping
 
-    def close(self, *, stopped_early: bool, has_converged: bool = False) -> None:
+    def close(self, *, stopped_early: bool) -> None:
         """Leave the run, with the newest commit in the model.
 
-        A trainer has ``stopped_early`` if a callback has asked it to end before its limit. It
-        ``has_converged`` if its own early stopping has run out of patience.
+        A trainer has ``stopped_early`` if a callback has asked it to end before its limit.
         """
         session = self.session
         if session is None or self._model is None:
@@ -401,8 +399,7 @@ class Membership:
         self._has_told_of_rest = False
         is_at_own_limit = not (stopped_early or session.stopping)
         if stopped_early and not session.stopping:
-            is_for_good = has_converged and session.progress is not None
-            member_of(session).stop_early(EarlyStop.CONVERGED if is_for_good else EarlyStop.ASKED)
+            member_of(session).stop_early()
         session.close()
         if is_at_own_limit and not self._has_told_of_rest:
             tell_of_rest(session)

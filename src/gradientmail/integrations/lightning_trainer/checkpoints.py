@@ -149,6 +149,8 @@ class Checkpoints:
         if checkpoint["global_step"] >= origin.planned_steps:  # that ``fit`` has ended
             checkpoint.pop("loops", None)
         checkpoint["callbacks"].pop("Timer", None)  # ``max_time`` holds for each start
+        for stopper in self._trainer.early_stopping_callbacks:  # the script may have raised it
+            checkpoint["callbacks"].get(stopper.state_key, {})["patience"] = stopper.patience
         internals.restore_from(self._trainer, checkpoint)
         return True
 

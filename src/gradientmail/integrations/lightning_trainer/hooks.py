@@ -431,11 +431,7 @@ class LightningHooks:
 
     def _close(self, trainer: Any) -> None:
         if (session := self.session) is not None:
-            has_converged = any(
-                stopper.wait_count >= max(stopper.patience, 1)
-                for stopper in trainer.early_stopping_callbacks
-            )
-            self._member.close(stopped_early=trainer.should_stop, has_converged=has_converged)
+            self._member.close(stopped_early=trainer.should_stop)
             self._progress = session.progress or 0.0
             self._outdated = frozenset(
                 id(saver)

@@ -17,7 +17,6 @@ from typing import Any
 
 import torch
 from transformers import (
-    EarlyStoppingCallback,
     PrinterCallback,
     ProgressCallback,
     Trainer,
@@ -336,13 +335,8 @@ class GradientMailCallback(TrainerCallback):
             optimizer.eval()
         state = self._trainer.state
         is_asked = self._stop_postponed or self._trainer.control.should_training_stop
-        has_converged = any(
-            isinstance(callback, EarlyStoppingCallback)
-            and callback.early_stopping_patience_counter >= max(callback.early_stopping_patience, 1)
-            for callback in self._trainer.callback_handler.callbacks
-        )
         stopped_early = is_asked and state.global_step < state.max_steps
-        self._member.close(stopped_early=stopped_early, has_converged=has_converged)
+        self._member.close(stopped_early=stopped_early)
 
     # The trainer's methods
 
