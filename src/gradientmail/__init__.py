@@ -2,7 +2,8 @@
 
 Each machine trains alone. The machines exchange their parameter changes through a mailbox, one
 fragment of the model at a time. Put ``with gradientmail.Session(...) as session:`` around a
-training loop and call ``session.step(samples=...)`` after every optimizer step.
+training loop. With PyTorch, pass ``optimizer=`` and loop over ``session.shard(...)``.
+With other frameworks, call ``session.step(samples=...)`` after every optimizer step.
 """
 
 from gradientmail import events

@@ -45,7 +45,7 @@ def test_loaders_of_two_kinds_stay_pairs_or_raise(kinds, deal):
         if {*kinds} == {"restoring", "stream"}:
             return  # they are taken to be unrelated: see the next test
     else:
-        raises = first == "list" != second
+        raises = False
     store = gm.MemoryMailbox()
     life(store, IN_ORDER[first](ALL), 3)
     read = []
@@ -58,6 +58,31 @@ def test_loaders_of_two_kinds_stay_pairs_or_raise(kinds, deal):
         assert read == [0] * 64
     else:  # without a length, only the second step shows that a stream is drawn one for one
         assert len(read) == (2 if second == "stream" else 0)
+
+
+def test_an_undealt_list_before_a_stream_stays_its_pair():
+    with node(gm.MemoryMailbox()) as session:
+        pairs = sums(session, IN_ORDER["list"](ALL), IN_ORDER["stream"](NEGATED), deal=False)
+        assert train(session, pairs, 32) == [0] * 64
+
+
+def test_a_list_and_a_stream_with_two_names_only_draw_a_warning(caplog):
+    with node(gm.MemoryMailbox()) as session:
+        loops = (session.batches(IN_ORDER[kind](ALL), deal=kind) for kind in ("list", "stream"))
+        assert train(session, (batch for _, batch in zip(*loops, strict=False)), 4) == ALL[:8]
+    assert caplog.text.count("one for one") == 1
+
+
+def test_streams_that_split_each_step_at_random_part_at_once():
+    store = gm.MemoryMailbox()
+    life(store, IN_ORDER["stream"](NEGATED, 1), 30)
+    with node(store) as session:
+        first, second = (session.batches(IN_ORDER["stream"](rows, 1)) for rows in (ALL, NEGATED))
+        for count in (7, 3):  # the lead shrinks, so it alone would not part them
+            list(itertools.islice(first, count))
+            list(itertools.islice(second, 8 - count))
+            session.step(samples=8)
+        assert int(next(second)) == -30
 
 
 def test_a_stream_is_dealt_beside_a_loader_that_restores_itself():

@@ -99,7 +99,7 @@ def test_the_model_ends_with_a_trained_commit(page, heading, names):
     if heading == "Evaluation":
         run(page, "The loop", names)
     run(page, heading, names)
-    commit = newest_commit(names, buffers="average" if heading == "Buffers" else "local")
+    commit = newest_commit(names)
     assert not same(commit, new_model())
     if heading == "Bounded parameters":
         for parameter in commit.parameters():
@@ -110,9 +110,11 @@ def test_the_model_ends_with_a_trained_commit(page, heading, names):
     assert same(commit, names.get("committed", names["model"]))
 
 
-def test_the_loop_of_the_readme_trains(names):
-    (loop,) = snippets("README.md")["Your own loop"]
-    exec(loop.replace("1_000_000", "16_000"), names)
+@pytest.mark.parametrize("page", ["README.md", f"docs/{LOOP}"])
+@pytest.mark.one_case
+def test_the_diff_against_a_plain_loop_trains(page, names):
+    (diff,) = re.findall(r"```diff\n(.*?)```", (ROOT / page).read_text("utf-8"), re.DOTALL)
+    exec("\n".join(line[1:] for line in diff.splitlines()), names)
     assert names["session"].progress == 1
     inputs, targets = names["held_out_set"][:]
     before = names["loss_fn"](new_model()(inputs), targets)
@@ -121,19 +123,11 @@ def test_the_loop_of_the_readme_trains(names):
     assert same(names["model"], newest_commit(names))
 
 
-def test_a_step_that_the_scaler_skips_is_not_counted(names, monkeypatch):
-    counted = []
-    monkeypatch.setattr(gm.Session, "step", lambda _, samples, loss: counted.append(samples))
-    monkeypatch.setattr(gm.Session, "batches", lambda _, loader: loader)
-    spoil_batch(names, 0, math.inf)
-    run(LOOP, "Accumulation and mixed precision", names)
-    assert counted == [4 * 16] * 14
-
-
 def test_the_moving_average_of_a_node_that_joins_begins_at_the_commit(names):
     run(LOOP, "Moving averages", names)
     nn.init.zeros_(names["model"][0].weight)
-    run(LOOP, "Moving averages", names)  # the run is finished, so it makes no step
+    names["loader"] = set_up()["loader"]
+    run(LOOP, "Moving averages", names)  # the run is finished, so it changes nothing
     assert same(names["average"], newest_commit(names))
 
 

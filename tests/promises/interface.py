@@ -22,7 +22,13 @@ OTHERWISE = {
         "fragments": "fragments=None",
     },
     # Still 1 for a bucket. A folder or memory is polled more often while rounds are quick.
-    "gradientmail:Session": {"poll_interval=1.0": "poll_interval=None"},
+    # Buffers still stay local, unless the new argument optimizer= is given.
+    "gradientmail:Session": {
+        "poll_interval=1.0": "poll_interval=None",
+        "buffers='local'": "buffers=None",
+    },
+    # It differs only for a run with averaged buffers, which was refused.
+    "gradientmail:align": {"buffers='local'": "buffers=None"},
     # Still 8, unless --sync-every is less, which was refused.
     "gradientmail.commands doctor --fragments": {"8": "None"},
 }

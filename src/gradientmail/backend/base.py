@@ -88,6 +88,9 @@ class Parameters(ABC):
         """Switch to the tensors and names of version 0.1.0; return whether they differ."""
         return False
 
+    def defer_buffers(self) -> None:  # noqa: B027
+        """Let ``average_only`` choose any buffers, or none, if the backend supports that."""
+
     def average_only(self, names: frozenset[str]) -> None:
         """Average only the buffers in ``names``.
 

@@ -11,6 +11,11 @@ def local_statistics(parameters: Parameters) -> set[str]:
     return set(parameters.local_buffers).difference(parameters.fingerprints())
 
 
+def is_running_statistic(name: str) -> bool:
+    """Whether a buffer has the name of the mean or variance of one of PyTorch's norm layers."""
+    return name.rpartition(".")[2] in ("running_mean", "running_var")
+
+
 def missing_statistics(buffers: Collection[str], lack: str) -> str:
     """The warning that ``buffers`` are missing. ``lack`` begins it, as in "align cannot load"."""
     return (

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from gradientmail.data.grant_queue import GrantQueue, PositionRange
-from gradientmail.data.pairs import Pairing, has_drifted
+from gradientmail.data.pairs import Pairing, has_drifted, is_mixture
 from gradientmail.data.recognizing import FoundCursor
+from gradientmail.events.reporting import logger
 
 
 class Assignment(NamedTuple):
@@ -36,6 +37,8 @@ class Rival:
     assignments: "Assignments"
     error: str
     has_one_length: bool
+    is_fatal: bool
+    """False if the error is only logged, since the loaders are probably unrelated."""
     was_level: bool = False
     """Whether both were drawn equally often in their first step."""
 
@@ -110,9 +113,12 @@ class Assignments:
         for bookmark in self.bookmarks.copy():
             lead = abs(bookmark.used - self.first.used)
             is_in_step = bookmark.drawn_in_step == self.first.drawn_in_step == last_step
+            earlier_draws = bookmark.step_draws
+            bookmark.count_draws()
+            is_mixed = is_in_step and is_mixture(earlier_draws, bookmark.step_draws)
             if bookmark.first_lead is None:
                 bookmark.first_lead = lead
-            elif has_drifted(lead, bookmark.first_lead, is_in_step=is_in_step):
+            elif is_mixed or has_drifted(lead, bookmark.first_lead, is_in_step=is_in_step):
                 self.apart[bookmark.number] = groups.setdefault(bookmark.used, bookmark.number)
                 bookmark.close()
         if groups and self.grant_queue is not None and self.first.is_open:
@@ -131,6 +137,9 @@ class Bookmark:
         """How many batches it was from the first loader after their first step."""
         self.drawn_in_step: int | None = None
         """The ``age`` of the assignments at its last draw; None if another thread has drawn."""
+        self.step_draws = (0, 0)
+        """How often this loader and the first were drawn in the last step."""
+        self._counted = (0, 0)
         self.rivals: list[Rival] = []
         self._drawn = 0
         assignments.bookmarks.append(self)
@@ -139,6 +148,12 @@ class Bookmark:
     def is_open(self) -> bool:
         """False once it has left, or has drifted away from the first loader."""
         return self in self.assignments.bookmarks
+
+    def count_draws(self) -> None:
+        """Update ``step_draws`` after a step."""
+        own, first = self._counted
+        self._counted = self.used, self.assignments.first.used
+        self.step_draws = self.used - own, self.assignments.first.used - first
 
     def upcoming(self) -> Iterator[Any]:
         """The batches from the first unused one on. Only the newest such iterator may be used."""
@@ -165,7 +180,10 @@ class Bookmark:
             if rival.assignments.age == 0 and not rival.has_one_length:
                 rival.was_level = is_level  # a mixture may draw more in this step
             elif is_level and (rival.has_one_length or rival.was_level):
-                raise ValueError(rival.error)
+                if rival.is_fatal:
+                    raise ValueError(rival.error)
+                logger.warning("%s. If they are unrelated, ignore this", rival.error)
+                rival.was_level = False
 
     def close(self) -> None:
         """Leave. The last loader to do so gives the unused positions back."""

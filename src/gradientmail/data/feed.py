@@ -27,6 +27,8 @@ class FeedOptions:
     """If no node has read this data yet, the run begins after so many batches."""
     limit: int | None = None
     """A pass ends after so many batches."""
+    waiting: tuple[Pairing, ...] = ()
+    """The loaders with ``deal=False`` that are about to begin, and can only be read forwards."""
 
     @property
     def name(self) -> str:
@@ -117,14 +119,7 @@ class UndealtFeed(Feed):
             if not any(_divides_among_nodes(part, reader.ranks) for part in parts):
                 self._sampler = sampler
                 self._shift_seeds([self._inner.generator, *parts])
-        is_in_order = self._inner is None or samplers.is_sequential(self._inner)
-        pairing = Pairing(
-            BY_NUMBER if is_in_order else None,
-            options.limit or length_of(loader),
-            is_dealt=bool(options.deal),
-            restores_itself=bool(options.deal),  # nothing else keeps a loader from being dealt
-            is_forward_only=True,
-        )
+        pairing = undealt_pairing(loader, options)
         self._bookmark = reader.join(pairing) or reader.open_undealt(itertools.count(), pairing)
 
     def _shift_seeds(self, parts: list[Any]) -> None:
@@ -161,6 +156,19 @@ class UndealtFeed(Feed):
         if self._bookmark is not None:
             next(self._bookmark.upcoming())
         super().count_batch()
+
+
+def undealt_pairing(loader: Any, options: FeedOptions) -> Pairing:
+    """The pairing of a loader that an ``UndealtFeed`` reads."""
+    inner = samplers.indexed_loader(loader)
+    is_in_order = inner is None or samplers.is_sequential(inner)
+    return Pairing(
+        BY_NUMBER if is_in_order else None,
+        options.limit or length_of(loader),
+        is_dealt=bool(options.deal),
+        restores_itself=bool(options.deal),  # nothing else keeps a loader from being dealt
+        is_forward_only=True,
+    )
 
 
 def _divides_among_nodes(sampler: Any, ranks: int) -> bool:

@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any
@@ -14,7 +15,7 @@ from gradientmail.data.drawn import DrawnOrder
 from gradientmail.data.feed import Feed, FeedOptions, UndealtFeed
 from gradientmail.data.grant_queue import PositionRange, Source
 from gradientmail.data.order import random_epoch, shuffled
-from gradientmail.data.pairs import BY_NUMBER, Pairing
+from gradientmail.data.pairs import BY_NUMBER, Pairing, have_one_order
 from gradientmail.data.parts import length_of
 from gradientmail.data.plain import PlainOrder
 from gradientmail.data.probing import probe, spread
@@ -25,7 +26,7 @@ from gradientmail.exchange.catalog import DataDescription
 
 
 class ListFeed(Feed):
-    """A sequence of batches. It is shuffled, unless it is read beside an earlier loader."""
+    """A sequence of batches. It is shuffled, unless it is read beside a loader that is not."""
 
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
         super().__init__(loader, reader, options)
@@ -51,10 +52,14 @@ class ListFeed(Feed):
     def _open(self) -> Bookmark:
         reader = self._reader
         length = self._length
-        pairing = Pairing(BY_NUMBER, length, is_dealt=self.is_dealt, is_shuffled=True)
+        pairing = Pairing(
+            BY_NUMBER, length, is_dealt=self.is_dealt, is_shuffled=True, name=self._options.name
+        )
         joined = reader.join(pairing)
         if joined is not None:
             return joined
+        if any(have_one_order(pairing, later) for later in self._options.waiting):
+            return reader.open_undealt(itertools.count(), replace(pairing, is_shuffled=False))
         if not self.is_dealt:
             first = random_epoch(length, Random(reader.seed + reader.samples_seen))
             numbers = (shuffled(position, length) for position in itertools.count(first))

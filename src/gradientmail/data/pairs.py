@@ -44,6 +44,8 @@ class Pairing:
     """An unshuffled loader's examples and batch size."""
     is_recut: bool = False
     """Whether the assignments list examples, which only a loader of this ``shape`` can read."""
+    name: str = ""
+    """The user's name for a list or a stream."""
 
 
 def have_one_order(first: Pairing, later: Pairing) -> bool:
@@ -62,6 +64,12 @@ def have_one_length(first: Pairing, later: Pairing) -> bool:
     return first.batches is not None and first.batches == later.batches
 
 
+def seem_unrelated(first: Pairing, later: Pairing) -> bool:
+    """Whether the user has set the loaders apart with ``deal=``, and no length says otherwise."""
+    has_two_names = bool(first.name and later.name) and first.name != later.name
+    return (has_two_names or not first.is_dealt) and not have_one_length(first, later)
+
+
 def obstacle(first: Pairing, later: Pairing) -> str:
     """The error for loaders of one order that cannot keep it; empty if they can."""
     if first.restores_itself != later.restores_itself:
@@ -74,6 +82,14 @@ def obstacle(first: Pairing, later: Pairing) -> str:
         cause = ""
     error = "two loaders are drawn one for one, but their batches would not match"
     return as_user_writes(f"{error}: {_CAUSES[cause]}") if cause else ""
+
+
+def is_mixture(before: tuple[int, int], now: tuple[int, int]) -> bool:
+    """Whether two steps have split the same number of draws differently between two loaders.
+
+    A step in which one is not drawn says nothing, since pairs may be drawn in alternating bursts.
+    """
+    return before != now and sum(before) == sum(now) and all((*before, *now))
 
 
 def has_drifted(lead: int, first_lead: int, *, is_in_step: bool) -> bool:

@@ -14,7 +14,13 @@ from gradientmail.data.assignments import Assignment, Assignments, Bookmark, Riv
 from gradientmail.data.dealer import Dealer
 from gradientmail.data.generators import SEEDS, global_generators
 from gradientmail.data.grant_queue import PATIENCE_SECONDS, GrantQueue, PositionRange, Source
-from gradientmail.data.pairs import Pairing, have_one_length, have_one_order, obstacle
+from gradientmail.data.pairs import (
+    Pairing,
+    have_one_length,
+    have_one_order,
+    obstacle,
+    seem_unrelated,
+)
 from gradientmail.data.recognizing import CursorQuery, FoundCursor
 from gradientmail.errors import SessionClosed
 from gradientmail.run import other_job
@@ -72,7 +78,9 @@ class Reader:
         while candidates:
             other = candidates.pop()
             if error := obstacle(other.pairing, pairing):
-                self._rivals.append(Rival(other, error, have_one_length(other.pairing, pairing)))
+                has_one_length = have_one_length(other.pairing, pairing)
+                is_fatal = not seem_unrelated(other.pairing, pairing)
+                self._rivals.append(Rival(other, error, has_one_length, is_fatal))
                 continue
             other.asked += 1
             self.number = self.number or other.asked

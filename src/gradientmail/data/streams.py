@@ -55,7 +55,7 @@ class StreamFeed(Feed):
         self._slow_seconds = SLOW_SECONDS
         self._shape = StreamShape(loader, reader.ranks)
         batches = options.limit or length_of(loader)
-        self._pairing = Pairing(BY_NUMBER, batches, is_forward_only=True)
+        self._pairing = Pairing(BY_NUMBER, batches, is_forward_only=True, name=options.name)
         parts = parts_of(self._shape.source)
         generators = generators_of([*parts, getattr(loader, "generator", None)])
         self._first_states = [(generator, generator.state_text()) for generator in generators]

@@ -21,7 +21,7 @@ ALIKE = 3
 """Unchanged deltas are reported after this many in a row, then twice as many."""
 
 
-def model_warnings(parameters: Parameters, run: Run, buffers: str) -> Iterator[Event]:
+def model_warnings(parameters: Parameters, run: Run, buffers: str | None) -> Iterator[Event]:
     """The reasons why a model that loads a commit may not compute what the run has trained."""
     local = parameters.local_buffers
     if local:

@@ -1,6 +1,8 @@
 """Finds parameters that a model's PyTorch optimizer trains, although they are not in the model.
 
-A session is not given the optimizer. So one global hook sees the steps of all optimizers, and each
+It also passes the first gradients on to the comparison of the nodes' batches.
+
+A session may not know the optimizer. So one global hook sees the steps of all optimizers, and each
 session examines the first that trains its model. The hook stays, since removing it could break
 the iteration of another thread's step.
 """
@@ -11,6 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
+from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.events import Event, ParametersStayLocal
 
 _watches: list[weakref.ref["OptimizerWatch"]] = []
@@ -20,13 +23,19 @@ class OptimizerWatch:
     """Warns once, for as long as something refers to it."""
 
     def __init__(
-        self, exchanged: frozenset[int], names: Mapping[int, str], announce: Callable[[Event], None]
+        self,
+        exchanged: frozenset[int],
+        names: Mapping[int, str],
+        announce: Callable[[Event], None],
+        first_batches: FirstBatches,
     ) -> None:
         """``exchanged`` has the ``id`` of each of the model's parameters; ``names``, of others."""
         self.exchanged = exchanged
         self.is_waiting = True
         self._names = names
         self._announce = announce
+        self._first_batches = first_batches
+        self._optimizer_id: int | None = None
         if "torch.optim.optimizer" in sys.modules:
             _install_hook()
             _watches.append(weakref.ref(self, _watches.remove))
@@ -37,6 +46,7 @@ class OptimizerWatch:
         if self.exchanged.isdisjoint(map(id, trained)):
             return
         self.is_waiting = False
+        self._optimizer_id = id(optimizer)
         private = tuple(
             self._names.get(id(tensor), f"one of the shape {list(tensor.shape)}")
             for tensor in trained
@@ -44,6 +54,20 @@ class OptimizerWatch:
         )
         if private:
             self._announce(ParametersStayLocal(tensors=private))
+
+    def note_gradient(self, optimizer: Any) -> None:
+        """Pass on the norm of the last dense gradient matrix, which varies with the loss."""
+        if id(optimizer) != self._optimizer_id or not self._first_batches.wants_norms:
+            return
+        torch = sys.modules["torch"]
+        trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        for tensor in reversed(trained):
+            gradient = tensor.grad if id(tensor) in self.exchanged else None
+            # The norm of a subclass, such as a sharded tensor, could need the other ranks.
+            is_plain = gradient is not None and type(gradient) is torch.Tensor
+            if is_plain and tensor.ndim > 1 and tensor.grad.layout == torch.strided:
+                self._first_batches.add_norm(tensor.grad.detach().norm())
+                return
 
 
 @cache
@@ -58,3 +82,4 @@ def _after_step(optimizer: Any, *_: object) -> None:
     for watch in watches:
         if watch.is_waiting:
             watch.examine(optimizer, watches)
+        watch.note_gradient(optimizer)

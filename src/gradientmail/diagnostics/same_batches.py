@@ -2,7 +2,7 @@
 
 Each learner describes its first batches once, by their digest and by their losses: a batch that is
 hard for a young model is hard for an older one too. Hashes of its first examples also show the same
-data in another order.
+data in another order. If a loop shows neither, the norms of a gradient stand in for its losses.
 """
 
 import math
@@ -47,6 +47,7 @@ class FirstBatches:
         self._own = own
         self._send = send
         self._losses: list[Any] = []
+        self._norms: list[Any] = []
         self._examples: list[int] = []
         self._batches = 0
         self.is_open = True
@@ -68,6 +69,17 @@ class FirstBatches:
             self.is_open = len(self._losses) < FIRST_LOSSES
             if not self.is_open:
                 self._send(Description(losses=list(map(self._own.readable, self._losses))))
+
+    @property
+    def wants_norms(self) -> bool:
+        """Whether nothing else describes the batches so far."""
+        return not (self._losses or self._examples) and len(self._norms) < FIRST_LOSSES
+
+    def add_norm(self, norm: object) -> None:
+        """Note the norm of a step's gradient. Call it while ``wants_norms``."""
+        self._norms.append(self._own.add_number(None, norm))
+        if len(self._norms) == FIRST_LOSSES:
+            self._send(Description(losses=list(map(self._own.readable, self._norms))))
 
     def add_digest(self, digest: str) -> None:
         """Describe the batches by their contents. Augmented ones show only in the losses."""

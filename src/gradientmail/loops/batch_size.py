@@ -23,6 +23,14 @@ def samples_in(batch: object) -> int:
     )
 
 
+def samples_or_one(batch: object) -> int:
+    """Like ``samples_in``, but a batch of an unknown structure counts as one sample."""
+    try:
+        return samples_in(batch)
+    except TypeError:
+        return 1
+
+
 def _lengths(value: object) -> Iterator[int]:
     if shape := getattr(value, "shape", None):
         yield shape[0]

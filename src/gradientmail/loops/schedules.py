@@ -1,7 +1,8 @@
-"""Lets a trainer's learning-rate schedule follow the run's progress, not the node's steps."""
+"""Lets a learning-rate schedule follow the run's progress, not the node's steps."""
 
 import warnings
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,6 +23,14 @@ def _position_of(scheduler: Any) -> Any:
     if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
         return getattr(scheduler, "last_epoch", None)
     return None
+
+
+def _move(scheduler: Any, target: int, advance: Callable[[], object]) -> None:
+    """Bring ``scheduler`` to position ``target``. Each call of ``advance`` moves it on by one."""
+    if isinstance(scheduler, LambdaLR):  # it needs no history, so it can also go back
+        scheduler.last_epoch = target - 1
+    for _ in range(target - _position_of(scheduler)):
+        advance()
 
 
 def rate_of(optimizer: Any) -> float:
@@ -53,13 +62,62 @@ class RunSchedule:
         """Go to the run's position. Stay at the last one: some schedulers raise beyond it."""
         reached = int(round(self.run.progress * self.length, DIGITS))
         target = max(min(reached - self.skipped_steps, self.length - 1), 0)
-        if isinstance(self.scheduler, LambdaLR):  # it needs no history, so it can also go back
-            self.scheduler.last_epoch = target - 1
-        for _ in range(target - _position_of(self.scheduler)):
-            self.advance()
+        _move(self.scheduler, target, self.advance)
 
     def step(self) -> None:
         """Ignore the trainer's call: only ``follow`` moves the schedule."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("scheduler"), name)
+
+
+class ScriptScheduler:
+    """A scheduler that a script steps itself.
+
+    The script may do so once for each optimizer step, once for each rank as Accelerate does, or
+    only between epochs. That is measured, and a scheduler of the last kind is left alone.
+    """
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+        self._before = 0
+        self._moved = 0
+        self._moves = Counter[int]()
+        """How many optimizer steps have moved the scheduler by each distance."""
+
+    def begin_iteration(self) -> None:
+        """Note the position before the body of the script's loop."""
+        self._before = _position_of(self._scheduler)
+
+    def end_iteration(self, *, has_stepped: bool) -> None:
+        """Note how far the body has moved the scheduler."""
+        self._moved += _position_of(self._scheduler) - self._before
+        if has_stepped:
+            self._moves[self._moved] += 1
+            self._moved = 0
+
+    def follow(self, steps: int) -> None:
+        """Go to where this many optimizer steps would have moved the scheduler."""
+        usual = max(self._moves, key=self._moves.__getitem__, default=0)
+        if usual > 0 and steps * usual != _position_of(self._scheduler):
+            _move(self._scheduler, steps * usual, self._scheduler.step)
+
+
+def script_schedulers(schedulers: Iterable[Any]) -> list[ScriptScheduler]:
+    """Unwrap the user's schedulers, and leave out those that follow a metric.
+
+    Raises ``TypeError`` for an object that is no scheduler of PyTorch or DeepSpeed.
+    """
+    found: list[ScriptScheduler] = []
+    for given in schedulers:
+        scheduler = given
+        if _position_of(given) is None:
+            scheduler = getattr(given, "scheduler", given)  # Accelerate wraps it
+        if _position_of(scheduler) is not None:
+            found.append(ScriptScheduler(scheduler))
+        elif not isinstance(scheduler, ReduceLROnPlateau):
+            raise TypeError(
+                f"scheduler must be a torch LRScheduler, not a {type(given).__name__}. Leave out "
+                "a schedule that the script computes from its epoch or its step number"
+            )
+    return found

@@ -40,7 +40,7 @@ def align(
     model: object,
     mailbox: Mailbox | str | Path,
     *,
-    buffers: Literal["local", "average"] = "local",
+    buffers: Literal["local", "average"] | None = None,
     group: object = None,
 ) -> int:
     """Load the newest committed parameters of the run under ``mailbox`` into ``model``.
@@ -48,6 +48,9 @@ def align(
     Writes nothing to the mailbox. Returns the number of the newest committed round. Before the
     first commit, it loads the run's initial parameters and returns −1. If the mailbox holds no run,
     it logs a warning and returns −1.
+
+    A PyTorch model also gets the buffers that the run averages. For other models, pass the
+    ``buffers`` of the run's sessions.
 
     With ``group`` or a sharded model, all ranks must call it. Only the first reads the mailbox.
 
@@ -79,7 +82,7 @@ def align(
 
 
 def _load(
-    model: object, mailbox: Mailbox, backend: Backend, parameters: Parameters, buffers: str
+    model: object, mailbox: Mailbox, backend: Backend, parameters: Parameters, buffers: str | None
 ) -> int:
     if open_sessions.sessions_with(parameters.identity | {id(model)}):
         raise RuntimeError(

@@ -12,9 +12,11 @@ from typing import cast
 from gradientmail.algorithm.auto import for_schema
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.statistics import is_running_statistic
 from gradientmail.errors import MissingExtra, SchemaMismatch
 from gradientmail.events import Callback, StoreOverdue, log_events
 from gradientmail.events.base import shown_names
+from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.filesystem.listing import located
@@ -198,10 +200,25 @@ def check_finite(parameters: Parameters) -> None:
 
 
 def bound(backend: Backend, model: object, buffers: object) -> Parameters:
-    """Return the parameters of ``model`` to exchange. A bad ``buffers`` raises ``ValueError``."""
+    """Return the parameters of ``model`` to exchange. A bad ``buffers`` raises ``ValueError``.
+
+    With None, ``in_the_runs_names`` later selects the buffers that the run averages.
+    """
+    if buffers is None:
+        parameters = backend.bind(model)
+        parameters.defer_buffers()
+        return parameters
     if not isinstance(buffers, str) or buffers not in ("local", "average"):
         raise ValueError(f'buffers must be "local" or "average", not {buffers!r}')
     return backend.bind_with_buffers(model) if buffers == "average" else backend.bind(model)
+
+
+def average_statistics(parameters: Parameters) -> None:
+    """Select the running statistics of the model's norm layers, as a new run's default."""
+    names = frozenset(filter(is_running_statistic, parameters.local_buffers))
+    if names:
+        parameters.average_only(names)
+        logger.info('a new run averages the statistics of batch norm, unless buffers="local"')
 
 
 def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
@@ -216,8 +233,7 @@ def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:
 
     def choose(averaged: frozenset[str]) -> bool:
         before = parameters.averaged
-        if averaged:
-            parameters.average_only(averaged)
+        parameters.average_only(averaged)
         return parameters.averaged != before
 
     try:

@@ -25,6 +25,7 @@ from gradientmail.runtime import open_sessions
 from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.arguments import (
+    average_statistics,
     bound,
     check_algorithm,
     for_store,
@@ -106,7 +107,9 @@ class Host:
         run = life.node.context.run
         for event in model_warnings(self.parameters, run, request.buffers):
             life.handoff.announce(event)
-        self._optimizers = OptimizerWatch(self.identity, request.names, life.handoff.announce)
+        self._optimizers = OptimizerWatch(
+            self.identity, request.names, life.handoff.announce, self.companions.first_batches
+        )
         settings = life.node.settings
         return Terms(settings.learner, run.algorithm, settings.steady_poll, run.manifest.unit)
 
@@ -124,6 +127,8 @@ class Host:
             suggest_group(request.model)
         else:
             backend, self.parameters = leader.bind()
+        if request.buffers is None:
+            average_statistics(self.parameters)
         if not settings.stage_on_device:
             self.parameters.spare_device()
         self.identity |= self.parameters.identity

@@ -27,7 +27,8 @@ class Request:
     model: object
     mailbox: Mailbox | str | Path
     algorithm: DiLoCo | None
-    buffers: str
+    buffers: str | None
+    """None follows an existing run, and lets a new one average batch norm's statistics."""
     counting: Counting
     names: Mapping[int, str]
     """By ``id``, the names that a trainer has for parameters outside the model."""

@@ -1,15 +1,18 @@
 """Connects a loader to a session's member, for ``Session.batches`` and the trainers' callbacks."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
+from dataclasses import replace
 from weakref import WeakKeyDictionary
 
 from gradientmail.data.assignments import Assignments, Steps
 from gradientmail.data.contents import example_hashes
-from gradientmail.data.feed import Feed, FeedOptions
+from gradientmail.data.feed import Feed, FeedOptions, undealt_pairing
 from gradientmail.data.generators import shift_global_seeds
 from gradientmail.data.loaders import feed_for, until_stopping
+from gradientmail.data.pairs import Pairing
 from gradientmail.data.reader import Reader
+from gradientmail.events.reporting import logger
 from gradientmail.session.member import Member
 
 _neighbors = WeakKeyDictionary[Member, list[Assignments]]()
@@ -54,13 +57,46 @@ def note_batch(member: Member, batch: object, feed: Feed | None) -> None:
         first.add_examples(example_hashes(batch))
 
 
-def batches[T](
-    member: Member, loader: Iterable[T], options: FeedOptions, is_stopping: Callable[[], bool]
-) -> Iterator[T]:
-    """The node's batches, epoch after epoch, until ``is_stopping``."""
-    if is_stopping():
-        return
-    with closing(open_feed(member, loader, options)) as feed:
-        for batch in until_stopping(feed, is_stopping):
-            note_batch(member, batch, feed)
-            yield batch
+class Readings:
+    """The calls of one session's ``batches``."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[object, Pairing] = {}
+        """The loaders with ``deal=False`` that have not begun, and can only be read forwards."""
+        self._has_read_to_end = False
+        self._has_warned = False
+
+    def batches[T](
+        self,
+        member: Callable[[], Member],
+        loader: Iterable[T],
+        options: FeedOptions,
+        is_stopping: Callable[[], bool],
+    ) -> Iterator[T]:
+        """The node's batches, epoch after epoch, until ``is_stopping``."""
+        key = object()
+        if not options.deal and not isinstance(loader, Sequence):
+            self._waiting[key] = undealt_pairing(loader, options)
+
+        def read() -> Iterator[T]:
+            self._waiting.pop(key, None)
+            if is_stopping():
+                self._warn_of_empty_epoch()
+                return
+            beside = replace(options, waiting=tuple(self._waiting.values()))
+            with closing(open_feed(member(), loader, beside)) as feed:
+                for batch in until_stopping(feed, is_stopping):
+                    note_batch(member(), batch, feed)
+                    yield batch
+            self._has_read_to_end = True
+
+        return read()
+
+    def _warn_of_empty_epoch(self) -> None:
+        if self._has_read_to_end and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "session.batches yields nothing, since an earlier call has read on to the run's "
+                "end. In a loop over epochs, the first epoch has taken the whole run. To keep your "
+                "epochs, pass optimizer= to the session, and use session.shard(loader, epochs=N)"
+            )

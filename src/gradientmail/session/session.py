@@ -6,10 +6,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from types import MappingProxyType, TracebackType
-from typing import Any, Literal, NoReturn, Self
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend
@@ -20,6 +20,7 @@ from gradientmail.events import Callback, RateScaled, log_events
 from gradientmail.events.reporting import checked
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import MAX_ROUND
+from gradientmail.loops.stopping import LoopStopped
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions, stop_signals
 from gradientmail.runtime.loop_thread import is_background_thread
@@ -28,6 +29,7 @@ from gradientmail.runtime.systems import require_posix
 from gradientmail.session import reading
 from gradientmail.session.arguments import (
     MOST_SAMPLES,
+    check_algorithm,
     numbers_of,
     positive_integer,
     refusing_run_options,
@@ -35,9 +37,14 @@ from gradientmail.session.arguments import (
 )
 from gradientmail.session.group_members import FollowingMember, LeadingMember
 from gradientmail.session.host import CLOSED, Host
-from gradientmail.session.member import Member, Request
+from gradientmail.session.member import Member, Request, Terms
+from gradientmail.session.planning import LoopAdapter, with_plan
 from gradientmail.session.ranks.membership import connect
 from gradientmail.syncer.creating import Counting
+
+if TYPE_CHECKING:
+    from gradientmail.loops.epochs import ShardedLoader
+    from gradientmail.loops.loop import TrainingLoop
 
 GAVE_WAY = "this session was closed: another Session was made with its model"
 FORKED = "a child made by fork cannot use its parent's session; make a new one with another id"
@@ -46,16 +53,26 @@ FORKED = "a child made by fork cannot use its parent's session; make a new one w
 class Session:
     """A node of a run: one model that trains and exchanges its changes through a mailbox.
 
-    The constructor creates the run from the model's parameters or, if the run exists, loads its
-    newest commit into the model. When it returns, this node holds its lease. Use the session as
-    a context manager around the training loop, and call ``step`` after every optimizer step. After
-    the ``with`` block, the model holds the newest committed parameters.
+    Joining creates the run from the model's parameters or, if the run exists, loads its newest
+    commit into the model. Use the session as a context manager around the training loop. After the
+    ``with`` block, the model holds the newest committed parameters.
+
+    With PyTorch, pass the ``optimizer``, and loop over ``shard`` or ``steps``. Such a session joins
+    when it is first used, usually at the first batch, because the loop sets a new run's length.
+    Without ``optimizer``, the constructor joins, and you call ``step`` after every optimizer step.
 
     Args:
         model: a ``torch.nn.Module``, a ``gm.Tree`` of JAX arrays, a Flax NNX module, a Keras model,
             an ``mlx.nn.Module``, or a dict of NumPy arrays by name. Its trainable parameters are
             updated in place; JAX and MLX get new arrays.
         mailbox: the store that holds the run, or an address that ``open_mailbox`` accepts.
+        optimizer: a PyTorch optimizer, or a list of them. The session counts their steps, and
+            applies ``rate_factor`` to all parameter groups.
+        scheduler: a learning-rate scheduler, or a list of them. Keep calling its ``step``. If you
+            do so after each optimizer step, the session advances it over the other nodes' steps.
+        ema: an exponential moving average of the model: a module, or a list of tensors in the
+            order of its parameters. Keep updating it. The session adds the other nodes' steps.
+        ema_decay: the decay of ``ema`` for one optimizer step, such as 0.999.
         algorithm: the run's options. Default: those of the existing run. A new run gets
             ``DiLoCo.auto()``.
         learner_id: 1 to 64 characters from ``a-z``, ``0-9`` and ``-``, unique among the run's live
@@ -69,17 +86,18 @@ class Session:
         lease_every: seconds between renewals of the lease, capped at half of ``lease_timeout``.
         lease_timeout: a node counts as gone after this many seconds without a renewal.
         callbacks: called with every event, mostly on a background thread.
-        buffers: ``"average"`` exchanges floating-point buffers, such as batch norm's, by weighted
-            mean. ``"local"`` keeps them local, with a warning. All nodes must pass the same value.
+        buffers: ``"average"`` exchanges floating-point buffers by weighted mean, and ``"local"``
+            keeps them local, with a warning. All nodes must agree. Default: ``"local"``. With
+            ``optimizer``, it is the run's choice, and a new run averages batch norm's statistics.
         carry: when a commit arrives, the node keeps this share (0 to 1) of its steps since the
             snapshot. The default starts at 1. No effect with ``mixing`` or ``overlap_steps=0``.
         scratch: a local folder that keeps the committed parameters and the outer state out of
             memory, or None. ``"auto"`` uses the temporary folder if the model is large and fits
             there.
         group: a ``torch.distributed`` process group whose ranks are one node. Default: the ranks
-            that the model is sharded over. All ranks make the session and call its methods
-            together. The first rank's mailbox and options apply; the others' callbacks get only
-            ``ParametersNotFinite``.
+            that the model is sharded over or, with ``optimizer``, those of its DDP wrapper. All
+            ranks make the session and call its methods together. The first rank's mailbox and
+            options apply; the others' callbacks get only ``ParametersNotFinite``.
         stop_on: signals, such as ``(signal.SIGTERM, signal.SIGHUP)``, that make ``stopping`` true
             while the session is open. ``close`` then publishes the last steps. Needs the main
             thread. In a group, a signal at any rank stops all.
@@ -109,6 +127,10 @@ class Session:
     _holds_commit = False
     _has_told_of_rate = False
     _entry: OpenSession | None = None
+    _loop: "TrainingLoop | None" = None
+    _deferred: tuple[Request, object, frozenset[int]] | None = None
+    """The arguments of ``_join``, until a session with an optimizer is first used."""
+    _is_closed_by_loop = False
 
     @refusing_run_options
     def __init__(
@@ -116,6 +138,10 @@ class Session:
         model: object,
         mailbox: Mailbox | str | Path,
         *,
+        optimizer: object = None,
+        scheduler: object = None,
+        ema: object = None,
+        ema_decay: float | None = None,
         algorithm: DiLoCo | None = None,
         learner_id: str | None = None,
         poll_interval: float | None = None,
@@ -124,7 +150,7 @@ class Session:
         lease_every: float = 60.0,
         lease_timeout: float = 120.0,
         callbacks: Iterable[Callback] = (log_events,),
-        buffers: Literal["local", "average"] = "local",
+        buffers: Literal["local", "average"] | None = None,
         carry: float = 0.5,
         scratch: str | Path | None = "auto",
         group: object = None,
@@ -135,7 +161,7 @@ class Session:
         stage_on_device: bool = True,
         max_requests_per_minute: int | None = None,
     ) -> None:
-        """Join the run. Blocks until the model holds its newest parameters."""
+        """Without ``optimizer``, join the run, and wait until the model holds its parameters."""
         require_posix()
 
         options = {
@@ -158,7 +184,7 @@ class Session:
             model=model,
             mailbox=mailbox,
             algorithm=algorithm,
-            buffers=buffers,
+            buffers="local" if buffers is None and optimizer is None else buffers,
             counting=self._counting,
             names=self._names,
             callbacks=checked(callbacks),
@@ -167,14 +193,54 @@ class Session:
         signals = stop_signals.checked(stop_on)
         self._model = model  # held so that no other object gets its id
         self._closed_because = ""
-        self._member = _member_for(request, group)
-        self._join(mailbox, signals)
+        self._readings = reading.Readings()
+        self._step: Callable[[Any], None]
+        if optimizer is None:
+            if scheduler is not None or ema is not None:
+                raise TypeError("scheduler= and ema= need optimizer= too")
+            self._join(request, group, signals)
+            return
+        from gradientmail.loops.loop import TrainingLoop
 
-    def _join(self, mailbox: object, signals: frozenset[int]) -> None:
+        check_algorithm(algorithm)
+        self._loop = TrainingLoop(
+            LoopAdapter(lambda: self._member, self, self._finish),
+            model,
+            optimizer=optimizer,
+            scheduler=scheduler,
+            ema=ema,
+            ema_decay=ema_decay,
+        )
+        self._step = self._loop.report
+        self._deferred = request, group, signals
+
+    @cached_property
+    def _member(self) -> Member:
+        """``_join`` sets this attribute and the next. Reading one before that joins the run."""
+        self._join_deferred()
+        return self._member
+
+    @cached_property
+    def _terms(self) -> Terms:
+        self._join_deferred()
+        return self._terms
+
+    def _join_deferred(self) -> None:
+        loop = self._loop
+        if loop is None or self._deferred is None:
+            raise SessionClosed(CLOSED)
+        request, group, signals = self._deferred
+        with loop.joining():
+            self._join(with_plan(request, loop.plan), group or loop.default_group(), signals)
+
+    def _join(self, request: Request, group: object, signals: frozenset[int]) -> None:
+        self._deferred = None
         try:
+            self._member = _member_for(request, group)
             self._terms = self._member.join()
-            self._step: Callable[[int], None] = self._member.step
-            self._register(mailbox)
+            if self._loop is None:
+                self._step = self._member.step
+            self._register(request.mailbox)
             stop_signals.listen(self._member.hurry, signals)
         except BaseException as error:  # also Ctrl-C: the caller gets no session to close
             self._end(error)
@@ -198,6 +264,89 @@ class Session:
         open_sessions.opened(self._entry)
 
     # Training
+
+    def shard[T](
+        self,
+        loader: Iterable[T],
+        *,
+        epochs: int | range | None = None,
+        steps: int | range | None = None,
+        accumulation: int | None = None,
+        deal: bool | str = True,
+        reshuffle: bool | None = None,
+    ) -> "ShardedLoader[T]":
+        """Wrap ``loader`` so that each pass over it is this node's part of one epoch of the run.
+
+        Call it once, before any other use of the session, since it sets a new run's length. The
+        end of the last pass closes the session, so the script evaluates and saves the run's result.
+        An epoch that was over when the node joined has one step, with a learning rate of 0.
+
+        After ``gradientmail stop``, the loader closes the session and leaves the ``with`` block.
+        After a signal of ``stop_on``, it closes the session and raises ``SystemExit``.
+
+        Args:
+            loader: a ``DataLoader``, or another iterable of batches that has a length.
+            epochs: the number of epochs. A script that resumes passes ``range(done, total)``.
+            steps: in place of ``epochs``, the number of optimizer steps, or such a range.
+            accumulation: the batches in an optimizer step, of which an epoch's last may have
+                fewer. ``steps`` needs it. Default: it is measured.
+            deal: as in ``batches``.
+            reshuffle: as in ``batches``.
+
+        Raises:
+            ValueError, TypeError: the session has no ``optimizer``, or an argument is not usable.
+            RuntimeError: the session has a loop already.
+
+        """
+        loop = self._loop_for("shard")
+        from gradientmail.loops.epochs import ShardedLoader, plan_of, unwrapped
+        from gradientmail.loops.following import PlanFollower
+
+        options = FeedOptions(deal=checked_deal(deal), reshuffle=reshuffle)
+        loader = unwrapped(loader)
+        plan = plan_of(loader, epochs, steps, accumulation)
+        return ShardedLoader(
+            loader,
+            PlanFollower(loop, plan),
+            open_feed=lambda: reading.open_feed(self._member, loader, options),
+            note_batch=lambda batch, feed: reading.note_batch(self._member, batch, feed),
+        )
+
+    def steps(
+        self, total: int | range, *, every: int | Iterable[int] = (), samples: int = 1
+    ) -> Iterator[int]:
+        """Yield the run's step numbers, like ``range(total)`` without the other nodes' steps.
+
+        Call it once, before any other use of the session, since it sets a new run's length. The
+        global generators of Python, NumPy and PyTorch are shifted by ``seed``, so that random
+        batches differ between nodes. The loop ends early if the node is asked to stop.
+
+        Every node gets the last number. If nodes share the run, the session closes before that
+        iteration and its step changes nothing, so the script evaluates and saves the run's result.
+
+        Args:
+            total: the number of steps. A script that resumes passes ``range(done, total)``.
+            every: the intervals at which the script evaluates or saves. Once it has joined, a node
+                gets each ``step`` for which ``step`` or ``step + 1`` is a multiple of one.
+            samples: the examples or tokens in a step of all ranks, for the run's statistics.
+
+        Raises:
+            ValueError, TypeError: the session has no ``optimizer``, or an argument is not usable.
+            RuntimeError: the session has a loop already.
+
+        """
+        loop = self._loop_for("steps")
+        from gradientmail.loops.following import PlanFollower
+        from gradientmail.loops.iterations import intervals_of, plan_of, step_numbers
+
+        intervals = intervals_of(every)
+        return step_numbers(PlanFollower(loop, plan_of(total, samples)), intervals)
+
+    def _loop_for(self, method: str) -> "TrainingLoop":
+        self._check_open()
+        if self._loop is None:
+            raise TypeError(f"session.{method} needs gm.Session(..., optimizer=optimizer)")
+        return self._loop
 
     def batches[T](
         self, loader: Iterable[T], *, deal: bool | str = True, reshuffle: bool | None = None
@@ -224,14 +373,21 @@ class Session:
         """
 
         def is_stopping() -> bool:
+            if self._is_closed_by_loop:
+                return True
             self._check_open()
             return self.stopping
 
         options = FeedOptions(deal=checked_deal(deal), reshuffle=reshuffle)
-        return reading.batches(self._member, loader, options, is_stopping)
+        batches = self._readings.batches(lambda: self._member, loader, options, is_stopping)
+        return batches if self._loop is None else self._loop.counted(batches, loader)
 
     def step(
-        self, *, samples: int, loss: object = None, metrics: Mapping[str, object] | None = None
+        self,
+        *,
+        samples: int | None = None,
+        loss: object = None,
+        metrics: Mapping[str, object] | None = None,
     ) -> None:
         """Count one optimizer step over ``samples`` samples, and exchange what is due.
 
@@ -243,6 +399,10 @@ class Session:
         wait for a tensor's device. Snapshots record the means, which ``gradientmail status`` shows.
         A metric may come at few steps only, as a held-out loss does.
 
+        If the session has an ``optimizer``, this call is optional, and so is ``samples``: it only
+        reports on the step that the session counts itself. With ``shard`` or ``steps``, which
+        define the run's unit, ``samples`` is recorded as a metric of that name.
+
         In a group each rank passes its own samples, and they are summed. If several ranks see the
         same batch, all but one pass 0. Metrics are averaged over the ranks that pass them.
 
@@ -253,12 +413,17 @@ class Session:
 
         """
         if type(samples) is not int or not 0 < samples <= MOST_SAMPLES:
-            samples = positive_integer(samples, least=self._member.least_samples)
-        if loss is not None or metrics is not None:
+            samples = self._checked_samples(samples)
+        if (loss is not None or metrics is not None) and not self._is_closed_by_loop:
             self._member.note(numbers_of(loss, metrics))
             if loss is not None:
                 self._member.companions.first_batches.add_loss(loss)
         self._step(samples)
+
+    def _checked_samples(self, samples: object) -> int | None:
+        if samples is None and self._loop is not None:
+            return None
+        return positive_integer(samples, least=self._member.least_samples)
 
     def log_evaluation(self, metrics: Mapping[str, object], *, commit: int | None = None) -> None:
         """Store the results of an evaluation for ``gradientmail status`` and ``report``.
@@ -327,7 +492,7 @@ class Session:
 
         It is 1 unless the run has the option ``rate_factor``, as a fine-tuning with
         ``total_samples`` has by default. Also give Adam a β₁ of ``β₁ ** factor**2``, or a high rate
-        overshoots. The callbacks of transformers and Lightning do both.
+        overshoots. A session with an ``optimizer`` does both, as the trainers' callbacks do.
         """
         factor = self._member.outlook.rate_factor
         if factor != 1 and not self._has_told_of_rate:
@@ -370,7 +535,11 @@ class Session:
             SessionClosed: the session has been closed, and the model holds the newest commit.
 
         """
+        if self._is_closed_by_loop:  # the script saves after its last epoch as after any other
+            return {}
         self._check_open()
+        if self._loop is not None:
+            self._loop.count_step()
         return self._member.save()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -389,7 +558,8 @@ class Session:
 
         """
         self._check_open()
-        self._member.restore(state)
+        if self._loop is None or self.progress != 1:
+            self._member.restore(state)
 
     # Leaving
 
@@ -404,8 +574,9 @@ class Session:
             SessionClosed: the session has been closed.
 
         """
-        self._check_open()
-        self._member.end_run()
+        if not self._is_closed_by_loop:
+            self._check_open()
+            self._member.end_run()
 
     def close(self) -> None:
         """Leave the run: wait for this node's rounds in flight, then load the newest commit.
@@ -428,10 +599,24 @@ class Session:
         """
         if self._closed_because == FORKED:
             self._check_open()
-        if self._closed_because:
-            return
-        self._member.check_closable()
+        if not self._closed_because:
+            self._member.check_closable()
+            self._leave()
+        if self._loop is not None:
+            self._loop.close()
+
+    def _finish(self) -> None:
+        """Close from inside the loop, whose body may still report to the session."""
+        self._is_closed_by_loop = True
+        self._leave()
+        self._step = lambda _samples: None
+
+    def _leave(self) -> None:
         try:
+            if self._loop is not None and not self._is_closed_by_loop:
+                self._loop.end()  # calls ``_finish`` if the loop has reached its end
+                if self._is_closed_by_loop:
+                    return
             self._refuse_from_now(CLOSED)
             self._member.close()
             self._holds_commit = True
@@ -449,6 +634,11 @@ class Session:
         atexit.unregister(self._end_at_exit)
         self._entry = None
         self._model = None  # the session outlives its block
+        self._deferred = None
+        if self._loop is not None and (error is not None or not self._is_closed_by_loop):
+            self._loop.close()
+        if "_member" not in vars(self):
+            return
         try:
             self._member.abort(error, never_closed=never_closed)
         finally:
@@ -475,7 +665,7 @@ class Session:
         )
 
     def __enter__(self) -> Self:
-        """Return the session, which has joined already; ``SessionClosed`` if it is closed."""
+        """Return the session; ``SessionClosed`` if it is closed."""
         self._check_open()
         return self
 
@@ -484,16 +674,20 @@ class Session:
         kind: type[BaseException] | None,
         error: BaseException | None,
         trace: TracebackType | None,
-    ) -> None:
+    ) -> bool | None:
         """Close; if the body raised, leave at once without publishing or waiting."""
+        if isinstance(error, LoopStopped) and self._is_closed_by_loop:
+            self.close()
+            return not error.code
         if kind is None:
             self.close()
         elif self._is_finalizing() or self._closed_because == FORKED:
-            return  # Python closes a suspended generator after the exit hooks
+            return None  # Python closes a suspended generator after the exit hooks
         elif is_background_thread():  # the garbage collector closes a generator on any thread
             threading.Thread(target=self._end, args=(error,), daemon=True).start()
         else:
             self._end(error)
+        return None
 
 
 def member_of(session: Session) -> Member:

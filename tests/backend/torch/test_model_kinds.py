@@ -341,7 +341,7 @@ def test_averaging_buffers_is_an_option_of_the_whole_run() -> None:
     session(without, Normed()).close()
     for call in (
         lambda: session(with_buffers, Normed()),
-        lambda: gm.align(Normed(), mailbox=with_buffers),
+        lambda: gm.align(Normed(), mailbox=with_buffers, buffers="local"),
     ):
         with pytest.raises(gm.SchemaMismatch, match=r'running_mean(?s:.)*buffers="average"'):
             call()

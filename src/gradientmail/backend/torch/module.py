@@ -34,6 +34,7 @@ class ModuleParameters(TorchParameters):
         floats = [place for place in places(model, "buffer") if place.tensor.is_floating_point()]
         self._model = model
         self._is_training = True
+        self._is_deferred = False
         self._trained = _by_name(trained)
         self._averageable = _by_name(floats if averaged else [])
         self._remember_structure()
@@ -61,9 +62,17 @@ class ModuleParameters(TorchParameters):
         built = (tensor for tensor in frozen if not torch.nn.parameter.is_lazy(tensor))
         return sum(math.prod(whole_shape(tensor)) for tensor in built)
 
+    def defer_buffers(self) -> None:
+        """Let ``average_only`` choose any of the floating-point buffers, or none."""
+        self._is_deferred = True
+        buffers = places(self._model, "buffer")
+        self._averageable = {
+            place.name: place for place in buffers if place.tensor.is_floating_point()
+        }
+
     def average_only(self, names: frozenset[str]) -> None:
         """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
-        if names <= self._averageable.keys():
+        if (names or self._is_deferred) and names <= self._averageable.keys():
             finite = {name for name, place in self._buffers.items() if not _is_mask(place.tensor)}
             self.local_buffers = tuple(sorted(finite.union(self.local_buffers) - names))
             self._select(self._parameters, {name: self._averageable[name] for name in names})
@@ -73,9 +82,8 @@ class ModuleParameters(TorchParameters):
         before = self.schema
         self._trained = {place.old_name: place for place in self._trained.values()}
         self._averageable = {place.old_name: place for place in self._averageable.values()}
-        self._select(
-            {name: place.tensor for name, place in self._trained.items()}, self._averageable
-        )
+        buffers = dict[str, Place]() if self._is_deferred else self._averageable
+        self._select({name: place.tensor for name, place in self._trained.items()}, buffers)
         return self.schema != before
 
     def end_training(self) -> None:

@@ -178,7 +178,7 @@ async def read_status(
         data_differences=await read_differences(exchange.mailbox),
         evaluations=tuple(newest_values(evaluations)),
         best=best_of(run, records[-1] if records else None, stored),
-        is_cut_short=layout.END in leases,
+        is_cut_short=layout.END in leases and progress != 1,
         stopped_early=layout.early_stop_key(newest + 1) in leases,
         deals_data=bool(await exchange.keys(layout.CATALOG)),
     )

@@ -1,0 +1,144 @@
+"""A session that has the optimizer counts each step once, and scales its learning rates."""
+
+import itertools
+import math
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from tests.loops.scripts import ROWS, Script, run_at
+from tests.session.ranks.launch import until
+
+import gradientmail as gm
+from gradientmail.commands import main
+
+
+def steps_in(events):
+    return next(event.steps for event in events if isinstance(event, gm.events.Closed))
+
+
+@pytest.mark.parametrize(
+    ("loop", "tokens", "samples"),
+    [("shard", 100, 96), ("batches", 100, 1200), ("batches", None, 96), ("own", None, 6)],
+)
+def test_two_optimizers_with_accumulation_make_one_step(loop, tokens, samples):
+    script = Script()
+    optimizers = [
+        torch.optim.SGD(part.parameters()) for part in (script.model[:2], script.model[2])
+    ]
+    events = []
+    store = gm.MemoryMailbox()
+    with script.session(store, optimizer=optimizers, callbacks=[events.append]) as session:
+        loader = script.loader
+        if loop != "own":
+            loader = session.shard(loader, epochs=1) if loop == "shard" else session.batches(loader)
+        for index, rows in enumerate(itertools.islice(loader, 12)):
+            (loss := script.loss(rows)).backward()
+            for optimizer in optimizers * (index % 2):
+                optimizer.step()
+            if tokens:
+                session.step(samples=tokens, loss=loss)
+    assert (steps_in(events), session.samples_seen) == (6, samples)
+
+
+def test_a_step_that_the_scaler_skips_is_not_counted():
+    script = Script()
+    scaler = torch.amp.GradScaler("cpu")
+    events = []
+    with script.session(gm.MemoryMailbox(), callbacks=[events.append]) as session:
+        for index, rows in enumerate(session.shard(script.loader, epochs=1)):
+            scaler.scale(script.loss(rows) * (math.inf if index in (0, 5) else 1)).backward()
+            scaler.step(script.optimizer)
+            scaler.update()
+            script.optimizer.zero_grad()
+    assert (index, steps_in(events), session.progress) == (11, 10, 1)
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("is_compiled", [False, pytest.param(True, marks=pytest.mark.full_size)])
+def test_all_groups_get_the_factor_until_the_session_closes(is_compiled):
+    def moves():
+        before = [weight.detach().clone() for weight in weights]
+        for weight in weights:
+            weight.grad = torch.ones_like(weight)
+        step()
+        return [(old - new).mean().item() for old, new in zip(before, weights, strict=True)]
+
+    script = Script()
+    weights = list(script.model.parameters())
+    optimizer = torch.optim.SGD([{"params": [weight]} for weight in weights], lr=0.25)
+    step = torch.compile(optimizer.step, backend="eager") if is_compiled else optimizer.step
+    run = gm.DiLoCo.auto(rate_factor=2.0)
+    script.session(gm.MemoryMailbox(), optimizer=optimizer, algorithm=run)  # a cell's first run
+    with script.session(gm.MemoryMailbox(), optimizer=optimizer, algorithm=run) as session:
+        for _ in session.steps(3):
+            assert moves() == pytest.approx([0.5] * 6)
+    step = optimizer.step
+    assert moves() == pytest.approx([0.25] * 6)
+
+
+def test_export_has_the_statistics_of_a_new_run(tmp_path):
+    run_at(1, 1, store=tmp_path / "run")
+    assert main(["export", str(tmp_path / "run"), str(tmp_path / "model.safetensors")]) == 0
+    assert load_file(tmp_path / "model.safetensors")["1.running_mean"].all()
+
+
+@pytest.mark.parametrize("buffers", ["local", "average"])
+def test_an_existing_run_decides_on_the_buffers(buffers):
+    store = gm.MemoryMailbox()
+    first, second = Script(), Script()
+    first.model.register_buffer("other", torch.ones(2))
+    second.model.register_buffer("other", torch.zeros(2))
+    first.step()
+    first.session(store, buffers=buffers).close()
+    second.session(store).close()
+    assert second.model[1].running_mean.any() == second.model.other.any() == (buffers == "average")
+
+
+def test_twins_that_report_no_loss_are_found():
+    store = gm.MemoryMailbox()
+    events = []
+
+    def found():
+        return [(x.learner, x.other) for x in events if isinstance(x, gm.events.SameBatches)]
+
+    sessions = []
+    for name, seed in [("a", 0), ("other", 1), ("twin", 0)]:
+        script = Script()
+        session = script.session(store, optimizer=None, learner_id=name, callbacks=[events.append])
+        sessions.append((script, session, seed))
+    for script, _, seed in sessions:
+        torch.manual_seed(seed)
+        for _ in range(128):
+            script.step(ROWS[torch.randint(96, (8,))])
+    until(found)
+    for _, session, _ in sessions:
+        session.close()
+    assert [set(pair) for pair in found()] == [{"a", "twin"}]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"optimizer": "adam"}, "step hooks"),
+        ({"optimizer": []}, "empty"),
+        ({"scheduler": math.cos}, "LRScheduler"),
+        ({"ema": [ROWS]}, "ema_decay"),
+        ({"ema": [ROWS], "ema_decay": 0.9}, "same order"),
+        ({"optimizer": None, "ema": [ROWS]}, "need optimizer"),
+    ],
+)
+def test_unusable_arguments_are_refused(options, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        Script().session(gm.MemoryMailbox(), **options)
+
+
+@pytest.mark.parametrize(
+    "length", [{}, {"epochs": 0}, {"epochs": 1.5}, {"steps": 5}, {"epochs": range(0, 4, 2)}]
+)
+def test_an_unusable_length_creates_no_run(length, tmp_path):
+    script = Script()
+    refusal = pytest.raises((TypeError, ValueError), match=r"epochs|steps")
+    with refusal, script.session(tmp_path) as session:
+        session.shard(script.loader, **length)
+    assert not any(tmp_path.iterdir())
