@@ -66,6 +66,7 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     with gm.Session(
         model,
         options.mailbox,
+        optimizer=optimizer,
         group=dist.group.WORLD,
         stop_on=(signal.SIGTERM,),  # as torchrun ends its workers
     ) as session:

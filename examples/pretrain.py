@@ -243,6 +243,8 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
     optimizers = optimizers_for(model, options.optimizer)
     scaler = GradScaler(device.type, enabled=precision_on(device) == torch.float16)
     tokens = options.tokens or 20 * sum(parameter.numel() for parameter in model.parameters())
+    step_tokens = options.batch_size * options.accumulation * options.context * RANKS
+    total_steps = math.ceil(tokens / step_tokens)
     checkpoint = options.out / "checkpoint.pt"
     committed = copy.deepcopy(model)
 
@@ -253,21 +255,23 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
     with gm.Session(
         trained,
         options.mailbox,
+        optimizer=list(optimizers.values()),
         algorithm=gm.DiLoCo.auto(total_samples=tokens),
         learner_id=options.name,
-        group=dist.group.WORLD,  # None without torchrun
         stop_on=(signal.SIGTERM, signal.SIGHUP),
     ) as session:
+        run_steps = session.steps(total_steps, samples=step_tokens)
         evaluate(session, model, held_out, session.rounds_seen)
         step = resume(session, optimizers, checkpoint)
-        for batches in itertools.batched(session.batches(loader), options.accumulation):
+        data = itertools.batched(session.batches(loader), options.accumulation)
+        for run_step in run_steps:
             step += 1
             warmup = min(step / WARMUP_STEPS, 1)  # by this node's steps, like its optimizer
-            decay = 0.55 + 0.45 * math.cos(math.pi * session.progress)
-            loss = accumulate(trained, batches, scaler)
+            decay = 0.55 + 0.45 * math.cos(math.pi * run_step / total_steps)
+            loss = accumulate(trained, next(data), scaler)
             has_stepped = update(model, optimizers, scaler, options.learning_rate * warmup * decay)
             if has_stepped:
-                session.step(samples=sum(map(len, batches)) * options.context, loss=loss)
+                session.step(loss=loss)
             if step % LOG_STEPS == 0 and RANK == 0:
                 print(f"step {step}: {session.progress:.1%} done, loss {loss:.3f}", flush=True)
             if step % options.save_every == 0 and not session.stopping:

@@ -47,7 +47,7 @@ def train(options: Namespace) -> None:
     text = twins.Text()
     model = NextByte()
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
-    with gm.Session(model, options.folder, **twins.SESSION) as session:
+    with gm.Session(model, options.folder, optimizer=optimizer, **twins.SESSION) as session:
         twins.begin_together(session, options, "PyTorch")
         for batch in twins.batches(session, text, options):
             loss = model(torch.tensor(batch))
