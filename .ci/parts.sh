@@ -8,6 +8,7 @@ ONE_CORE=(
     oldest-torch oldest-extras wheel
 )
 RELEASE=(full-size "${ONE_CORE[@]}")
+WEEKLY=(newest-trainers)
 
 # The stage "change"
 
@@ -119,4 +120,17 @@ part_wheel() {
     python -c "from importlib.util import find_spec; assert not find_spec('torch')"
     JAX_PLATFORMS=cpu python examples/jax_learner.py "$scratch/run" --rounds 10 |
         awk '1; /bits per byte/ { trained = $3 < 7 } END { exit !trained }'
+}
+
+# The stage "weekly". It can fail without any change here, so no change waits for it.
+
+# The callbacks use private names of these packages, which any release may rename.
+part_newest_trainers() {
+    local status=0
+    use_pinned --group trainers
+    uv pip install --no-config --upgrade \
+        accelerate deepspeed lightning peft pytorch-lightning transformers trl
+    pytest -n 2 --dist loadfile tests/integrations || status=1
+    pytest -n 0 tests/zero || status=1
+    return $status
 }

@@ -44,6 +44,7 @@ FOLDERS = {
         "lightning",
         "peft",
         "pytorch_lightning",
+        "safetensors",
         "tensorboard",
         "torch",
         "transformers",
@@ -154,7 +155,12 @@ def test_the_interpreter_is_left_alone() -> None:
     frames = ("_getframe", "_current_frames", "currentframe", "tb_frame", "f_locals")
     found = in_all_files(attributes(*hooks, *frames))
     found += in_all_files(lambda path: {"dis"}.intersection(imported_names(nodes_of(path))))
-    allowed = ("testing/", "integrations/common/callers.py", "launch/startup/")
+    allowed = (
+        "testing/",
+        "integrations/common/callers.py",
+        "integrations/transformers/internals.py",
+        "launch/startup/",
+    )
     assert [use for use in found if not use.startswith(allowed)] == []
 
 

@@ -1,4 +1,5 @@
-# Calls the stages of .ci/run: "change" always, and "release" for a tag or on request.
+# Calls the stages of .ci/run: "change" for each change, "release" too for a tag or on request,
+# and "weekly" on Mondays.
 name: checks
 
 on:
@@ -6,6 +7,8 @@ on:
   push:
     branches: [main]
     tags: ["v*"]
+  schedule:
+    - cron: "17 5 * * 1"
   workflow_dispatch:
 
 permissions:
@@ -24,7 +27,8 @@ jobs:
       fail-fast: false
       matrix:
         stage: >-
-          ${{ fromJSON((github.ref_type == 'tag' || github.event_name == 'workflow_dispatch')
+          ${{ fromJSON(github.event_name == 'schedule' && '["weekly"]'
+          || (github.ref_type == 'tag' || github.event_name == 'workflow_dispatch')
           && '["change", "release"]' || '["change"]') }}
     steps:
       - uses: actions/checkout@v5

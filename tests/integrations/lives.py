@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 import traceback
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
@@ -37,6 +37,15 @@ class Life:
     at: int = 0
     while_saving: bool = False
     """Whether the signal waits for the first checkpoint after that batch."""
+    resume: bool = True
+    is_lockstep: bool = False
+    """Whether each step waits for its commit, so that the history repeats exactly."""
+    rate: float = 0.0125
+    decays: bool = True
+    constant: float | None = None
+    """The value of a buffer that training does not change, if the model has one."""
+    saves: str = "all"
+    """What its checkpoints hold: "all", only the "weights", or "no buffers"."""
 
 
 class Weights(torch.nn.Module):
@@ -45,6 +54,7 @@ class Weights(torch.nn.Module):
     def __init__(self, life):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.ones(2))
+        self.register_buffer("constant", life and life.constant and torch.tensor(life.constant))
         self.life = life
         self.batches = 0
 
@@ -52,6 +62,7 @@ class Weights(torch.nn.Module):
         if not self.training:
             return {"loss": held_out_loss(self.weight)}
         self.batches += 1
+        assert self.constant == self.life.constant
         time.sleep(0.005)
         self.meet_fate(is_saving=False)
         return {"loss": self.weight.sum()}
@@ -60,7 +71,7 @@ class Weights(torch.nn.Module):
         life = self.life
         if life.signal and self.batches >= life.at and is_saving == life.while_saving:
             note("signals", life.signal)
-            self.life = Life(life.folder)
+            self.life = replace(life, signal=0)
             signal.raise_signal(life.signal)
 
 
@@ -98,7 +109,9 @@ def transformers(life):
         "out",
         per_device_train_batch_size=life.batch,
         num_train_epochs=EPOCHS,
-        learning_rate=0.0125,
+        learning_rate=life.rate,
+        lr_scheduler_type="linear" if life.decays else "constant",
+        save_only_model=life.saves == "weights",
         eval_strategy="epoch",
         save_strategy="epoch",
         load_best_model_at_end=True,
@@ -129,12 +142,16 @@ def lightning(life):
             self.log("held_out", self.model(**batch)["loss"])
 
         def on_save_checkpoint(self, checkpoint):
+            if life.saves == "no buffers":
+                checkpoint["state_dict"].pop("model.constant", None)
             self.model.meet_fate(is_saving=True)
 
         def configure_optimizers(self):
-            optimizer = torch.optim.Adam(self.parameters(), 0.0125)
+            optimizer = torch.optim.Adam(self.parameters(), life.rate)
             steps = self.trainer.estimated_stepping_batches
-            linear = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
+            linear = torch.optim.lr_scheduler.LinearLR(
+                optimizer, 1.0, float(not life.decays), steps
+            )
             return [optimizer], [{"scheduler": linear, "interval": "step"}]
 
     class Best(L.pytorch.callbacks.ModelCheckpoint):
@@ -142,9 +159,10 @@ def lightning(life):
             super()._save_monitor_checkpoint(trainer, metrics)
             note("saved", float(self.best_model_score))
 
+    saves = {"save_last": True, "save_weights_only": life.saves == "weights"}
     trainer = L.Trainer(
         max_epochs=EPOCHS,
-        callbacks=[Best("out", "best", monitor="held_out", save_last=True)],
+        callbacks=[Best("out", "best", monitor="held_out", **saves)],
         accelerator="cpu",
         logger=False,
         enable_progress_bar=False,
@@ -167,12 +185,14 @@ def live(script, life):
 
     os.chdir(life.folder)
     os.environ[VARIABLE] = tempfile.mkdtemp(dir=Path(life.mailbox).parent)
+    timing = {"sync_every": 1, "overlap_steps": 0} if life.is_lockstep else {"sync_every": 3}
     LaunchFolder.inherited().write_arguments(
         {
             "mailbox": life.mailbox,
             "total_samples": "trainer",
             "level": STORY,
-            "algorithm": gm.DiLoCo.auto(sync_every=3, sync_warmup=0, fragments=1),
+            "algorithm": gm.DiLoCo.auto(sync_warmup=0, fragments=1, **timing),
+            "resume": life.resume,
             "learner_id": life.name,
             "lease_timeout": 4.0,
             "poll_interval": 0.01,

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import chdir, contextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from random import Random
 
@@ -70,7 +70,7 @@ def checkpoints(folder):
 def best_loss(trainer, out):
     if trainer == "transformers":
         return float(lives.held_out_loss(load_file(out / "model.safetensors")["weight"]))
-    weights = [torch.load(path)["state_dict"]["model.weight"] for path in out.rglob("best.ckpt")]
+    weights = [torch.load(path)["state_dict"]["model.weight"] for path in out.rglob("best*.ckpt")]
     return min(float(lives.held_out_loss(weight)) for weight in weights)
 
 
@@ -124,7 +124,8 @@ def live_through(start, trainer, seed, home, plain):
 
     for folder in {folders[name] for name in names}:
         out = folder / "out"
-        assert best_loss(trainer, out) == pytest.approx(min(journal(folder, "saved")))
+        # It is lower if the run's best state beats all checkpoints in this folder.
+        assert best_loss(trainer, out) <= min(journal(folder, "saved")) + 1e-6
         for own in (out, *out.glob("_node-*")):
             is_checkpoint = re.compile(r"checkpoint-|.*\.ckpt").match
             wanted = [path for path in plain if own == out or is_checkpoint(path)]
@@ -156,3 +157,52 @@ def start(trainer):
 @pytest.mark.parametrize("seed", [0, 1, *full_size(2, 3, 4, 5, 6, 7)])
 def test_any_history_leaves_the_files_of_the_plain_script(seed, trainer, start, plain, tmp_path):
     live_through(start, trainer, seed, tmp_path, plain)
+
+
+EDITS = {
+    "rate": [0.005, 0.02],
+    "decays": [False],
+    "constant": [None, 8.0],
+    "saves": ["all", "weights", "no buffers"],
+    "batch": [4],
+}
+DAMAGED = [
+    "optimizer.pt",
+    "scheduler.pt",
+    "model.safetensors",
+    "gradientmail.*",
+    "last*",
+    "*.notes",
+]
+
+
+def edited_history(start, trainer, seed, home, *, resume):
+    """Edit the script and damage its files between starts. Return the final and the best loss."""
+    random = Random(seed)
+    home.mkdir()
+    life = Life(str(home), str(home / "run"), "a", resume=resume, is_lockstep=True, constant=1.0)
+    for stage in range(3):
+        number = random.choice([signal.SIGKILL, signal.SIGTERM])
+        at = random.randint(4, 14) if stage else random.randint(26, 60)
+        assert start(replace(life, signal=number, at=at)) == [STATUSES[number]]
+        name = random.choice(list(EDITS))
+        life = replace(life, **{name: random.choice(EDITS[name])})
+        pattern = random.choice(DAMAGED)
+        print(f"seed {seed}: signal {number} at {at}, damaged {pattern}, then {life}")
+        for path in (home / "out").rglob(pattern):
+            os.truncate(path, path.stat().st_size // 2)
+    assert start(life) == [0]
+    weights = lives.Weights(life)
+    model = torch.nn.ModuleDict({"model": weights}) if trainer == "lightning" else weights
+    with gm.Session(model, life.mailbox, callbacks=()) as session:
+        assert session.progress == 1
+    return weights.weight.mean().item(), best_loss(trainer, home / "out")
+
+
+@pytest.mark.parametrize("seed", [0, 1, *full_size(2, 3, 4, 5, 6, 7)])
+def test_a_restart_never_fails_or_ends_worse_for_having_resumed(seed, trainer, start, tmp_path):
+    """The gradient is constant, so the final loss differs only if a rate or a step does."""
+    last, best = edited_history(start, trainer, seed, tmp_path / "resumed", resume=True)
+    new_last, new_best = edited_history(start, trainer, seed, tmp_path / "new", resume=False)
+    assert last == pytest.approx(new_last, abs=2e-3)
+    assert best <= new_best + 2e-3

@@ -200,7 +200,7 @@ def test_a_node_that_stops_early_advises_no_restart(train):
     else:
         train(script, hf.EarlyStoppingCallback(1), load_best_model_at_end=True)
     assert 0.6 < progress() < 0.7
-    assert kit.of_kind(events, gm.events.Closed)[0].reason == "finished"
+    assert kit.of_kind(events, gm.events.Closed)[0].reason == "early"
     assert not kit.of_kind(events, gm.events.RunUnfinished)
 
 

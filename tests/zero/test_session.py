@@ -225,6 +225,22 @@ def test_a_checkpoint_from_before_round_robin_was_turned_off_keeps_its_weights(o
     on_ranks(resumes_from_round_robin)
 
 
+def names_a_missing_attribute(stage, name):
+    engine = engine_of(network(), zero={"stage": stage}, **BF16)
+    for owner in (engine.optimizer, *engine.parameters()):
+        vars(owner).pop(name, None)
+    with pytest.raises(gm.GradientMailError, match=f"{name}.*tested with DeepSpeed"):
+        gm.Session(engine, "run")
+    assert not Path("run/manifest.json").exists()
+
+
+@pytest.mark.parametrize(
+    ("stage", "name"), [(0, "fp16_groups"), (2, "get_full_hp_param"), (3, "ds_shape")]
+)
+def test_a_renamed_attribute_is_refused_before_joining(on_ranks, stage, name):
+    on_ranks(names_a_missing_attribute, stage, name)
+
+
 def refuses():
     from deepspeed.moe.layer import MoE
 

@@ -272,6 +272,11 @@ def with_lora():
         assert all(tensor.any() for tensor in commit.values())
         saved = load_file("result/adapter_model.safetensors")
         torch.testing.assert_close(saved, commit, rtol=0, atol=0)
+    dist.barrier()
+    requested = trainer()
+    requested.train(resume_from_checkpoint=True)  # at its limit, so the callback loads it
+    states = requested.model_wrapped.optimizer.optimizer.state.values()
+    assert all(state["step"] > 2 for state in states)
 
 
 def test_lora_on_a_partitioned_base_evaluates_resumes_by_itself_and_saves_the_result(on_ranks):

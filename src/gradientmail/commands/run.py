@@ -103,6 +103,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "--no-deal", dest="deal", action="store_false", help="read all of this node's data"
     )
     parser.add_argument(
+        "--no-resume",
+        dest="resume",
+        action="store_false",
+        help="restore nothing from this node's checkpoints, unless the command asks for it",
+    )
+    parser.add_argument(
         "--buffers",
         choices=("local", "average"),
         default="local",
@@ -175,6 +181,7 @@ def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
         "total_samples": None if length else "trainer",
         "count": "samples" if arguments.total_samples else "auto",
         "deal": checked_deal(arguments.deal),
+        "resume": arguments.resume,
         **_node_options(arguments),
     }
 

@@ -76,6 +76,14 @@ def is_printing() -> bool:
     return _terminal.level is not None or _is_logging_untouched()
 
 
+def inform(line: str) -> None:
+    """Show ``line`` wherever the main events appear: on the terminal, or in the program's log."""
+    if _is_logging_untouched():
+        write_line(line)
+    else:
+        logger.log(logging.INFO if _terminal.level is None else STORY, "%s", line)
+
+
 def log_events(event: Event) -> None:
     """Log the event as a sentence to the logger ``gradientmail``, at its class's level.
 

@@ -2,6 +2,7 @@
 
 FLAGS = {
     'deal="name"': "--deal NAME",
+    "resume=False": "--no-resume",
     "deal=False": "--no-deal",
     'buffers="average"': "--buffers average",
     'scratch="folder"': "--set scratch=FOLDER",

@@ -12,12 +12,15 @@ import mlx.core as mx
 from mlx.optimizers import Adam, Lion, MultiOptimizer
 from mlx.utils import tree_flatten
 from mlx_lm.tuner.callbacks import TrainingCallback
+from mlx_lm.tuner.dora import DoRALinear
+from mlx_lm.tuner.lora import LoRALinear
 from mlx_lm.tuner.trainer import evaluate
 
 from gradientmail.data.contents import digest
 from gradientmail.data.generators import RandomScope, global_generators
 from gradientmail.data.probing import spread
 from gradientmail.events.reporting import STORY, logger
+from gradientmail.integrations.common.jobs import Job
 from gradientmail.integrations.common.length import Steps, TotalSamples, TrainerSession, with_total
 from gradientmail.integrations.common.watching import pass_evaluation
 from gradientmail.launch import trainings
@@ -53,6 +56,7 @@ class _Training(TrainingCallback):
         total_samples: TotalSamples,
         count: str,
         deal: bool | str,
+        resume: bool = True,  # mlx-lm saves only weights, and the run has newer ones
         **options: Any,
     ) -> None:
         self._given = given
@@ -82,15 +86,15 @@ class _Training(TrainingCallback):
             "trainer" if total_samples else count,
             self._steps,
             scales_rate=True,
-            optimizer=self._job(),
+            job=self._job,
         )
         self._position = RunPosition(self.session, self._steps.planned, 0)
         for part in self._optimizers:
             _scale_rate(part)
         self._follow_run()
 
-    def _job(self) -> str:
-        """A digest of the data and the optimizers, by which a finished run knows its own job."""
+    def _job(self, _: object) -> Job:
+        """Describe the data, the optimizers and the adapters, so a finished run knows its job."""
         data = self._given["train_dataset"]
         examples = [data[index] for index in spread(range(len(data)))]
         rates = [
@@ -98,7 +102,11 @@ class _Training(TrainingCallback):
             for optimizer in self._optimizers
             for step in spread(range(int(self._steps.planned) or 1))
         ]
-        return digest([len(data), examples, repr(rates)])
+        settings = {"data": digest([len(data), examples])[:8], "optimizer": digest(repr(rates))[:8]}
+        for name, module in self._given["model"].named_modules():
+            if isinstance(module, LoRALinear | DoRALinear):
+                settings[f"{name}.scale"] = f"{module.scale:g}"
+        return Job(digest([len(data), examples, repr(rates)]), settings)
 
     def feed(self, **options: Any) -> Iterator[Any]:
         """Stand in for ``iterate_batches``. Only the training's batches ``loop``."""

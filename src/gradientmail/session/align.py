@@ -18,7 +18,7 @@ from gradientmail.learner.handoff import rounds_held
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.mailbox.filesystem.store import folder_of
-from gradientmail.run import matching_run
+from gradientmail.run import matching_run, payload_arrays
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.systems import require_posix
 from gradientmail.session.arguments import (
@@ -62,6 +62,18 @@ def align(
         MailboxRefused, OSError: the store refuses a call. An outage is logged and retried.
 
     """
+    return align_to(None, model, mailbox, buffers=buffers, group=group)
+
+
+def align_to(
+    kept_round: int | None,
+    model: object,
+    mailbox: Mailbox | str | Path,
+    *,
+    buffers: Literal["local", "average"] | None,
+    group: object,
+) -> int:
+    """Like ``align``, but load the state after a round that the run keeps; None is the newest."""
     require_posix()
     leader, follower = connect(model, group, buffers)
 
@@ -73,7 +85,7 @@ def align(
         else:
             backend, parameters = leader.bind()
         try:
-            return _load(model, store, backend, parameters, buffers)
+            return _load(model, store, backend, parameters, buffers, kept_round)
         finally:
             backend.pool().trim()  # otherwise the pool would keep a model's worth of memory
 
@@ -82,7 +94,12 @@ def align(
 
 
 def _load(
-    model: object, mailbox: Mailbox, backend: Backend, parameters: Parameters, buffers: str | None
+    model: object,
+    mailbox: Mailbox,
+    backend: Backend,
+    parameters: Parameters,
+    buffers: str | None,
+    kept_round: int | None,
 ) -> int:
     if open_sessions.sessions_with(parameters.identity | {id(model)}):
         raise RuntimeError(
@@ -105,6 +122,14 @@ def _load(
         arithmetic = arithmetic_for(backend, run.schema, run.algorithm)
         payloads = PayloadCache(store.mailbox, offload=store.hash, take=backend.pool().take)
         chains = Chains(run, exchange, payloads, lambda: arithmetic, store.hash)
+        if kept_round is not None:
+            parameters = taking_slices(parameters, backend, run.specs)
+            count = len(run.fragments)
+            for number in range(kept_round + 1 - count, kept_round + 1):
+                record = store.call(exchange.round(number)) if number >= 0 else None
+                payload = store.call(chains.read(run.fragments[number % count], record))
+                parameters.apply(parameters.stage(payload_arrays(backend, payload)))
+            return kept_round
         versions = store.call(
             download_versions(
                 chains,

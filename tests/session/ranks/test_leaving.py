@@ -27,6 +27,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.integrations.common.membership import Membership, Plan
+from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.session.ranks import link, rendezvous
 
 
@@ -309,8 +310,8 @@ def test_spawn_reports_the_rank_that_failed_first(culprit, tmp_path, monkeypatch
 
 
 def a_trainer_of_rank_one_ends(folder, error):
-    member = Membership(folder, "samples", None, {"algorithm": lockstep(), **QUICK})
-    member.join(net(), Plan(10, 1, 1), ranks=2)
+    arguments = CallbackOptions.checked(folder, "samples", None, {"algorithm": lockstep(), **QUICK})
+    member = Membership(arguments, net(), Plan(10, 1, 1), ranks=2)
     if dist.get_rank() == 0:
         step_on(member.session)
     if error is not None:

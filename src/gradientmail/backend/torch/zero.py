@@ -9,8 +9,10 @@ from typing import Any
 
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.shards import is_partitioned
+from gradientmail.runtime.private_names import require
 
 ROUND_ROBIN = "round_robin_gradients"
+TESTED = "0.20"
 
 
 def engines_in(model: Any) -> list[Any]:
@@ -21,6 +23,7 @@ def engines_in(model: Any) -> list[Any]:
 
 def check_engine(engine: Any) -> None:
     """Raise ``ValueError`` unless we can read and write the engine's parameters and masters."""
+    _check_private_names(engine)
     optimizer = type(engine.optimizer)
     stage_3 = sys.modules["deepspeed"].runtime.zero.stage3.DeepSpeedZeroOptimizer_Stage3
     _refuse(
@@ -40,6 +43,27 @@ def check_engine(engine: Any) -> None:
     ranks = torch.distributed.get_world_size()
     if engine.zero_round_robin_gradients():
         _check_round_robin(engine.zero_optimization_stage(), ranks)
+
+
+def _check_private_names(engine: Any) -> None:
+    """Raise ``GradientMailError`` if DeepSpeed lacks an undocumented name that the backend uses.
+
+    Otherwise a master or a partition would be overlooked, and the next step would undo a commit.
+    """
+    stage_3 = ["runtime.zero.stage3.DeepSpeedZeroOptimizer_Stage3"]
+    require(sys.modules["deepspeed"], stage_3, "DeepSpeed", TESTED)
+    stage = engine.zero_optimization_stage()
+    parameters = list(engine.module.parameters())
+    groups = getattr(engine.optimizer, "param_groups", ())
+    stepped = {id(tensor) for group in groups for tensor in group["params"]}
+    has_masters = bool(stepped) and stepped.isdisjoint(map(id, parameters))
+    if stage == 3:
+        require(parameters[0], ["ds_tensor", "ds_shape"], "DeepSpeed", TESTED)
+        require(engine.optimizer, ["empty_partition_cache"], "DeepSpeed", TESTED)
+    elif has_masters and stage == 0:
+        require(engine.optimizer, ["fp16_groups"], "DeepSpeed", TESTED)
+    elif has_masters and not any(hasattr(tensor, "get_full_hp_param") for tensor in parameters):
+        require(parameters[0], ["get_full_hp_param"], "DeepSpeed", TESTED)
 
 
 def check_config(config: Mapping[str, Any], ranks: int) -> None:

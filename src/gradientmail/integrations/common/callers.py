@@ -1,21 +1,9 @@
-"""The library's only looks at the call stack: two facts that trainers give to no callback."""
+"""Finds out from the call stack whether a signal handler is running. No trainer tells that."""
 
 import inspect
 import signal
 import traceback
 from typing import Any
-
-
-def calling_trainer(kind: type) -> tuple[Any, str | None]:
-    """The nearest trainer of transformers, and the checkpoint that it resumes from."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        names = frame.f_locals
-        if isinstance(names.get("self"), kind) and "resume_from_checkpoint" in names:
-            return names["self"], names["resume_from_checkpoint"]
-    raise RuntimeError(
-        "GradientMailCallback needs the training loop of transformers' Trainer; in another loop, "
-        "use gradientmail.Session"
-    )
 
 
 def is_handling_signal() -> bool:

@@ -1,19 +1,82 @@
-"""Tells a job that is started again after its run's end from another job at that address.
+"""Distinguishes a job that is restarted after its run's end from another job at that address.
 
 The first saves the run's result. The second would train nothing and save the old model as its own,
-so it must fail. Each trainer of a run leaves an empty object, named by its optimizer's settings.
+so it must fail. Each job that takes part in a run therefore records its description there.
 """
 
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields
+
+from gradientmail.backend.fingerprints import differing
+from gradientmail.data.contents import digest
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 
+ROUNDING = 0.1
+"""Two batch sizes may round the samples of the same epochs up to this share apart."""
 
-async def enter_job(mailbox: Mailbox, optimizer: str) -> None:
-    """Record that a trainer whose optimizers have this digest takes part in the run."""
-    await mailbox.put_if_absent(layout.JOBS + optimizer, b"")
+type Settings = dict[str, str]
+"""Values by dotted name, such as ``{"optimizer.0.lr": "0.001"}``."""
 
 
-async def is_known_job(mailbox: Mailbox, optimizer: str) -> bool:
-    """Whether such a trainer has taken part. True if none is recorded, as before version 0.7.0."""
-    keys = await mailbox.list(layout.JOBS)
-    return not keys or layout.JOBS + optimizer in keys
+@dataclass(frozen=True, slots=True)
+class Job:
+    """What a script trains, and how. Only what both of two jobs state is compared."""
+
+    digest: str
+    """A digest of the optimizer's settings. Version 0.7.0 recorded nothing else."""
+    settings: Settings = field(default_factory=dict)
+    weights: dict[str, dict[str, str]] = field(default_factory=dict)
+    """The fingerprints of some pretrained matrices, by name."""
+    examples: int = 0
+    """The examples that the trainer plans, with ``total_samples="trainer"``."""
+
+    def differences(self, recorded: "Job") -> list[str]:
+        """Describe each way in which this job differs from a ``recorded`` one."""
+        found = changes(self.settings, recorded.settings)
+        if not recorded.settings and self.digest != recorded.digest:
+            found.append("its optimizer, its schedule or its data differs")
+        common = sorted(self.weights.keys() & recorded.weights.keys())
+        other = [name for name in common if differing(self.weights[name], recorded.weights[name])]
+        if len(other) > len(common) / 2:  # a few may have random rows, as for added tokens
+            found.append(f"its base weights differ, for example {other[0]}")
+        fewer, more = sorted((self.examples, recorded.examples))
+        if fewer and more - fewer > ROUNDING * more:
+            found.append(f"it plans {self.examples} examples instead of {recorded.examples}")
+        return found
+
+
+def changes(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:
+    """Describe each setting that differs. Library versions add settings, so a new one is none."""
+    return [
+        f"{name} is {value} instead of {before[name]}"
+        for name, value in now.items()
+        if before.get(name, value) != value
+    ]
+
+
+async def enter_job(mailbox: Mailbox, job: Job) -> None:
+    """Record that ``job`` takes part in the run, unless an equal job is recorded."""
+    described = [recorded for recorded in await _recorded_jobs(mailbox) if recorded.settings]
+    if all(job.differences(recorded) for recorded in described):
+        text = json.dumps(asdict(job))
+        await mailbox.put_if_absent(layout.JOBS + digest(text), text.encode())
+
+
+async def find_difference(mailbox: Mailbox, job: Job) -> str:
+    """Say how ``job`` differs from the most similar recorded one; empty if there is none."""
+    differences = [job.differences(recorded) for recorded in await _recorded_jobs(mailbox)]
+    return "; ".join(min(differences, key=len)[:3]) if differences else ""
+
+
+async def _recorded_jobs(mailbox: Mailbox) -> list[Job]:
+    jobs: list[Job] = []
+    for key in await mailbox.list(layout.JOBS):
+        data = bytes(await mailbox.get(key) or b"")
+        try:
+            stored = json.loads(data)
+            jobs.append(Job(*(stored[member.name] for member in fields(Job))))
+        except (ValueError, LookupError, TypeError):  # the objects of version 0.7.0 are empty
+            jobs.append(Job(key.removeprefix(layout.JOBS)))
+    return jobs

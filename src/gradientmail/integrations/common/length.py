@@ -18,7 +18,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import Unit
 from gradientmail.exchange.scale import propose_scale, read_scale
-from gradientmail.integrations.common.jobs import enter_job, is_known_job
+from gradientmail.integrations.common.jobs import ROUNDING, Job, enter_job, find_difference
 from gradientmail.loops.position import has_end
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
@@ -28,12 +28,10 @@ from gradientmail.session.session import Session
 from gradientmail.syncer.creating import Counting
 
 type TotalSamples = Literal["trainer"] | int | None
-type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, Fraction | bool | None]]
+type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, object]]
 
 SHORT = 0.25
 """A run draws a warning if it is shorter than this share of the trainer's plan."""
-ROUNDING = 0.1
-"""Two batch sizes may round the samples of the same epochs up to this share apart."""
 UNITS = {
     "trainer": "the examples in a trainer's batch size",
     "samples": "samples",
@@ -68,12 +66,12 @@ class TrainerSession(Session):
         *,
         names: Mapping[int, str] | None = None,
         scales_rate: bool = False,
-        optimizer: str = "",
+        job: Callable[[Session], Job] | None = None,
     ) -> None:
         """``options`` are those of ``with_total``, and ``count`` is what the user has asked for.
 
         ``names`` is as in ``Request``. If the callback ``scales_rate``, it applies ``rate_factor``.
-        With the digest of an ``optimizer``, a finished run refuses another job than its own.
+        ``job`` is called once the model holds the commit. A finished run refuses another job.
         """
         self._names = names or {}
         if count == "trainer":
@@ -93,8 +91,8 @@ class TrainerSession(Session):
         try:
             if stored and stored.count == "trainer":
                 self._read_scale(stored)
-            if optimizer and self.progress is not None:
-                self._check_job(optimizer)
+            if job is not None and self.progress is not None:
+                self._check_job(job(self))
         except BaseException as error:  # the caller gets no session to close
             self.__exit__(type(error), error, None)
             raise
@@ -103,23 +101,26 @@ class TrainerSession(Session):
         self._compare_position()
 
     def _read_scale(self, unit: Unit) -> None:
-        self._scale = self._ask_store(read_scale)
+        self._scale = Fraction(self._ask_store(read_scale) or 0) or None
         has_steps = self.samples_seen > self._steps.done * unit.step_samples
         if self._scale is None and (has_steps or self.rounds_seen >= 0):
             self._scale = Fraction(1)  # version 0.5.0 stores none
 
-    def _check_job(self, optimizer: str) -> None:
+    def _check_job(self, job: Job) -> None:
         """Raise ``RunConfigMismatch`` if the run is finished, and was that of another job."""
+        has_plan = self._offers_plan and self.count == "trainer"
+        if has_plan:
+            job = replace(job, examples=self._planned_examples())
         if self.progress != 1:
-            self._ask_store(partial(enter_job, optimizer=optimizer))
-        elif self._offers_plan and self.count == "trainer" and not self._has_the_runs_length():
+            self._ask_store(partial(enter_job, job=job))
+        elif has_plan and not self._has_the_runs_length():
             steps = self._steps
             wanted = self._wanted_length()
             is_longer = wanted > (self.algorithm.total_samples or 0)
             plan = f"it plans {int(steps.planned)} steps of {steps.samples} examples"
             raise other_job(plan, wanted if is_longer else None)
-        elif not self._ask_store(partial(is_known_job, optimizer=optimizer)):
-            raise other_job("its optimizer, its schedule or its data differs")
+        elif difference := self._ask_store(partial(find_difference, job=job)):
+            raise other_job(difference)
 
     @property
     def length(self) -> float:
@@ -132,7 +133,8 @@ class TrainerSession(Session):
         """Call ``step``, with ``samples`` converted from the callback's count to the run's."""
         if self._scale is None:
             own_scale = self._own_scale()
-            self._scale = self._ask_store(partial(propose_scale, scale=own_scale)) or own_scale
+            agreed = self._ask_store(partial(propose_scale, scale=own_scale))
+            self._scale = Fraction(agreed or own_scale)
             self._compare_length()
         if samples and self._scale != 1:
             counted = math.ceil(self._own_examples * self._scale)
@@ -153,8 +155,8 @@ class TrainerSession(Session):
     def _planned_examples(self) -> int:
         return int(self._steps.planned) * self._steps.samples
 
-    def _ask_store(self, request: StoreRequest) -> Fraction | None:
-        """Make a request on the first rank. All ranks get its answer, as a number or None."""
+    def _ask_store(self, request: StoreRequest) -> str:
+        """Make a request on the first rank. All ranks get its answer as text, empty for None."""
 
         def answers() -> Iterator[str]:
             if self._member.store is not None:
@@ -163,12 +165,12 @@ class TrainerSession(Session):
                     answer = store.call(request(store.mailbox))
                 finally:
                     store.stop()
-                yield str(Fraction(answer or 0))
+                yield str(answer or "")
 
         if self._member.board is None:
-            return Fraction(next(answers())) or None
+            return next(answers())
         with closing(self._member.board.share(["scale"], answers(), lambda: False)) as shared:
-            return Fraction(next(shared, "0")) or None
+            return next(shared, "")
 
     def _wanted_length(self) -> int:
         return round(self._planned_examples() * (self._scale or 1))

@@ -1,53 +1,48 @@
 """A trainer's part in a run, whatever the framework: joining, counting, state, metrics, leaving."""
 
-import inspect
 import signal
 import threading
 import weakref
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
-from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from gradientmail.data.feed import Feed
-from gradientmail.events import Event, RunUnfinished, log_events
+from gradientmail.events import Event, RunUnfinished
 from gradientmail.events.metrics import ROUND, metrics_of
-from gradientmail.events.reporting import Announcer, checked, logger
+from gradientmail.events.reporting import Announcer, inform, logger
 from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
-from gradientmail.integrations.common.counting import Count, counter_for
+from gradientmail.integrations.common.counting import counter_for
+from gradientmail.integrations.common.jobs import ROUNDING, Job
 from gradientmail.integrations.common.length import (
     Steps,
-    TotalSamples,
     TrainerSession,
     warn_if_short,
-    with_total,
 )
+from gradientmail.integrations.common.options import CallbackOptions, run_id_in
 from gradientmail.integrations.common.origin import Origin
-from gradientmail.integrations.common.run_ids import run_id_in
 from gradientmail.integrations.common.watching import pass_evaluation, show_progress
-from gradientmail.integrations.common.weights import WeightSample
+from gradientmail.integrations.common.weights import WeightSample, base_weights
 from gradientmail.loops.position import RunPosition
 from gradientmail.loops.rates import scale_rates
-from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import stop_signals, workers
 from gradientmail.session.session import Session, member_of
 
-STRIPPED = (
-    "this callback was sent to a process during a training, so it lacks its options: make a new "
-    "GradientMailCallback"
-)
-
 _joined = threading.local()
 """``last`` is a weak reference to the ``Membership`` that has joined last on this thread."""
+_models = weakref.WeakKeyDictionary[nn.Module, bool]()
+"""The models that this process has trained, and whether a callback stopped that early."""
+_interrupted = weakref.WeakKeyDictionary[nn.Module, tuple[object, dict[str, Any]]]()
+"""For a model whose training Ctrl-C has ended, the node's place and its session's state."""
 
 
 class Plan(NamedTuple):
@@ -63,103 +58,120 @@ class Plan(NamedTuple):
 
 
 class Membership:
-    """Opens a session when training starts, and closes it when training ends.
-
-    Each training gets a new session. Every rank of the trainer makes the same calls.
-    """
-
-    _is_stripped = False
-    shows_progress = False
-    """Whether to print the run's progress now and then."""
-    _evaluated: TrainerSession | None = None
-    """The session that gets the trainer's evaluations. The last one comes after its ``close``."""
-    _unit = ""
-    """How this node counts its batches: the ``count`` of its session."""
-    _advice: Advice | None = None
-    _plan = Plan(steps=-1, batch_size=1, accumulation=1)
-    _step_samples = 0
-    """About the samples of all ranks in the last step; 0 before the first."""
-    position: RunPosition | None = None
-    """Where the run is; None if it has no length."""
-    _own_steps = 0
-    _own_samples = 0
-    """The samples of this rank since it joined."""
-    _gathered_at: float | None = None
-    """The session's progress when the ranks last added up their samples."""
-    _model: nn.Module | None = None
-    _commit: WeightSample | None = None
-    """A sample of the weights that ``close`` has left in the model."""
-    _closed_at: int | None = None
-    """The round of that commit."""
-    _is_stopped_early = False
-    _has_told_of_rest = False
-    """Whether the closing session has said that the run is unfinished."""
+    """The session of one ``fit`` call. Every rank of the trainer makes the same calls."""
 
     def __init__(
         self,
-        mailbox: Mailbox | str | Path,
-        count: Count,
-        total_samples: TotalSamples,
-        options: Mapping[str, Any],
+        arguments: CallbackOptions,
+        model: nn.Module,
+        plan: Plan,
+        *,
+        ranks: int,
+        sharing: int = 1,
+        beside: Mapping[str, object] | None = None,
+        job: Job | None = None,
     ) -> None:
-        """``options`` are passed to ``Session``. An unknown name raises ``TypeError`` at once."""
-        known = inspect.signature(Session).parameters.keys() - {"model", "mailbox"}
-        if unknown := sorted(options.keys() - known):
-            raise TypeError(
-                f"GradientMailCallback has no option {unknown[0]!r}. It takes those of Session "
-                f"({', '.join(sorted(known))}); the run's go into algorithm=gm.DiLoCo.auto(...)"
-            )
-        self._mailbox = mailbox
-        self.place = mailbox, options.get("learner_id")
-        """The run and the id under which this trainer joins."""
-        self._count = count
-        self._counter = counter_for(count)
-        self._is_planned = total_samples == "trainer"
-        if self._is_planned and callable(count):
-            raise ValueError(
-                'total_samples="trainer" counts a step by the trainer\'s batch size: leave out '
-                "count=, or give total_samples as a number in its unit"
-            )
-        callbacks = checked(options.get("callbacks", (log_events,)))
-        self._options = with_total({**options, "callbacks": callbacks}, total_samples)
-        self._samples: int | Tensor = 0
-        self._metrics: dict[str, float] = {}
-        self._ranks = 1
-        self._readers = 1
+        """Join the run. If the trainer has several ``ranks``, they are one node.
+
+        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
+        among ``beside`` give names to parameters that are trained, but are not in ``model``.
+        """
+        rank = dist.get_rank() if ranks > 1 else 0
+        self.arguments = arguments
+        self._options = arguments.session
+        self._plan = plan
+        self._ranks = ranks
+        self._readers = ranks // sharing
         """The number of ranks that get different batches."""
-        self._is_reader = True
+        self._is_reader = rank % sharing == 0
         """Whether this rank counts its batches: of those that share them, only the first does."""
-        self.session: TrainerSession | None = None
-        """The open session; None before and after the training."""
+        self._model: nn.Module | None = model
+        self._metrics: dict[str, float] = {}
+        self._samples: int | Tensor = 0
+        self._step_samples = 0
+        """About the samples of all ranks in the last step; 0 before the first."""
+        self._own_steps = 0
+        self._own_samples = 0
+        """The samples of this rank since it joined."""
+        self._gathered_at: float | None = None
+        """The session's progress when the ranks last added up their samples."""
+        self._commit: WeightSample | None = None
+        """A sample of the weights that ``close`` has left in the model."""
+        self.closed_at: int | None = None
+        """The round of that commit."""
+        self._is_stopped_early = False
+        self._has_told_of_rest = False
+        """Whether the closing session has said that the run is unfinished."""
+        self.is_completed = False
+        """Whether this ``is_stage``, and has made all its steps before the run's end."""
+        self.last_progress = 0.0
+        """The run's progress when the session closed."""
+        self.shows_progress = False
+        """Whether to print the run's progress now and then."""
         self.stop_signal: int | None = None
-        """The signal of ``stop_on`` that ends this training or ended the last, on all ranks."""
+        """The signal of ``stop_on`` that ends the training, on all ranks."""
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Return the state for a copy, which has not joined."""
-        idle = dict.fromkeys(("session", "position", "_evaluated", "_advice", "_model", "_commit"))
-        return vars(self) | idle | {"_samples": 0, "_metrics": self._metrics.copy()}
+        step_samples = plan.batch_size * plan.accumulation * self._readers
+        steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples)
+        self._end_predecessor()
+        session = TrainerSession(
+            model,
+            arguments.mailbox,
+            self._session_options(rank),
+            arguments.unit,
+            steps,
+            names=_parameter_names(beside or {}),
+            scales_rate=True,
+            job=partial(_after_joining, job, model, WeightSample(model)) if job else None,
+        )
+        self.session: TrainerSession | None = session
+        """The open session; None after the training."""
+        self._evaluated: TrainerSession | None = session
+        """The session that gets the trainer's evaluations. The last comes after its ``close``."""
+        self.joined_at = session.rounds_seen
+        self._length = session.length
+        self._unit = session.count
+        self.position: RunPosition | None = None
+        """Where the run is; None if it has no length."""
+        if session.progress is not None:
+            known_samples = step_samples if self._unit == "trainer" else 0
+            self.position = RunPosition(session, plan.steps, known_samples)
+        built_in = "auto" if self._unit == "auto" else "samples"
+        self._counter = counter_for(arguments.count if callable(arguments.count) else built_in)
+        self._advice = Advice(session) if rank == 0 else None
+        workers.release(arguments)  # the session has taken over
+        _joined.last = weakref.ref(self)
+        _models[model] = False
+        if parent_process() is not None and threading.current_thread() is threading.main_thread():
+            # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
+            Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
 
-    @classmethod
-    def stripped(cls) -> Self:
-        """Make a membership without options, which can always be pickled but cannot join."""
-        member = cls(mailbox="", count="samples", total_samples=None, options={})
-        member._is_stripped = True
-        return member
-
-    @property
-    def name(self) -> str:
-        """The node's ``learner_id``; empty if it gets a new one at each start."""
-        return self._options.get("learner_id") or ""
+    def _session_options(self, rank: int) -> dict[str, Any]:
+        callbacks = self._options["callbacks"]
+        if rank == 0:
+            callbacks = [partial(self._pass_on, Announcer(callbacks))]
+        options = self._options | {"callbacks": (*callbacks, self._note)}
+        if self._ranks > 1:
+            options.setdefault("group", dist.group.WORLD)
+        return options
 
     def find_run(self) -> str | None:
-        """The id of the run in the mailbox, if it holds one. Only the first rank may call it."""
+        """Return the run's id. Only the first rank may call it."""
         store = None if self.session is None else member_of(self.session).store
-        return run_id_in(self._mailbox if store is None else store)
+        return run_id_in(self.arguments.mailbox if store is None else store)
+
+    @property
+    def is_stage(self) -> bool:
+        """Whether the trainer plans only a part of the run, judging by this rank's steps."""
+        step_samples = self._own_samples * self._readers / max(self._own_steps, 1)
+        is_short = 0 < self._plan.steps * step_samples < (1 - ROUNDING) * self._length
+        return is_short and not self.arguments.is_planned
 
     def stamped(self, origin: Origin) -> Origin:
         """``origin``, with the round that the model holds now."""
-        held = self._closed_at if self.session is None else self.session.rounds_seen
-        return replace(origin, round=held, is_commit=self._closed_at is not None)
+        held = self.closed_at if self.session is None else self.session.rounds_seen
+        is_commit = self.closed_at is not None
+        return replace(origin, round=held, is_commit=is_commit, is_completed=self.is_completed)
 
     def is_current(self, origin: Origin | None) -> bool:
         """Whether the run has had no commit since that checkpoint of it."""
@@ -175,97 +187,11 @@ class Membership:
         """Whether the run is finished, and that checkpoint of it holds its last commit."""
         return self.is_finished and origin.is_commit and self.is_current(origin)
 
-    def shield_workers(self) -> None:
-        """Let workers that start before ``join`` outlive the signals of ``stop_on`` too."""
-        workers.shield(self, stop_signals.checked(self._options.get("stop_on", ())))
-
-    def join(
-        self,
-        model: nn.Module,
-        plan: Plan,
-        *,
-        ranks: int,
-        sharing: int = 1,
-        beside: Mapping[str, object] | None = None,
-        optimizer: str = "",
-    ) -> None:
-        """Open the session. If the trainer has several ``ranks``, they are one node.
-
-        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
-        among ``beside`` give names to parameters that are trained, but are not in ``model``.
-        ``optimizer`` is as in ``TrainerSession``.
-        """
-        if self._is_stripped:
-            raise ValueError(STRIPPED)
-        rank = dist.get_rank() if ranks > 1 else 0
-        self._plan = plan
-        self._ranks = ranks
-        self._readers = ranks // sharing
-        self._is_reader = rank % sharing == 0
-        self._forget_last_training()
-        callbacks = self._options["callbacks"]
-        if rank == 0:
-            callbacks = [partial(self._pass_on, Announcer(callbacks))]
-        options = self._options | {"callbacks": (*callbacks, self._note)}
-        step_samples = plan.batch_size * plan.accumulation * self._readers
-        steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples)
-        if ranks > 1:
-            options.setdefault("group", dist.group.WORLD)
-        self._end_predecessor()
-        names = {
-            id(parameter): name
-            for prefix, module in (beside or {}).items()
-            if isinstance(module, nn.Module)
-            for name, parameter in module.named_parameters(prefix)
-        }
-        session = TrainerSession(
-            model,
-            self._mailbox,
-            options,
-            self._wanted_unit(),
-            steps,
-            names=names,
-            scales_rate=True,
-            optimizer=optimizer,
-        )
-        self.session = session
-        self._evaluated = session
-        self._model = model
-        self._unit = session.count
-        if session.progress is not None:
-            known_samples = step_samples if self._unit == "trainer" else 0
-            self.position = RunPosition(session, plan.steps, known_samples)
-        if not callable(self._count):
-            self._counter = counter_for("auto" if self._unit == "auto" else "samples")
-        workers.release(self)  # the session has taken over
-        self._advice = Advice(session) if rank == 0 else None
-        _joined.last = weakref.ref(self)
-        if parent_process() is not None and threading.current_thread() is threading.main_thread():
-            # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
-            Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
-
     def scale_rates(self, optimizer: Any, undo: ExitStack) -> None:
         """If the run has a ``rate_factor``, apply it to ``optimizer`` until ``undo`` closes."""
         session = self.session
         if session is not None and session.algorithm.rate_factor is not None:
             scale_rates(optimizer, lambda: session.rate_factor, undo)
-
-    def _forget_last_training(self) -> None:
-        self.stop_signal = None
-        self.position = None
-        self._samples = 0
-        self._step_samples = 0
-        self._own_steps = 0
-        self._own_samples = 0
-        self._gathered_at = None
-        self._commit = None
-        self._closed_at = None
-        self._metrics.clear()
-
-    def _wanted_unit(self) -> str:
-        if callable(self._count):
-            return ""
-        return "trainer" if self._is_planned else self._count
 
     def _end_predecessor(self) -> None:
         """End a session that an interrupted trainer has left open in this node's place.
@@ -273,7 +199,7 @@ class Membership:
         The new session would replace it anyway, and the old one would log that as an error.
         """
         last: Membership | None = getattr(_joined, "last", lambda: None)()
-        if last is not None and last.place == self.place:
+        if last is not None and last.arguments.place == self.arguments.place:
             last.abandon()
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -287,6 +213,17 @@ class Membership:
                 "state (%s)",
                 error,
             )
+
+    def restore_interrupted(self, *, is_wanted: bool) -> bool:
+        """Take back the steps that Ctrl-C left unpublished, as in a notebook; False if none."""
+        if self._model is None or self._model not in _interrupted:
+            return False
+        place, state = _interrupted.pop(self._model)
+        if not is_wanted or place != self.arguments.place:
+            return False
+        inform("continuing from the interrupted training; resume=False drops its unpublished steps")
+        self.restore(state)
+        return True
 
     def state(self) -> dict[str, Any]:
         """The state for a checkpoint. It is empty except on rank 0 of an open session.
@@ -328,7 +265,7 @@ class Membership:
         self._own_samples += samples
         self._step_samples = samples * self._readers
         self._update_position(session)
-        if self._own_steps == 1 and self._advice is not None and not self._is_planned:
+        if self._own_steps == 1 and self._advice is not None and not self.arguments.is_planned:
             warn_if_short(session, self._plan.steps, self._step_samples, self._unit_of(counted))
         self.stop_signal = self.stop_signal or session.stop_signal
 
@@ -346,7 +283,7 @@ class Membership:
 
     def _unit_of(self, counted: int | Tensor) -> str:
         """Name what the counter has counted, for a message."""
-        if callable(self._count):
+        if callable(self.arguments.count):
             return "the results of count="
         return "tokens" if isinstance(counted, Tensor) else "samples"
 
@@ -356,7 +293,7 @@ class Membership:
             self._evaluated.note_weights(are_commit=self._commit.is_unchanged())
 
     def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
-        """Pass on an evaluation from between ``join`` and ``abandon``."""
+        """Pass on an evaluation from before ``abandon``."""
         pass_evaluation(self._evaluated, metrics)
 
     @property
@@ -396,27 +333,32 @@ class Membership:
             return
         self.session = None
         self._is_stopped_early = stopped_early
-        self._has_told_of_rest = False
         is_at_own_limit = not (stopped_early or session.stopping)
         if stopped_early and not session.stopping:
             member_of(session).stop_early()
         session.close()
+        self.is_completed = is_at_own_limit and self.is_stage and not session.stopping
+        self.last_progress = session.progress or 0.0
+        _models[self._model] = stopped_early and not session.stopping
         if is_at_own_limit and not self._has_told_of_rest:
             tell_of_rest(session)
         self._commit = WeightSample(self._model)
-        self._closed_at = session.rounds_seen
+        self.closed_at = session.rounds_seen
         self._metrics[ROUND] = session.rounds_seen
         self.stop_signal = session.stop_signal
 
     def abandon(self, error: BaseException | None = None) -> None:
         """Leave the run at once; the model stays as it is. The other ranks report ``error``."""
         session = self.session
+        is_interrupted = isinstance(error, KeyboardInterrupt) and self.arguments.resume
+        if is_interrupted and self._ranks == 1 and session and self._model is not None:
+            with suppress(Exception, KeyboardInterrupt):  # it must leave in any case
+                _interrupted[self._model] = self.arguments.place, session.state_dict()
         self.session = None
         self.position = None
         self._evaluated = None
         self._model = None
         self._commit = None
-        workers.release(self)
         if session is not None:
             session.__exit__(BaseException, error if isinstance(error, Exception) else None, None)
 
@@ -437,6 +379,32 @@ class Membership:
         self._has_told_of_rest |= isinstance(event, RunUnfinished)
         if self.shows_progress:
             show_progress(event)
+
+
+def was_trained(model: nn.Module) -> bool:
+    """Whether an earlier ``fit`` call of this process has trained ``model`` in a run."""
+    return model in _models
+
+
+def was_stopped_early(model: nn.Module) -> bool:
+    """Whether that call was stopped early. The next one is then a new stage, and no restart."""
+    return _models.get(model, False)
+
+
+def _after_joining(job: Job, model: nn.Module, before: WeightSample, session: Session) -> Job:
+    """A script that has loaded the run's own result has no other base model."""
+    if session.rounds_seen >= 0 and before.is_unchanged():
+        return replace(job, weights=base_weights(model, is_fresh=False))
+    return job
+
+
+def _parameter_names(modules: Mapping[str, object]) -> dict[int, str]:
+    return {
+        id(parameter): name
+        for prefix, module in modules.items()
+        if isinstance(module, nn.Module)
+        for name, parameter in module.named_parameters(prefix)
+    }
 
 
 def tell_of_rest(session: Session) -> None:

@@ -4,6 +4,9 @@ The first node of a run keeps the folder that its script names, the *root*. Any 
 folder inside it. A small file in each folder, the *claim*, names the run and the node. A node
 without a name takes the first folder of such a node that no living process has locked.
 
+A node claims a folder only when it saves there, since many scripts refuse an output folder that
+holds files but no checkpoint.
+
 All these names begin with an underscore, since transformers leaves those out of its uploads.
 """
 
@@ -17,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.integrations.common.membership import Membership
+from gradientmail.integrations.common.options import CallbackOptions, run_id_in
 
 CLAIM = "_gradientmail-"
 """A claim's name is this, and the run's id."""
@@ -29,8 +33,8 @@ type AskFirstRank = Callable[[Callable[[], Any]], Any]
 class NodeFolders:
     """The folders of one node during one training. All its ranks make the same calls."""
 
-    def __init__(self, member: Membership, ask: AskFirstRank) -> None:
-        self._member = member
+    def __init__(self, arguments: CallbackOptions, ask: AskFirstRank) -> None:
+        self._arguments = arguments
         self._ask = ask
         self._run: str | None = None
         self._own: dict[Path, Path] = {}
@@ -41,11 +45,16 @@ class NodeFolders:
     @property
     def run(self) -> str | None:
         """The run's id; None while the mailbox holds no run."""
-        self._run = self._run or self._ask(self._member.find_run)
+        self._run = self._run or self._ask(partial(run_id_in, self._arguments.mailbox))
         return self._run
 
+    def run_of(self, member: Membership) -> str:
+        """Return the run's id after joining, without opening another connection."""
+        self._run = self._run or self._ask(member.find_run)
+        return self._run or ""
+
     def is_run(self, run: str) -> bool:
-        """Whether this is the id that ``run`` has returned. The ranks do not meet."""
+        """Whether this is the id that ``run`` has returned. Not a collective call."""
         return run == self._run
 
     def claim_before_joining(self, root: Path, earlier: Sequence[Path] = ()) -> Path | None:
@@ -77,7 +86,7 @@ class NodeFolders:
         return folder / f"{CLAIM}{self._run}.notes"
 
     def of_all_nodes(self, root: Path) -> list[Path]:
-        """The folders that the run's nodes have claimed in ``root``. The ranks do not meet."""
+        """The folders that the run's nodes have claimed in ``root``. Not a collective call."""
         folders = root, *sorted(root.glob(f"{INNER}*"))
         return [folder for folder in folders if self._claim_in(folder).exists()]
 
@@ -94,19 +103,19 @@ class NodeFolders:
 
     def _candidates(self, root: Path) -> Iterator[Path]:
         yield root
-        if self._member.name:
-            yield root / f"{INNER}{self._member.name}"
+        if self._arguments.name:
+            yield root / f"{INNER}{self._arguments.name}"
         for number in itertools.count(2):
             yield root / f"{INNER}{number}"
 
     def _take(self, folder: Path) -> bool:
         """Claim ``folder`` if it is free. True if it is this node's."""
         claim = self._claim_in(folder)
-        line = f"{self._member.name}\n"  # without its end, another node is still writing it
+        line = f"{self._arguments.name}\n"  # without its end, another node is still writing it
         folder.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError), claim.open("x") as file:
             file.write(line)
-        return claim.read_text() == line and (bool(self._member.name) or self._lock(claim))
+        return claim.read_text() == line and (bool(self._arguments.name) or self._lock(claim))
 
     def _lock(self, claim: Path) -> bool:
         """False if another process has the lock. A file system without locks refuses nobody."""

@@ -1,21 +1,40 @@
 """Gives a Lightning trainer the node's folders, and resumes it from its newest checkpoint."""
 
+import os
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from copy import deepcopy
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from gradientmail.events.reporting import logger
-from gradientmail.integrations.common.length import has_end
-from gradientmail.integrations.common.membership import Membership, Plan
+from gradientmail.integrations.common.jobs import Job
+from gradientmail.integrations.common.membership import (
+    Membership,
+    Plan,
+    was_stopped_early,
+    was_trained,
+)
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
-from gradientmail.integrations.common.origin import Origin, optimizer_digest, state_digest
+from gradientmail.integrations.common.options import CallbackOptions
+from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.restoring import (
+    COMPLETED,
+    NOT_ON_ALL_RANKS,
+    SHARDED,
+    read_safely,
+)
+from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.lightning_trainer import internals
+from gradientmail.integrations.lightning_trainer.resuming import (
+    Checkpoint,
+    Resuming,
+    callback_settings,
+)
+from gradientmail.loops.position import has_end
 
 ORIGIN = "gradientmail"
 """The entry of a checkpoint that holds its ``Origin``."""
@@ -25,28 +44,33 @@ RATES = ("lr", "initial_lr")
 class Checkpoints:
     """The checkpoints of one ``fit``. All ranks make the same calls, in the order of this class."""
 
-    def __init__(self, trainer: Any, module: Any, member: Membership) -> None:
+    def __init__(self, trainer: Any, module: Any, arguments: CallbackOptions) -> None:
         """Call it in ``setup``: a saver takes its best files back only if it has their folder."""
         self._trainer = trainer
-        self._member = member
-        self._folders = NodeFolders(member, self._ask)
+        self._arguments = arguments
+        self._folders = NodeFolders(arguments, self._ask)
         self._undo = ExitStack()
         self._undo.callback(self._folders.release)
         self._roots: list[tuple[Any, Path]] = []
         """Each ``ModelCheckpoint`` that saves to a local folder, and the folder that it names."""
         self._own: list[Path] = []
-        self._origin: Origin | None = None
+        """The folders that the node has claimed."""
+        self._callback_settings = callback_settings(trainer)
+        self._resuming: Resuming | None = None
+        self._origin: Callable[[], Origin] | None = None
+        """Returns the origin of a checkpoint that is saved now."""
+        self._requested: Checkpoint = {}
+        """The script's checkpoint. Lightning loads its optimizers after ``on_fit_start``."""
+        self.is_automatic = False
+        """Whether the script leaves resuming to the callback."""
+        self._source: Path | None = None
+        """The file from which the callback has resumed."""
         self._resumed: Origin | None = None
         self._has_counters = False
         """Whether the trainer's loop goes on from a checkpoint."""
         self._fresh: list[tuple[Any, dict[str, Any], list[dict[str, Any]]]] = []
         """Each scheduler, with its state and its optimizer's rates before any checkpoint."""
-        self.job = ""
-        """The digest of the optimizers' settings."""
-        self._optimizer = ""
-        """The digest of the optimizers as the script has made them."""
-        self._is_loaded_here = False
-        """Whether the callback has chosen the checkpoint, and not the script."""
+        self.job: Job | None = None
         for saver in internals.savers(trainer):
             self._find_folder(saver, module)
 
@@ -68,19 +92,26 @@ class Checkpoints:
 
         The node must still join: the run may need more steps, and otherwise it has the result.
         """
+        if self._resuming is None:
+            self._requested = checkpoint
+        elif self._trainer.ckpt_path and self._trainer.strategy.restore_checkpoint_after_setup:
+            self.is_automatic = False  # only now does such a strategy show the script's choice
+            self._source = None
         self._resumed = Origin.read(checkpoint.get(ORIGIN))
         if self._is_of_this_run(self._resumed) and internals.is_at_limit(self._trainer, checkpoint):
             del checkpoint["loops"]
         self._has_counters = "loops" in checkpoint
 
-    def resume(self) -> None:
+    def resume(self, model: Any) -> None:
         """In ``on_fit_start``, load the node's newest checkpoint if the script has chosen none.
 
         It also replaces another node's, which the script has merely found in a shared folder.
         """
         trainer = self._trainer
-        self.job = optimizer_digest(trainer.optimizers)
-        self._optimizer = state_digest(trainer.optimizers)
+        is_fresh = trainer.ckpt_path is None and not was_trained(model)
+        resuming = Resuming(trainer, model, self._callback_settings, is_fresh=is_fresh)
+        self._resuming = resuming
+        self.job = resuming.job
         for config in trainer.lr_scheduler_configs:
             groups = config.scheduler.optimizer.param_groups
             rates = [
@@ -88,44 +119,74 @@ class Checkpoints:
             ]
             self._fresh.append((config.scheduler, config.scheduler.state_dict(), rates))
         has_choice = trainer.ckpt_path is not None and not self._has_that_of_another_node()
-        if self._own and not has_choice and trainer.global_step == 0:
-            self._is_loaded_here = any(map(self._load, self._ask(self._newest_first)))
-        self._restore_savers()
+        self.is_automatic = self._arguments.resume and not has_choice and trainer.global_step == 0
+        notes = self._ask(partial(self._read_notes, resuming))
+        noted = Origin.read(notes.get(ORIGIN))
+        if was_stopped_early(model) or (noted is not None and noted.is_completed):
+            resuming.skip("the newest checkpoint", COMPLETED)
+        elif self._arguments.resume:
+            if self.is_automatic:
+                self._resume_newest(resuming, notes)
+            self._restore_weight_savers(resuming, notes)
+        if self._resumed is not None:
+            resuming.tensors.inherit(self._resumed.trained)
+        self._requested = dict[str, Any]()
 
-    def _restore_savers(self) -> None:
+    def _read_notes(self, resuming: Resuming) -> Checkpoint:
+        for path in filter(Path.exists, map(self._folders.notes_in, self._own)):
+            try:
+                notes = read_safely(path)
+                return notes if ORIGIN in notes else {"callbacks": notes}  # as in version 0.7.0
+            except Exception as error:  # a damaged file may raise anything
+                resuming.skip(path.name, error)
+        return {}
+
+    def _resume_newest(self, resuming: Resuming, notes: Checkpoint) -> None:
+        """Restore the newest whole checkpoint, and then what the notes know of the time since."""
+        paths = self._ask(self._newest_first)
+        if not paths:
+            resuming.skip("optimizer", "no checkpoint of this node")
+        for path in paths:
+            checkpoint = self._read(resuming, path)
+            origin = Origin.read(checkpoint.get(ORIGIN))
+            if origin is not None and self._is_of_this_run(origin):
+                self._requested.pop("loops", None)
+                self._requested.update(optimizer_states=[], lr_schedulers=[])
+                resuming.restore(checkpoint, origin, is_dealt=bool(self._arguments.deal))
+                self._has_counters = resuming.has_counters
+                self._resumed = origin
+                self._source = path
+                break
+            if checkpoint:
+                resuming.skip(path.name, "it has only weights, or is of another run")
+        noted = Origin.read(notes.get(ORIGIN))
+        if noted is None or not paths:
+            return
+        for saver, _ in self._roots if self._source else ():
+            if not saver.save_weights_only:  # a kill may come between a checkpoint and the notes
+                notes["callbacks"].pop(saver.state_key, None)
+        resuming.restore_noted_callbacks(notes)
+        if any(config.reduce_on_plateau for config in self._trainer.lr_scheduler_configs):
+            resuming.restore_schedulers(notes, noted)
+        self._source = self._source or self._folders.notes_in(self._own[0])
+
+    def _restore_weight_savers(self, resuming: Resuming, notes: Checkpoint) -> None:
         """A file of weights alone lacks the best score, so a saver would overwrite that file."""
-        if self._own:
-            states = self._ask(partial(_read_states, self._folders.notes_in(self._own[0])))
-            for saver, _ in self._roots:
-                if saver.save_weights_only and saver.state_key in states:
-                    saver.load_state_dict(states[saver.state_key])
-
-    def _note_savers(self) -> None:
-        """After each checkpoint, store the state of the savers of weights alone."""
-        trainer = self._trainer
-        savers = [saver for saver, _ in self._roots if saver.save_weights_only]
-        save = trainer.save_checkpoint
-
-        def save_and_note(*args: Any, **kwargs: Any) -> None:
-            save(*args, **kwargs)
-            if trainer.is_global_zero:
-                states = {saver.state_key: saver.state_dict() for saver in savers}
-                _write_states(self._folders.notes_in(self._own[0]), states)
-
-        if savers:
-            trainer.save_checkpoint = save_and_note
-            self._undo.callback(delattr, trainer, "save_checkpoint")
+        for saver, _ in self._roots:
+            state = notes.get("callbacks", {}).get(saver.state_key)
+            if state and saver.save_weights_only:
+                resuming.attempt(type(saver).__name__, partial(saver.load_state_dict, state))
 
     def _has_that_of_another_node(self) -> bool:
         origin = self._resumed
         if origin is None or not self._own:
             return False
-        return self._is_of_this_run(origin) and origin.folder != inner_name(self._own[0])
+        return self._is_of_this_run(origin) and origin.folder not in map(inner_name, self._own)
 
-    def _newest_first(self) -> list[str]:
+    def _newest_first(self) -> list[Path]:
         suffixes = {saver.FILE_EXTENSION for saver, _ in self._roots}
         times = {
-            str(path): path.stat().st_mtime
+            path: path.stat().st_mtime
             for folder in self._own
             for path in folder.iterdir()
             if path.suffix in suffixes
@@ -134,66 +195,96 @@ class Checkpoints:
         }
         return sorted(times, key=times.__getitem__, reverse=True)
 
-    def _load(self, path: str) -> bool:
-        """False if the file is of another run, or has only weights, or cannot be read."""
+    def _read(self, resuming: Resuming, path: Path) -> Checkpoint:
+        """Return an empty dict unless all ranks can read the file."""
+        checkpoint: Checkpoint = {}
+        reason: str | Exception = NOT_ON_ALL_RANKS
         try:
-            checkpoint = internals.read_checkpoint(self._trainer, path)
+            checkpoint = dict(read_safely(path))
         except Exception as error:  # a damaged file may raise anything
-            logger.warning("%s cannot be read (%s), so this node does not resume it", path, error)
-            return False
-        origin = Origin.read(checkpoint.get(ORIGIN))
-        if origin is None or not self._is_of_this_run(origin):
-            return False
-        if origin.optimizer != self._optimizer:
-            checkpoint.update(optimizer_states=[], lr_schedulers=[])
-        if checkpoint["global_step"] >= origin.planned_steps:  # that ``fit`` has ended
-            checkpoint.pop("loops", None)
-        checkpoint["callbacks"].pop("Timer", None)  # ``max_time`` holds for each start
-        for stopper in self._trainer.early_stopping_callbacks:  # the script may have raised it
-            checkpoint["callbacks"].get(stopper.state_key, {})["patience"] = stopper.patience
-        internals.restore_from(self._trainer, checkpoint)
-        return True
+            reason = SHARDED if path.is_dir() else error
+        if self._trainer.strategy.reduce_boolean_decision(bool(checkpoint), all=True):
+            return checkpoint
+        resuming.skip(path.name, reason)
+        return {}
 
-    def has_stale_state(self) -> bool:
+    def has_stale_state(self, member: Membership) -> bool:
         """After joining, whether commits have replaced the steps of the callback's own choice."""
-        return self._is_loaded_here and not self._member.is_current(self._resumed)
+        return self._source is not None and not member.is_current(self._resumed)
 
-    def begin_saving(self, plan: Plan) -> None:
+    def begin_saving(self, member: Membership, plan: Plan) -> None:
         """After joining a run with a length, fit the trainer to ``plan`` and to its folders."""
         trainer = self._trainer
-        self._own = [self._folders.claim(root) for _, root in self._roots]
-        for (saver, _), folder in zip(self._roots, self._own, strict=True):
-            saver.dirpath = str(folder)
-        self._origin = Origin(
-            run=self._folders.run or "",
-            folder=inner_name(self._own[0]) if self._own else "",
-            optimizer=self._optimizer,
+        if (resuming := self._resuming) is None:  # the callback was added during ``fit``
+            return
+        is_restart = self._source is not None or (self.is_automatic and member.joined_at >= 0)
+        if is_restart and trainer.is_global_zero:
+            resuming.report(self._source)
+        origin = Origin(
+            run=self._folders.run_of(member),
+            folder="",
+            optimizer=resuming.optimizer_digest,
             ranks=trainer.world_size,
             step_samples=plan.batch_size * plan.accumulation * trainer.world_size,
             planned_steps=plan.steps,
+            settings=resuming.settings,
         )
-        self._note_savers()
+        self._origin = lambda: replace(
+            member.stamped(origin),
+            folder=inner_name(self._own[0]) if self._own else "",
+            trained=resuming.tensors.trained(),
+        )
+        for saver, root in self._roots:
+            wrap(saver, "format_checkpoint_name", partial(self._claim, saver, root), self._undo)
+        wrap(trainer, "save_checkpoint", self._save_with_notes, self._undo)
         resumed = self._resumed
         if resumed is None:
             # A file that names no origin may be the run's best.
-            if self._member.is_finished and self._ask(self._has_files):
+            if member.is_finished and self._ask(self._has_files):
                 self._save_nothing()
             return
-        has_other_steps = resumed.step_samples != self._origin.step_samples
+        has_other_steps = resumed.step_samples != origin.step_samples
         if has_other_steps and self._has_counters:
             internals.forget_batches(trainer)
         if has_other_steps or resumed.planned_steps != plan.steps or not self._has_counters:
-            self._rewind_schedules(plan)
-        if self._is_of_this_run(resumed) and self._member.is_result(resumed):
+            self._rewind_schedules(member, plan)
+        if self._is_of_this_run(resumed) and member.is_result(resumed):
             self._save_nothing()
 
-    def _has_files(self) -> bool:
-        pairs = zip(self._roots, self._own, strict=True)
-        return any(any(folder.glob(f"*{saver.FILE_EXTENSION}")) for (saver, _), folder in pairs)
+    def _claim(self, saver: Any, root: Path, method: Method, *args: Any, **kwargs: Any) -> Any:
+        """Claim the saver's folder just before it chooses the path of a checkpoint."""
+        folder = self._folders.claim(root)
+        if Path(saver.dirpath).absolute() == root:
+            saver.dirpath = str(folder)
+        if folder not in self._own:
+            self._own.append(folder)
+        return method(*args, **kwargs)
 
-    def _rewind_schedules(self, plan: Plan) -> None:
+    def _save_with_notes(self, method: Method, *args: Any, **kwargs: Any) -> None:
+        method(*args, **kwargs)
+        self.write_notes()
+
+    def write_notes(self) -> None:
+        """Update the notes in the node's folders. Not a collective call."""
+        if not (self._origin and self._resuming and self._trainer.is_global_zero):
+            return
+        for folder in set(self._own):
+            path = self._folders.notes_in(folder)
+            unfinished = path.with_suffix(".tmp")
+            with suppress(Exception):  # a scheduler may not pickle, or the folder may be gone
+                torch.save(self._resuming.notes() | {ORIGIN: asdict(self._origin())}, unfinished)
+                # Some scripts take the newest file in the folder for their checkpoint.
+                claimed_at = self._folders.claimed_at(folder)
+                os.utime(unfinished, (claimed_at, claimed_at))
+                unfinished.replace(path)
+
+    def _has_files(self) -> bool:
+        savers = (saver for saver, _ in self._roots)
+        return any(any(Path(saver.dirpath).glob(f"*{saver.FILE_EXTENSION}")) for saver in savers)
+
+    def _rewind_schedules(self, member: Membership, plan: Plan) -> None:
         """The saved ones count other steps. The script's own will catch up with the run."""
-        session = self._member.session
+        session = member.session
         is_automatic = self._trainer.lightning_module.automatic_optimization
         if not (session and has_end(session, plan.steps) and is_automatic):
             return
@@ -215,7 +306,7 @@ class Checkpoints:
     def note_origin(self, checkpoint: dict[str, Any]) -> None:
         """Add the origin to a checkpoint that is being saved."""
         if self._origin is not None:
-            checkpoint[ORIGIN] = asdict(self._member.stamped(self._origin))
+            checkpoint[ORIGIN] = asdict(self._origin())
 
     def close(self) -> None:
         """End the ``fit``. The savers keep the node's folders, since their best files are there."""
@@ -227,13 +318,3 @@ class Checkpoints:
     def _ask(self, question: Callable[[], Any]) -> Any:
         answer = question() if self._trainer.is_global_zero else None
         return self._trainer.strategy.broadcast(answer)
-
-
-def _read_states(path: Path) -> dict[str, Any]:
-    return torch.load(path, map_location="cpu", weights_only=True) if path.exists() else {}
-
-
-def _write_states(path: Path, states: dict[str, Any]) -> None:
-    unfinished = path.with_suffix(".tmp")
-    torch.save(states, unfinished)
-    unfinished.replace(path)

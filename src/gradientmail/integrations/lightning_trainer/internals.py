@@ -1,21 +1,52 @@
-"""All that the callback needs of Lightning's private parts.
+"""Every private name of Lightning that the callback uses, and the checks for them.
 
-Lightning has no public way to ask whether a batch is the last, to shorten or skip an epoch, to have
-``ModelCheckpoint`` save once more after the commit has arrived, or to resume from within ``fit``.
+Lightning has no public way to ask whether a batch is the last, to shorten or skip an epoch, or to
+have ``ModelCheckpoint`` save once more after the commit has arrived.
 """
 
-import inspect
 import math
+import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any, Literal
 
+from gradientmail.runtime.private_names import require
+
 type ResumeAt = Literal["batch", "epoch"] | None
 
+TESTED = "2.4 to 2.6"
+OF_FIT_LOOP = (
+    "_can_stop_early",
+    "_combined_loader._flattened",
+    "_data_fetcher",
+    "epoch_loop._batches_that_stepped",
+    "epoch_loop._num_ready_batches_reached",
+    "epoch_loop._should_accumulate",
+    "epoch_loop.batch_progress.is_last_batch",
+    "epoch_loop.val_loop.batch_progress",
+    "epoch_progress.current.processed",
+)
+OF_MODEL_CHECKPOINT = (
+    "_last_global_step_saved",
+    "_monitor_candidates",
+    "_save_last_checkpoint",
+    "_save_none_monitor_checkpoint",
+    "_save_topk_checkpoint",
+    "_should_save_on_train_epoch_end",
+)
 
-def has_step_hooks(optimizer: Any) -> bool:
-    """Whether ``register_step_post_hook`` works. Wrappers often skip ``Optimizer.__init__``."""
-    return hasattr(optimizer, "_optimizer_step_post_hooks")
+
+def check(trainer: Any) -> None:
+    """Raise ``GradientMailError`` if a name is missing. The trainer must have made its loaders."""
+    require(trainer.fit_loop, OF_FIT_LOOP, "Lightning", TESTED)
+    for saver in savers(trainer):
+        require(saver, OF_MODEL_CHECKPOINT, "Lightning", TESTED)
+
+
+def is_a(callback: object, name: str) -> bool:
+    """Like ``isinstance``, for the public callback of that ``name`` in either package."""
+    modules = map(sys.modules.get, ("lightning.pytorch.callbacks", "pytorch_lightning.callbacks"))
+    return any(isinstance(callback, getattr(module, name)) for module in modules if module)
 
 
 def train_loaders(trainer: Any) -> list[Any]:
@@ -62,25 +93,6 @@ def forget_batches(trainer: Any) -> None:
         _add(batches.current, done - batches.current.ready)
 
 
-def read_checkpoint(trainer: Any, path: str) -> dict[str, Any]:
-    """Read a checkpoint that this script has saved, with any objects among its hyperparameters."""
-    load = trainer.strategy.load_checkpoint
-    is_restricted = "weights_only" in inspect.signature(load).parameters  # since Lightning 2.6
-    return load(path, weights_only=False) if is_restricted else load(path)
-
-
-def restore_from(trainer: Any, checkpoint: dict[str, Any]) -> None:
-    """Resume in ``on_fit_start``. The trainer restores the optimizers and its loop after that hook.
-
-    ``trainer.ckpt_path`` does not name the file, so its saver deletes it in time like any other.
-    """
-    connector = trainer._checkpoint_connector
-    connector._loaded_checkpoint = checkpoint
-    connector.restore_model()
-    connector.restore_datamodule()
-    connector.restore_callbacks()
-
-
 def is_at_limit(trainer: Any, checkpoint: dict[str, Any]) -> bool:
     """Whether the checkpoint's counters leave the trainer no batch to train."""
     if "loops" not in checkpoint:
@@ -102,7 +114,7 @@ def _add(counts: Any, amount: int) -> None:
 def savers(trainer: Any) -> list[Any]:
     """The trainer's ``ModelCheckpoint`` callbacks."""
     callbacks = trainer.checkpoint_callbacks
-    return [callback for callback in callbacks if hasattr(callback, "_last_global_step_saved")]
+    return [callback for callback in callbacks if is_a(callback, "ModelCheckpoint")]
 
 
 def has_saved(trainer: Any, saver: Any) -> bool:

@@ -9,10 +9,9 @@ from numbers import Integral
 from typing import Any
 
 from gradientmail.events.reporting import logger
-from gradientmail.integrations.common.length import has_end
 from gradientmail.integrations.common.membership import Plan
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.loops.position import RunPosition
+from gradientmail.loops.position import RunPosition, has_end
 from gradientmail.loops.schedules import RunSchedule, can_follow
 from gradientmail.session.session import Session
 

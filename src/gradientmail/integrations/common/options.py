@@ -1,0 +1,112 @@
+"""The arguments of a callback. Unlike a ``Membership``, they outlive a ``fit`` call."""
+
+import inspect
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self
+
+from gradientmail.data.loaders import checked_deal
+from gradientmail.events import log_events
+from gradientmail.events.reporting import checked
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.integrations.common.counting import Count, counter_for
+from gradientmail.integrations.common.length import TotalSamples, with_total
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.blocking import Store
+from gradientmail.session.arguments import reopened, store_at
+from gradientmail.session.session import Session
+
+FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay"}
+"""The arguments of ``Session`` that are no options of a callback."""
+
+
+@dataclass(frozen=True, eq=False)
+class CallbackOptions:
+    """The validated arguments of a ``GradientMailCallback``."""
+
+    mailbox: Mailbox | str | Path
+    count: Count
+    is_planned: bool
+    """Whether ``total_samples`` is ``"trainer"``."""
+    session: dict[str, Any]
+    """The keyword arguments of ``Session``."""
+    deal: bool | str = True
+    resume: bool = True
+
+    @classmethod
+    def checked(
+        cls,
+        mailbox: Mailbox | str | Path,
+        count: Count,
+        total_samples: TotalSamples,
+        session: Mapping[str, Any],
+        *,
+        deal: bool | str = True,
+        resume: bool = True,
+    ) -> Self:
+        """Raise ``TypeError`` or ``ValueError`` now, before the script loads a large model."""
+        known = inspect.signature(Session).parameters.keys() - FROM_THE_TRAINER
+        if unknown := sorted(session.keys() - known):
+            raise TypeError(
+                f"GradientMailCallback has no option {unknown[0]!r}. It takes those of Session "
+                f"({', '.join(sorted(known))}); the run's go into algorithm=gm.DiLoCo.auto(...)"
+            )
+        if not isinstance(resume, bool):
+            raise TypeError("resume must be True or False; pass a checkpoint's path to the trainer")
+        counter_for(count)
+        is_planned = total_samples == "trainer"
+        if is_planned and callable(count):
+            raise ValueError(
+                'total_samples="trainer" counts a step by the trainer\'s batch size: leave out '
+                "count=, or give total_samples as a number in its unit"
+            )
+        callbacks = checked(session.get("callbacks", (log_events,)))
+        keywords = with_total({**session, "callbacks": callbacks}, total_samples)
+        return cls(mailbox, count, is_planned, keywords, checked_deal(deal), resume)
+
+    @property
+    def name(self) -> str:
+        """The node's ``learner_id``; empty if it gets a new one at each start."""
+        return self.session.get("learner_id") or ""
+
+    @property
+    def place(self) -> tuple[object, str]:
+        """The run, and the name under which the trainer joins it."""
+        return self.mailbox, self.name
+
+    @property
+    def unit(self) -> str:
+        """The ``count`` argument of ``TrainerSession``."""
+        if callable(self.count):
+            return ""
+        return "trainer" if self.is_planned else self.count
+
+
+def upgraded(state: dict[str, Any]) -> dict[str, Any]:
+    """Convert the attributes of a callback that was pickled before version 0.8.0."""
+    if "_arguments" in state:
+        return state
+    old = vars(state["_member"])
+    is_planned = old.get("_is_planned", False)
+    count = old.get("_count", old["_counter"])
+    deal = state.get("_deal", True)
+    options = CallbackOptions(old["_mailbox"], count, is_planned, old["_options"], deal)
+    return state | {"_arguments": options, "_member": None}
+
+
+def read_run[T](
+    mailbox: Mailbox | str | Path, read: Callable[[Exchange], Coroutine[Any, Any, T]]
+) -> T:
+    """Return what ``read`` finds in the run, without joining it."""
+    store = Store(reopened(store_at(mailbox)), "gradientmail-manifest")
+    try:
+        return store.call(read(Exchange(store.mailbox)))
+    finally:
+        store.stop()
+
+
+def run_id_in(mailbox: Mailbox | str | Path) -> str | None:
+    """Return the id of the run in ``mailbox``, or None if there is no run."""
+    manifest = read_run(mailbox, Exchange.manifest)
+    return None if manifest is None else manifest.run_id

@@ -1,0 +1,127 @@
+"""Restores a checkpoint part by part, skips whatever fails or no longer applies, and reports it."""
+
+import zipfile
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from gradientmail.events.reporting import inform
+from gradientmail.events.spelling import as_user_writes
+from gradientmail.integrations.common.jobs import Settings, changes
+from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.settings import KERNEL_OPTIONS
+
+COMPLETED = "it belongs to an earlier training stage"
+NOT_ON_ALL_RANKS = "another rank cannot read it"
+SHARDED = "a sharded checkpoint is loaded only if the script asks for it"
+
+
+class Restoration:
+    """One attempt to resume a script that has these ``settings``, and its outcome."""
+
+    def __init__(self, settings: Settings, optimizer_digest: str) -> None:
+        self.settings = settings
+        self.optimizer_digest = optimizer_digest
+        self.restored: list[str] = []
+        self._skipped: dict[str, list[str]] = {}
+        """The parts that were skipped, by reason."""
+
+    def change(self, origin: Origin, *topics: str) -> str:
+        """Describe a setting under ``topics`` that differs from a checkpoint's; empty if none."""
+        if not origin.settings and "optimizer" in topics:
+            return "" if origin.optimizer == self.optimizer_digest else "its settings have changed"
+        relevant = {name: value for name, value in self.settings.items() if name.startswith(topics)}
+        return next(iter(changes(relevant, origin.settings)), "")
+
+    def attempt(self, part: str, load: Callable[[], object], *, unless: str = "") -> bool:
+        """Call ``load``, ``unless`` there is a reason not to. Return whether it has succeeded."""
+        if unless:
+            self.skip(part, unless)
+            return False
+        try:
+            load()
+        except Exception as error:  # the script's hooks and a damaged file may raise anything
+            self.skip(part, error)
+            return False
+        self.restored.append(part)
+        return True
+
+    def skip(self, part: str, reason: str | Exception) -> None:
+        """Record why ``part`` is not restored."""
+        if isinstance(reason, Exception):
+            kind = "" if type(reason) is ValueError else f"{type(reason).__name__}: "
+            reason = kind + " ".join(str(reason).split())[:120]
+        if part not in self._skipped.setdefault(reason, []):
+            self._skipped[reason].append(part)
+
+    def report(self, source: Path | None) -> None:
+        """Log one line on what was restored from ``source``. Call it on the first rank."""
+        parts = ", ".join(dict.fromkeys(self.restored))
+        clauses = [f"restored {parts} from {source}" if parts else "restored no checkpoint"]
+        clauses += [f"skipped {', '.join(names)} ({why})" for why, names in self._skipped.items()]
+        advice = as_user_writes("resume=False turns automatic resuming off")
+        inform(f"{'; '.join(clauses)}. The weights come from the run; {advice}")
+
+
+class _Omitted:
+    """Stands in for a pickled object, without running any of its code."""
+
+    def __init__(self, *_: object) -> None:
+        pass
+
+    def __setstate__(self, _: object) -> None:
+        pass
+
+
+def read_safely(path: Path) -> Any:
+    """Load a file with ``weights_only``. Pass each part that is used through ``intact``.
+
+    Other objects, such as a ``Namespace`` of hyperparameters, become placeholders. Before PyTorch
+    2.6, they make the whole file unreadable.
+    """
+    with ExitStack() as stack:
+        if torch.__version__ >= "2.6" and zipfile.is_zipfile(path):
+            names = torch.serialization.get_unsafe_globals_in_checkpoint(path)
+            placeholders: list[Any] = [(_Omitted, name) for name in names]
+            stack.enter_context(torch.serialization.safe_globals(placeholders))
+        return torch.load(path, map_location="cpu", weights_only=True)
+
+
+def is_intact(value: object) -> bool:
+    """Whether a part of the result of ``read_safely`` is free of placeholders."""
+    if isinstance(value, Mapping):
+        return all(map(is_intact, value.items()))
+    if isinstance(value, (list, tuple, set)):
+        return all(map(is_intact, value))
+    return value is not _Omitted and not isinstance(value, _Omitted)
+
+
+def intact[T](value: T) -> T:
+    """Return ``value``, or raise ``ValueError`` unless it ``is_intact``."""
+    if not is_intact(value):
+        raise ValueError("it holds objects that weights_only does not load")
+    return value
+
+
+def load_optimizer(optimizer: Any, saved: Mapping[str, Any], *, is_scheduled: bool) -> None:
+    """Load an optimizer's state. If it ``is_scheduled``, its learning rates stay as they are."""
+    kept = (*KERNEL_OPTIONS, "lr", "initial_lr") if is_scheduled else KERNEL_OPTIONS
+    groups = [
+        own | group | {key: own[key] for key in kept if key in own}
+        for own, group in zip(optimizer.param_groups, saved["param_groups"], strict=True)
+    ]
+    optimizer.load_state_dict(intact({**saved, "param_groups": groups}))
+
+
+def rates_in(groups: Sequence[Mapping[str, Any]]) -> list[Any]:
+    """Return the learning rate of each parameter group."""
+    return [group.get("lr") for group in groups]
+
+
+def set_rates(optimizer: Any, rates: Sequence[Any]) -> None:
+    """Set the learning rate of each parameter group."""
+    for group, rate in zip(optimizer.param_groups, rates, strict=True):
+        group["lr"] = rate

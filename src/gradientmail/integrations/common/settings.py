@@ -1,0 +1,109 @@
+"""Reads the settings of optimizers and models, to compare them between two starts of a script."""
+
+import sys
+from collections.abc import Mapping
+from enum import Enum
+from numbers import Real
+from typing import Any
+
+from torch import nn
+
+from gradientmail.backend.torch.shards import whole_shape
+from gradientmail.data.contents import digest
+from gradientmail.integrations.common.jobs import Settings
+from gradientmail.loops.rates import innermost
+
+KERNEL_OPTIONS = ("fused", "foreach", "capturable")
+"""The options of PyTorch's optimizers that depend on the device."""
+IGNORED = (
+    *KERNEL_OPTIONS,
+    *("_path", "_version", "revision", "dtype", "device", "device_map", "_implementation"),
+    *("runtime_config", "use_cache", "_checkpointing", "inference_mode", "_token_id"),
+    *("architectures", "auto_map", "auto_mapping", "id2label", "label2id", "param_names"),
+)
+"""Endings of names that say where and how a model runs, or that trainers set by themselves."""
+LONGEST = 64
+"""A longer list holds data and not settings."""
+
+
+def flattened(name: str, value: object) -> Settings:
+    """Return the numbers, booleans and single words in a nested ``value``, by dotted name."""
+    if name.endswith(IGNORED):
+        return {}
+    if isinstance(value, Enum):
+        return flattened(name, value.value)
+    if isinstance(value, bool) or (isinstance(value, str) and value.isidentifier()):
+        return {name: str(value)}
+    if isinstance(value, Real):
+        return {name: f"{float(value):.7g}"}
+    if isinstance(value, (list, tuple)) and len(value) <= LONGEST:
+        return flattened(name, dict(enumerate(value)))
+    found: Settings = {}
+    if isinstance(value, Mapping):
+        if numbers := [key for key in value if isinstance(key, int)]:  # indices or milestones
+            found[f"{name}.keys"] = str(sorted(numbers))
+        for key, member in value.items():
+            found |= flattened(f"{name}.{key}", member)
+    return found
+
+
+def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
+    """Return the script's settings. Unless ``is_fresh``, omit those that training may change."""
+    found: Settings = {}
+    for number, optimizer in enumerate(map(innermost, optimizers)):
+        name = f"optimizer.{number}"
+        found[name] = type(optimizer).__name__
+        found |= flattened(name, getattr(optimizer, "defaults", None))
+        for index, group in enumerate(optimizer.param_groups):
+            values = {**group, "params": None} if is_fresh else {}
+            values["lr"] = group.get("initial_lr", values.get("lr"))
+            values["weight_decay"] = group.get("weight_decay")
+            found |= flattened(f"{name}.group.{index}", values)
+    return found
+
+
+def optimizer_layout(optimizers: list[Any]) -> Settings:
+    """Return a digest of the parameters' shapes. ``load_state_dict`` does not check them."""
+    groups = [group["params"] for optimizer in optimizers for group in optimizer.param_groups]
+    shapes = [
+        [whole_shape(parameter) for parameter in group if not nn.parameter.is_lazy(parameter)]
+        for group in groups
+    ]
+    return {"optimizer.parameters": digest(repr(shapes))[:8]}
+
+
+def model_settings(model: nn.Module) -> Settings:
+    """Return the configuration of the first transformers model in ``model``, and of adapters."""
+    pretrained = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", ())
+    adapted = getattr(sys.modules.get("peft"), "PeftModel", ())
+    found: Settings = {}
+    modules: list[Any] = list(model.modules())
+    for module in reversed(modules):
+        if isinstance(module, pretrained):
+            found |= flattened("model", module.config.to_dict())
+        if isinstance(module, (pretrained, adapted)):
+            for name, config in getattr(module, "peft_config", {}).items():
+                # The run's schema covers the targets, whose order differs between processes.
+                found |= flattened(f"adapter.{name}", vars(config) | {"target_modules": None})
+    return found
+
+
+def optimizer_digest(optimizers: list[Any]) -> str:
+    """Return the digest by which version 0.7.0 identified the optimizers' settings."""
+    settings: list[object] = []
+    for optimizer in map(innermost, optimizers):
+        settings.append(type(optimizer).__name__)
+        defaults = getattr(optimizer, "defaults", {})
+        settings.append(
+            sorted(item for item in defaults.items() if type(item[1]) in (float, tuple))
+        )
+        for group in optimizer.param_groups:
+            rate = group.get("initial_lr", group.get("lr"))
+            settings.append([float(rate or 0), float(group.get("weight_decay") or 0)])
+    return digest(settings)
+
+
+def state_digest(optimizers: list[Any]) -> str:
+    """Like ``optimizer_digest``, but also equal only if a saved state has the right size."""
+    sizes = [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
+    return digest([optimizer_digest(optimizers), sizes])

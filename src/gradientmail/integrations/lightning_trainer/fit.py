@@ -1,0 +1,298 @@
+"""One call of ``Trainer.fit`` as a node: its preparation, and its time in the run."""
+
+import math
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from torch import Tensor
+
+from gradientmail.integrations.common.membership import Membership
+from gradientmail.integrations.common.options import CallbackOptions
+from gradientmail.integrations.lightning_trainer import internals
+from gradientmail.integrations.lightning_trainer import run as lightning_run
+from gradientmail.integrations.lightning_trainer.checkpoints import Checkpoints
+from gradientmail.integrations.lightning_trainer.data import (
+    Loaders,
+    WrappingStreams,
+    release_streams,
+)
+from gradientmail.integrations.lightning_trainer.epochs import LightningEpochs
+from gradientmail.loops.schedules import RunSchedule, rate_of
+from gradientmail.runtime import stop_signals, workers
+
+
+class Preparation:
+    """What must be in place from ``setup`` on, before the node joins, until ``teardown``."""
+
+    def __init__(
+        self, trainer: Any, module: Any, arguments: CallbackOptions, callback: object
+    ) -> None:
+        self.arguments = arguments
+        # The loaders' workers start before ``on_train_start``.
+        workers.shield(arguments, stop_signals.checked(arguments.session.get("stop_on", ())))
+        self.checkpoints = Checkpoints(trainer, module, arguments)
+        self.wrapping = WrappingStreams(trainer, callback)
+        if not arguments.deal:
+            self.wrapping.withdraw()
+
+    def close(self) -> None:
+        """Leave the trainer as it was."""
+        workers.release(self.arguments)
+        self.wrapping.withdraw()
+        self.checkpoints.close()
+
+
+class Fit:
+    """Joins the run in ``on_train_start``, and follows it until ``on_train_end``."""
+
+    def __init__(self, trainer: Any, model: Any, preparation: Preparation) -> None:
+        self._checkpoints = preparation.checkpoints
+        self._wrapping = preparation.wrapping
+        self._plan = lightning_run.plan_of(trainer)
+        self._undo = ExitStack()
+        """Takes back what the training has changed in the trainer."""
+        self._undo.callback(self._wrapping.withdraw)
+        self._schedules: tuple[RunSchedule, ...] = ()
+        self._epochs: LightningEpochs | None = None
+        self._loaders: Loaders | None = None
+        self._losses: list[Any] = []
+        self._global_step = trainer.global_step
+        self._is_fresh = trainer.global_step == 0
+        self._stepped = False
+        self._has_trained = False
+        self._is_validated = False
+        """Whether the training has ended with a validation of the commit."""
+        self._outdated = frozenset[int]()
+        """The ``id`` of each ``ModelCheckpoint`` that saved the last step before the commit."""
+        self._preempted_at: int | None = None
+        """The step that was saved after a signal. It is not saved again: a kill may come soon."""
+        self._common_batches = 0
+        """How many more batches of this validation all ranks have."""
+        self._metrics_before: dict[str, Any] = {}
+        """The trainer's metrics when this validation began."""
+
+        mesh = trainer.lightning_module.device_mesh
+        is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
+        self.member = Membership(
+            preparation.arguments,
+            model,
+            self._plan,
+            ranks=trainer.world_size,
+            sharing=mesh["tensor_parallel"].size() if is_parallel else 1,
+            beside={"": trainer.lightning_module},
+            job=self._checkpoints.job,
+        )
+        self.member.shows_progress = trainer.progress_bar_callback is not None
+        self._was_finished = self.member.stopping
+
+    def begin(self, trainer: Any, state: dict[str, Any]) -> None:
+        """Restore the session's ``state`` from a checkpoint, and hook into the trainer."""
+        has_state = trainer.strategy.broadcast(bool(state))  # with ZeRO 3, only the first rank has
+        has_newer_state = self.member.restore_interrupted(is_wanted=self._checkpoints.is_automatic)
+        if has_state and not (has_newer_state or self._checkpoints.has_stale_state(self.member)):
+            self.member.restore(state)
+        if self.member.position is not None:
+            self._checkpoints.begin_saving(self.member, self._plan)
+        _put_timer_first_if_needed(trainer)
+        for optimizer in trainer.optimizers:
+            # ``global_step`` misses the steps of ``optimizers(use_pl_optimizer=False)``.
+            with suppress(AttributeError):  # a wrapper that skips ``Optimizer.__init__``
+                self._undo.callback(optimizer.register_step_post_hook(self._note_step).remove)
+            self.member.scale_rates(optimizer, self._undo)
+        self._follow_run(trainer, self._undo)
+
+    def _follow_run(self, trainer: Any, undo: ExitStack) -> None:
+        """If the run has a length, let it decide the data, the epochs and the learning rate."""
+        session = self.member.session
+        position = self.member.position
+        if session is None or position is None:
+            self._wrapping.withdraw()
+            release_streams(trainer)
+            return
+        self._wrapping.holds_back = False
+        self._loaders = Loaders(trainer, session, self.member.arguments.deal)
+        undo.callback(self._loaders.close)
+        # Data that is not dealt would begin again after a shortened epoch, and its end would never
+        # be read. A stream without a length ends its pass with the run's anyway.
+        is_dealt = all(feed.is_dealt for feed in self._loaders.feeds)
+        if is_dealt and math.isfinite(trainer.num_training_batches):
+            self._epochs = LightningEpochs(trainer, position)
+            undo.callback(self._epochs.restore_interval)
+        self._schedules = tuple(lightning_run.take_schedules(trainer, session, position, undo))
+
+    def begin_epoch(self, callback: object) -> None:
+        """Go on to the run's epoch, and deal its data."""
+        if self.member.session is None or self._loaders is None:
+            return
+        if self._epochs is not None:
+            self._epochs.skip_missed_epochs(callback)
+        self._loaders.begin_epoch()
+        self._checkpoints.write_notes()
+
+    def begin_batch(self, batch_idx: int) -> None:
+        """End the epoch with this batch if that completes the run's pass."""
+        if self._epochs is not None:
+            self._epochs.begin_batch(batch_idx)
+
+    def _note_step(self, *_: object) -> None:
+        self._stepped = True
+
+    def unhook(self) -> None:
+        """Give the trainer its loaders, schedules and intervals back."""
+        self._undo.close()
+
+    def end_batch(self, trainer: Any, outputs: Any, batch: Any) -> None:
+        """Count the batch. If any optimizer has stepped, count a step too.
+
+        After the last batch, leave the run.
+        """
+        if (session := self.member.session) is None:
+            return
+        self._has_trained = True
+        if self._loaders is not None:
+            self._loaders.count_batch()
+        if batch is not None:
+            self.member.count(batch, self._loaders.feeds[0] if self._loaders else None)
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if isinstance(loss, Tensor):
+            self._losses.append(loss.detach().float().mean())
+        elif isinstance(loss, int | float):
+            self._losses.append(loss)
+        if self._stepped or trainer.global_step != self._global_step:
+            self._stepped = False
+            self._global_step = trainer.global_step
+            self._step(trainer)
+            self._save_if_preempted(trainer)
+        if internals.is_last_batch(trainer):
+            self._close(trainer)  # before the last validation, and before ModelCheckpoint saves
+            if not self.member.stop_signal:
+                lightning_run.validate_now(trainer, self._undo)
+                if trainer.is_global_zero and self._epochs is None and not self._was_finished:
+                    lightning_run.tell_of_epochs(trainer, session)
+
+    def _step(self, trainer: Any) -> None:
+        losses = self._losses
+        self._losses = list[Any]()
+        # Lightning has divided each loss by ``accumulate_grad_batches``.
+        scale = trainer.accumulate_grad_batches / max(len(losses), 1)
+        self.member.step(sum(losses) * scale if losses else None)
+        in_use = [config.scheduler for config in trainer.lr_scheduler_configs]
+        for schedule in self._schedules:
+            if schedule.scheduler in in_use:  # a callback may replace it, as for weight averaging
+                schedule.follow()
+        if self._is_fresh and trainer.lr_scheduler_configs and not self._schedules:
+            rate = rate_of(trainer.lr_scheduler_configs[0].scheduler.optimizer)
+            self.member.see_rate(rate)
+        if self.member.stopping:
+            trainer.should_stop = True
+        every = trainer.log_every_n_steps
+        if every and (internals.logging_step(trainer) + 1) % every == 0:
+            self._log(trainer)
+
+    def _log(self, trainer: Any) -> None:
+        if not trainer.is_global_zero:
+            return
+        for logger in trainer.loggers:
+            logger.log_metrics(self.member.metrics(), step=internals.logging_step(trainer))
+
+    def begin_validation(self, trainer: Any, pl_module: Any) -> None:
+        """Agree on the batches after which to check for a signal: ranks may have unequal shares."""
+        self._is_validated = self.member.session is None and not self.member.stop_signal
+        self._metrics_before = dict(trainer.callback_metrics)
+        if self.member.awaits_signal:
+            own = sum(trainer.num_val_batches)
+            known = own if math.isfinite(own) else 0
+            self._common_batches = -self.member.maximum(-known, pl_module.device)
+
+    def end_validation_batch(self, trainer: Any, pl_module: Any) -> None:
+        """After a signal, save now. The validation goes on, as other callbacks need its metrics."""
+        self._common_batches -= 1
+        if self.member.awaits_signal and (trainer.world_size == 1 or self._common_batches >= 0):
+            self.member.check_signal(pl_module.device)
+            self._save_if_preempted(trainer)
+
+    def end_validation(self, trainer: Any) -> None:
+        """Pass on what this validation has logged."""
+        before = self._metrics_before
+        after = trainer.callback_metrics
+        logged = {name: value for name, value in after.items() if value is not before.get(name)}
+        self.member.log_evaluation(logged)
+
+    def _save_if_preempted(self, trainer: Any) -> None:
+        if self.member.stop_signal and self._preempted_at is None:
+            self._preempted_at = trainer.global_step
+            trainer.should_stop = True
+            for saver in internals.savers(trainer):
+                if not internals.has_saved(trainer, saver):
+                    internals.save_now(trainer, saver)
+
+    def end_epoch(self, trainer: Any) -> None:
+        """Save a broken-off epoch before the hooks of its end change anything: they run again."""
+        if self._epochs is not None:
+            self._epochs.end_epoch()
+        if self.member.stop_signal and internals.is_inside_epoch(trainer):  # the epoch is to go on
+            self._save(trainer, internals.savers(trainer), resume_at="batch")
+            return
+        # A saver by epochs that has saved this step did so before the epoch, and will not save now.
+        inside = [
+            saver
+            for saver in internals.savers(trainer)
+            if internals.saves_inside_epochs(trainer, saver) or internals.has_saved(trainer, saver)
+        ]
+        awaits_metric = any(
+            saver.monitor for saver in internals.savers(trainer) if saver not in inside
+        )
+        if awaits_metric and self.member.session is not None:
+            return  # a file that is chosen by a metric must first get the measured parameters
+        if inside and internals.is_inside_epoch(trainer):
+            self._close(trainer)
+            self._save(trainer, inside, resume_at="epoch")
+        elif inside and internals.has_stopped_by_skipping(trainer):
+            # The schedulers have counted this epoch, so only the older file can begin it again.
+            self._close(trainer)
+            self._outdated -= {
+                id(saver) for saver in inside if not internals.saves_inside_epochs(trainer, saver)
+            }
+
+    def end(self, trainer: Any) -> None:
+        """Leave the run if the session is still open; save the commit as the last checkpoint."""
+        self.unhook()
+        self._close(trainer)
+        self.member.abandon()  # later validations may be those of any model
+        self._log(trainer)
+        self._save(trainer, internals.savers(trainer))
+        if self._is_validated:
+            for saver in internals.savers(trainer):
+                internals.save_if_best(trainer, saver)
+        self._checkpoints.write_notes()
+
+    def _close(self, trainer: Any) -> None:
+        if self.member.session is not None:
+            self.member.close(stopped_early=trainer.should_stop)
+            self._outdated = frozenset(
+                id(saver)
+                for saver in internals.savers(trainer)
+                if internals.has_saved(trainer, saver)
+            )
+
+    def _save(self, trainer: Any, savers: list[Any], resume_at: internals.ResumeAt = None) -> None:
+        if not self._has_trained or self._preempted_at == trainer.global_step:
+            return
+        for saver in savers:
+            if id(saver) in self._outdated or not internals.has_saved(trainer, saver):
+                internals.save_last(trainer, saver, resume_at)
+                self._outdated -= {id(saver)}
+
+
+def _put_timer_first_if_needed(trainer: Any) -> None:
+    """With both kinds of savers, make the callback know the last batch of ``max_time`` as such.
+
+    Otherwise it could not close before the epoch's end. The trainer is going through the old list,
+    so the timer still starts after the joining.
+    """
+    inside = [internals.saves_inside_epochs(trainer, saver) for saver in internals.savers(trainer)]
+    if any(inside) and not all(inside):
+        trainer.callbacks = sorted(
+            trainer.callbacks, key=lambda other: not internals.is_a(other, "Timer")
+        )

@@ -1,0 +1,130 @@
+"""Extends ``load_best_model_at_end`` beyond the checkpoints of this node."""
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+
+from gradientmail.errors import GradientMailError
+from gradientmail.events.reporting import inform, logger
+from gradientmail.events.spelling import as_user_writes
+from gradientmail.exchange.records import Best
+from gradientmail.integrations.common.membership import Membership
+from gradientmail.integrations.common.options import read_run
+from gradientmail.integrations.transformers import internals
+from gradientmail.integrations.transformers.checkpoints import Checkpoints, exchanged_model
+from gradientmail.integrations.transformers.saved import BEST, ask, has_best
+from gradientmail.session.align import align_to
+
+
+def load_best(trainer: Any, checkpoints: Checkpoints, member: Membership) -> None:
+    """Replace the trainer's best model if a better one exists, unless that is another stage's."""
+    if checkpoints.is_later_stage:
+        return
+    _load_best_in_folder(trainer, checkpoints)
+    best = ask(partial(_earlier_best, member))
+    if best is None:
+        return
+    metric = "eval_" + trainer.args.metric_for_best_model.removeprefix("eval_")
+    own = trainer.state.best_metric
+    is_comparable = metric == best.name and own is not None
+    is_missed = _beats_own(trainer, best.value) if is_comparable else not checkpoints.had_best
+    if not is_missed:
+        return
+    can_try = (
+        is_comparable and member.arguments.resume and ask(lambda: has_best(vars(trainer.state)))
+    )
+    if not (can_try and _try_state(trainer, member, best)) and trainer.is_world_process_zero():
+        logger.warning(
+            "load_best_model_at_end chose among this node's checkpoints. The run had %s %.4g at "
+            "round %d; to get that model, use gradientmail export URL OUT --best",
+            best.name,
+            best.value,
+            best.measured,
+        )
+
+
+def _beats_own(trainer: Any, value: float) -> bool:
+    own = trainer.state.best_metric
+    return value > own if trainer.args.greater_is_better else value < own
+
+
+def _load_best_in_folder(trainer: Any, checkpoints: Checkpoints) -> None:
+    """Nodes that share a folder save their model to the same place, so all need the best."""
+    for best in ask(partial(_better_ones, trainer, checkpoints)):
+        vars(trainer.state).update(best)
+        try:
+            internals.load_best_model(trainer)
+        except Exception:  # it may raise anything if its node deletes the checkpoint meanwhile
+            logger.warning("%s cannot be loaded", best["best_model_checkpoint"])
+        else:
+            return
+
+
+def _better_ones(trainer: Any, checkpoints: Checkpoints) -> list[dict[str, Any]]:
+    """The fields ``BEST`` of all nodes, best first; none if this node has the best."""
+    own = vars(trainer.state)
+    sign = -1 if trainer.args.greater_is_better else 1
+    states = [own, *(saved.state for saved in checkpoints.of_other_nodes())]
+    ranked = sorted(filter(has_best, states), key=lambda state: sign * state["best_metric"])
+    if not ranked or ranked[0] is own:
+        return []
+    return [{name: state[name] for name in BEST} for state in ranked]
+
+
+def _earlier_best(member: Membership) -> Best | None:
+    """Return the run's best state if it was evaluated before this node joined."""
+    last = member.closed_at
+    if last is None or member.joined_at < 0 or member.is_stage:
+        return None
+    with suppress(GradientMailError, OSError):
+        record = read_run(member.arguments.mailbox, lambda exchange: exchange.round(last))
+        best = record.best if record else None
+        if best is not None and 0 <= best.measured <= member.joined_at:
+            return best
+    return None
+
+
+def _try_state(trainer: Any, member: Membership, best: Best) -> bool:
+    """Load the run's best state, and keep it if it is better. Return False if that fails.
+
+    It is evaluated here, since the run's figure is of a node's own model, and of that node's data.
+    """
+    arguments = member.arguments
+    own = trainer.state.best_metric
+    all_ranks = dist.group.WORLD if trainer.args.world_size > 1 else None
+    try:
+        align_to(
+            best.round,
+            exchanged_model(trainer),
+            arguments.mailbox,
+            buffers=arguments.session.get("buffers"),
+            group=arguments.session.get("group", all_ranks),
+        )
+        value = _evaluate_quietly(trainer)[best.name]
+    except Exception as error:  # the script's evaluation may raise anything
+        logger.warning("the run's best state cannot be loaded and evaluated (%s)", error)
+        internals.load_best_model(trainer)
+        return False
+    if not _beats_own(trainer, value):
+        internals.load_best_model(trainer)
+    elif trainer.is_world_process_zero():
+        inform(
+            f"loaded the run's best state, of round {best.round}: its {best.name} is {value:.4g}, "
+            f"and that of {trainer.state.best_model_checkpoint} is {own:.4g}. "
+            + as_user_writes("resume=False keeps the checkpoint")
+        )
+    return True
+
+
+def _evaluate_quietly(trainer: Any) -> dict[str, float]:
+    """Evaluate without the callbacks and the log: for them, the training has ended."""
+    callbacks = trainer.callback_handler.callbacks
+    logged = len(trainer.state.log_history)
+    trainer.callback_handler.callbacks = list[Any]()
+    try:
+        return trainer.evaluate()
+    finally:
+        trainer.callback_handler.callbacks = callbacks
+        del trainer.state.log_history[logged:]

@@ -1,0 +1,70 @@
+"""Every private name of transformers that the callback uses, and the checks for them.
+
+``Trainer`` has no public way to tell a callback its trainer or its checkpoint, to call it before a
+checkpoint is written, to load the best checkpoint again, or to begin its logs at another step.
+"""
+
+import inspect
+import traceback
+from typing import Any
+
+import transformers
+
+from gradientmail.events.reporting import logger
+from gradientmail.runtime.private_names import find_missing, require
+
+TESTED = "4.51 to 5.27"
+SAVE_CHECKPOINT = "_save_checkpoint"
+LOAD_BEST_MODEL = "_load_best_model"
+LOG_BASELINES = {
+    "_globalstep_last_logged": ("global_step", (4, 51)),
+    "_initial_global_step": ("global_step", (5, 27)),
+    "_initial_num_input_tokens_seen": ("num_input_tokens_seen", (5, 27)),
+}
+"""What the logs subtract from a field of ``TrainerState``, and a version that surely has it."""
+
+
+def calling_trainer(kind: type) -> tuple[Any, str | None]:
+    """The nearest trainer of transformers, and the checkpoint that it resumes from."""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        names = frame.f_locals
+        if isinstance(names.get("self"), kind) and "resume_from_checkpoint" in names:
+            return names["self"], names["resume_from_checkpoint"]
+    raise RuntimeError(
+        "GradientMailCallback needs the training loop of transformers' Trainer; in another loop, "
+        "use gradientmail.Session"
+    )
+
+
+def check(trainer: Any) -> None:
+    """Raise ``GradientMailError`` if the trainer lacks what every training needs."""
+    require(trainer, [SAVE_CHECKPOINT], "transformers", TESTED)
+
+
+def can_resume(trainer: Any) -> bool:
+    """Whether ``reset_log_baselines`` works. If not, warn."""
+    version = tuple(map(int, transformers.__version__.split(".")[:2]))
+    names = [name for name, (_, since) in LOG_BASELINES.items() if version >= since]
+    return _has(trainer, names, "automatic resuming")
+
+
+def can_load_best(trainer: Any) -> bool:
+    """Whether ``load_best_model`` works. If not, warn."""
+    return _has(trainer, [LOAD_BEST_MODEL], "loading the best model of other nodes")
+
+
+def _has(trainer: Any, names: list[str], feature: str) -> bool:
+    if missing := find_missing(trainer, names, "transformers", TESTED):
+        logger.warning("%s is turned off: %s", feature, missing)
+    return not missing
+
+
+def reset_log_baselines(trainer: Any) -> None:
+    """Let the logged loss and throughput count from the trainer's present state."""
+    for name, (field, _) in LOG_BASELINES.items():
+        setattr(trainer, name, getattr(trainer.state, field))
+
+
+def load_best_model(trainer: Any) -> None:
+    """Load ``trainer.state.best_model_checkpoint``."""
+    getattr(trainer, LOAD_BEST_MODEL)()

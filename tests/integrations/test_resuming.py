@@ -1,0 +1,279 @@
+"""What automatic resuming restores and skips, and how a finished run recognizes its job."""
+
+import json
+import logging
+import pickle
+import signal
+from argparse import Namespace
+from pathlib import Path
+
+import pytest
+import torch
+import transformers as hf
+from lightning.pytorch import callbacks as pl
+from peft import LoraConfig, get_peft_model
+from safetensors.torch import load_file
+from tests.integrations import kit, test_lightning, test_transformers
+from tests.integrations.kit import RUN
+from tests.integrations.test_plain_script import (
+    EVERY_STEP,
+    EXAMPLES,
+    in_both_trainers,
+    lightning,
+    progress,
+    transformers,
+)
+from tests.integrations.test_second_day import WithAdam
+
+import gradientmail as gm
+from gradientmail.integrations.transformers import GradientMailCallback
+
+
+@pytest.fixture(autouse=True)
+def _information(caplog):
+    caplog.set_level(logging.INFO, "gradientmail")
+
+
+@in_both_trainers
+def test_one_line_names_the_checkpoint_and_the_argument_that_turns_resuming_off(train, caplog):
+    train(WithAdam(dies_at=12))
+    assert train(WithAdam(dies_at=1)).adam_steps == [12]
+    assert train(WithAdam(resume=False)).adam_steps[0] == 0
+    [line] = [text for text in caplog.messages if "resume=False" in text]
+    assert "optimizer" in line
+    assert "checkpoint-12" in line or "step=12.ckpt" in line
+
+
+@in_both_trainers
+def test_buffers_are_restored_only_if_training_has_changed_them(train):
+    class WithBuffers(WithAdam):
+        def __init__(self, constant, **options):
+            super().__init__(**options)
+            self.register_buffer("constant", torch.tensor(constant))
+            self.register_buffer(f"only_with_{constant}", torch.zeros(()))
+            self.register_buffer("seen", torch.zeros(()))
+
+        def forward(self, labels):
+            self.seen += self.training
+            return super().forward(labels)
+
+    train(WithBuffers(1, dies_at=12))
+    train(WithBuffers(1, dies_at=12))
+    last = train(WithBuffers(8))
+    assert (last.constant, last.seen, last.adam_steps[0]) == (8, 36, 24)
+
+
+class WithPlateau(WithAdam):
+    factor = 0.5
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.parameters(), self.rate)
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "min", self.factor, 0)
+        return [optimizer], [{"scheduler": plateau, "monitor": "held_out"}]
+
+
+def with_plateau(train, factor=0.5, resume=None, **options):
+    script = WithPlateau(**options)
+    script.factor = factor
+    if train is lightning:  # it keeps only the checkpoint of its first epoch
+        return train(script, pl.ModelCheckpoint(monitor="held_out"))
+    settings = {"factor": factor, "patience": 0}
+    return train(
+        script,
+        resume=resume,
+        lr_scheduler_type="reduce_lr_on_plateau",
+        lr_scheduler_kwargs=settings,
+    )
+
+
+@in_both_trainers
+@pytest.mark.parametrize(("factor", "rate"), [(0.5, 0.005), (0.9, 0.01)])
+def test_a_plateau_scheduler_goes_on_unless_it_was_edited(train, factor, rate):
+    with_plateau(train, dies_at=28)
+    second = with_plateau(train, factor)
+    assert second.rates == [rate] * 8
+    assert second.adam_steps[0] > 0
+
+
+def test_lightning_keeps_an_edited_patience():
+    lightning(WithAdam(dies_at=14), pl.EarlyStopping("held_out", patience=1))
+    lightning(WithAdam(), pl.EarlyStopping("held_out", patience=5))
+    assert progress() == 1
+
+
+class LeavesATrace:
+    def __reduce__(self):
+        return torch.save, (0, "trace")
+
+
+def test_lightning_resumes_without_unpickling_objects():
+    class WithObjects(WithAdam):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["more"] = Namespace(folder=Path("data")), LeavesATrace()
+
+    lightning(WithObjects(dies_at=12))
+    assert lightning(WithObjects()).adam_steps[0] == 12
+    assert not Path("trace").exists()
+
+
+class Overfitting(WithAdam):
+    """Its validation loss rises with every step."""
+
+    def forward(self, labels):
+        result = super().forward(labels)
+        return result if self.training else {"loss": 2 - self.weight.mean()}
+
+
+@pytest.mark.parametrize("limit", [None, 1])
+def test_a_second_stage_ends_with_its_own_best_model(limit):
+    options = {"load_best_model_at_end": True, "num_train_epochs": 2, "save_total_limit": limit}
+    first = transformers(Overfitting(total_samples=4 * EXAMPLES), **options)
+    second = transformers(Overfitting(total_samples=4 * EXAMPLES), **options)
+    assert second.adam_steps[0] == 0
+    assert second.weight[0] < first.weight[0]
+
+
+@pytest.mark.parametrize("options", [{}, {"resume": False}])
+def test_a_replaced_machine_loads_the_best_state_of_the_run_or_points_to_it(options, caplog):
+    transformers(Overfitting(dies_at=20), load_best_model_at_end=True)
+    replaced = transformers(Overfitting(**options), load_best_model_at_end=True, output_dir="new")
+    own_best = load_file("new/checkpoint-4/model.safetensors")["weight"]
+    assert (replaced.weight[0] > own_best[0]) == (not options)
+    assert ("--best" in caplog.text) == bool(options)
+
+
+def test_the_best_state_of_the_run_is_dropped_if_it_is_worse_on_this_nodes_data():
+    class OtherData(WithAdam):
+        def forward(self, labels):
+            result = super().forward(labels)
+            return result if self.training else {"loss": 5 + self.weight.mean()}
+
+    transformers(Overfitting(dies_at=20), load_best_model_at_end=True)
+    replaced = transformers(OtherData(), load_best_model_at_end=True, output_dir="new")
+    assert kit.same(kit.weights(replaced), kit.commit(WithAdam()))
+
+
+def test_the_checkpoint_of_a_preemption_survives_a_limit_of_one():
+    options = {"load_best_model_at_end": True, "save_total_limit": 1}
+    preempt = test_transformers.at(
+        "on_step_begin", 15, lambda _: signal.raise_signal(signal.SIGTERM)
+    )
+    transformers(Overfitting(stop_on=[signal.SIGTERM]), preempt, **options)
+    assert transformers(Overfitting(), **options).adam_steps[0] == 16
+    assert [path.name for path in Path("out").glob("checkpoint-*")] == ["checkpoint-12"]
+
+
+@in_both_trainers
+def test_the_output_folder_stays_empty_until_the_first_checkpoint(train):
+    train(WithAdam(dies_at=5))
+    assert [*Path().glob("out/*"), *Path().glob("checkpoints/*")] == []
+
+
+@in_both_trainers
+def test_training_again_after_ctrl_c_keeps_the_unpublished_steps(train):
+    class Interrupted(WithAdam):
+        def on_before_optimizer_step(self, optimizer):
+            weights.append(self.weight[0].item())
+            if len(weights) == 8:
+                raise KeyboardInterrupt
+
+    weights = []
+    rarely = gm.DiLoCo.auto(sync_every=12, sync_warmup=0, fragments=1, overlap_steps=0)
+    script = Interrupted(algorithm=rarely)
+    earlier = signal.getsignal(signal.SIGINT)
+    with pytest.raises((KeyboardInterrupt, SystemExit)):
+        train(script)
+    signal.signal(signal.SIGINT, earlier)  # Lightning ignores it from now on
+    train(script)
+    assert weights[8] == weights[7] < 1
+    assert len(weights) == 36 + 1
+
+
+# Jobs
+
+
+def fine_tune(base=0, alpha=8, seed=0, **config):
+    model = kit.language_model(base)
+    model.config.update(config)
+    torch.manual_seed(seed)
+    model = get_peft_model(model, LoraConfig(r=2, lora_alpha=alpha, task_type="CAUSAL_LM"))
+    ours = GradientMailCallback(RUN, total_samples="trainer", algorithm=EVERY_STEP)
+    return kit.weights(test_transformers.trained(ours, model=model).model)
+
+
+def test_a_finished_run_knows_its_job_by_the_model_too():
+    result = fine_tune(_name_or_path="here")
+    others = {
+        "lora_alpha": {"alpha": 32},
+        "base weights": {"base": 1},
+        "attention_dropout": {"attention_dropout": 0.5},
+    }
+    for difference, other in others.items():
+        with pytest.raises(gm.RunConfigMismatch, match=difference):
+            fine_tune(**other)
+    assert kit.same(fine_tune(seed=1, _name_or_path="there", use_cache=False, added=1), result)
+
+
+@in_both_trainers
+def test_pretrained_weights_identify_a_job_but_random_ones_do_not(train):
+    def script(base, head):
+        model = WithAdam()
+        torch.manual_seed(base)
+        model.base = torch.nn.Parameter(torch.randn(32, 2) @ torch.randn(2, 32))
+        torch.manual_seed(head)
+        model.head = torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.Linear(32, 32))
+        return model
+
+    first = train(script(base=0, head=0), max_steps=2)
+    assert torch.equal(train(script(base=0, head=1), max_steps=2).weight, first.weight)
+    with pytest.raises(gm.RunConfigMismatch, match="base weights"):
+        train(script(base=1, head=0), max_steps=2)
+
+
+def test_a_job_that_resumes_after_a_plateau_is_the_same_job():
+    first = with_plateau(transformers)
+    assert torch.equal(with_plateau(transformers, resume="out/checkpoint-24").weight, first.weight)
+
+
+# Other versions
+
+
+def test_a_checkpoint_and_a_job_without_settings_are_compared_as_in_version_0_7():
+    def downgrade():
+        for path in Path("out").rglob("gradientmail.json"):
+            origin = json.loads(path.read_text())
+            kept = origin.keys() - {"settings", "trained", "is_completed"}
+            path.write_text(json.dumps({name: origin[name] for name in kept}))
+        for path in [path for path in Path(RUN, "starts/jobs").iterdir() if path.stat().st_size]:
+            path.with_name(json.loads(path.read_text())["digest"]).touch()
+            path.unlink()
+
+    transformers(WithAdam(dies_at=24))
+    downgrade()
+    assert transformers(WithAdam()).adam_steps[0] == 24
+    downgrade()
+    transformers(WithAdam())
+    with pytest.raises(gm.RunConfigMismatch):
+        transformers(WithAdam(), learning_rate=0.5)
+
+
+@pytest.mark.parametrize(
+    ("index", "train"), [(0, test_transformers.trained), (1, test_lightning.fitted)]
+)
+def test_a_callback_that_version_0_7_has_pickled_still_trains(index, train):
+    train(pickle.loads((Path(__file__).parent / "callbacks-0.7.0.pickle").read_bytes())[index])
+    assert kit.participants()
+
+
+def test_a_private_name_that_lightning_lacks_is_an_error_before_joining():
+    saver = pl.ModelCheckpoint()
+    del saver._last_global_step_saved
+    with pytest.raises(gm.GradientMailError, match="tested with Lightning"):
+        lightning(WithAdam(), saver)
+    assert not Path(RUN).exists()
+
+
+def test_a_private_name_that_transformers_lacks_turns_its_feature_off(monkeypatch, caplog):
+    monkeypatch.delattr(hf.Trainer, "_load_best_model")
+    assert len(transformers(WithAdam(dies_at=2), load_best_model_at_end=True).rates) == 2
+    assert "tested with transformers" in caplog.text
