@@ -150,7 +150,7 @@ def test_sigterm_ends_the_loop_and_leaves_no_lease(names):
 @pytest.mark.one_case
 def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     events = []
-    run("troubleshooting.md", "After a NaN", names)
+    run("troubleshooting.md", "The loss is NaN", names)
     spoil_batch(names, 8, math.nan)
     callbacks = [events.append, *names["callbacks"] * resets]
     with gm.Session(names["model"], "run", callbacks=callbacks) as session:
