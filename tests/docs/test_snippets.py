@@ -97,14 +97,14 @@ def newest_commit(names, **options):
 @pytest.mark.one_case
 def test_the_model_ends_with_a_trained_commit(page, heading, names):
     if heading == "Evaluation":
-        run(page, "The loop", names)
+        run(page, "Loops over epochs", names)
     run(page, heading, names)
     commit = newest_commit(names)
     assert not same(commit, new_model())
     if heading == "Bounded parameters":
         for parameter in commit.parameters():
             parameter.data.clamp_(-0.25, 0.25)
-    if heading == "Buffers":
+    if heading == "Batch norm and other buffers":
         assert torch.equal(commit[1].running_var, names["model"][1].running_var)
         assert not torch.equal(commit[1].running_var, torch.ones(8))
     assert same(commit, names.get("committed", names["model"]))

@@ -288,7 +288,7 @@ def test_the_recipe_for_a_large_corpus_reads_each_file_once():
     page = (kit.ROOT / "docs/data.md").read_text("utf-8")
     read = []
     left = []
-    recipe = re.search(r"## Large corpora.*?```python\n(.*?)```", page, re.DOTALL)[1]
+    recipe = re.search(r"## Sharding a large corpus.*?```python\n(.*?)```", page, re.DOTALL)[1]
     recipe = recipe.replace('"text"', '"row"')
     names = {"model": net(), "mailbox": RUN, "stream": files(), "train_step": train_step}
     with pytest.raises(ZeroDivisionError):
