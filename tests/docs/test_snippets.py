@@ -141,7 +141,7 @@ def test_sigterm_ends_the_loop_and_leaves_no_lease(names):
     losses = []
     plain_step = names["train_step"]
     names["train_step"] = train_step
-    run("restarts.md", "Before a preemption", names)
+    run("restarts.md", "Handling preemption", names)
     assert len(losses) == 21
     assert list(Path("runs/example").glob("leases/*/*.json")) == []
 

@@ -47,7 +47,7 @@ def test_the_snippet_trains(heading, monkeypatch, wandb):
     ended = weights(names["trainer"].model if "trainer" in names else module.model)
     assert not same(ended, weights(plain))
     assert same(ended, commit(plain))
-    if heading == "Metrics":
+    if heading.startswith("Logging"):
         assert kit.curves("logs")["gradientmail/loss"][0] > 0
         assert '"event": "Closed"' in Path("logs/events.jsonl").read_text()
 

@@ -13,7 +13,7 @@ from tests.forked import Forked, script
 
 def example(each_step: str, settings: str = "", total_samples: int | None = 960) -> str:
     """The page's lines, with a line before each step, and other settings of the session."""
-    (lines,) = snippets("docs/restarts.md")["Keep your optimizer"]
+    (lines,) = snippets("docs/restarts.md")["Resuming from a checkpoint"]
     step = "        loss = train_step(model, optimizer, inputs, targets)\n"
     name = 'learner_id="node-1"'
     assert lines.count(step) == lines.count(name) == 1
