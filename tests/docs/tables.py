@@ -164,7 +164,7 @@ def periods() -> str:
                 Workload(nodes=4, parameters=parameters).with_options(gm.DiLoCo.auto()), *speeds
             )
             rows.append((name, link, *(shown_seconds(estimate.seconds) for estimate in found[::2])))
-    return table(("parameters", "Mbit/s", "period", "with `merge`"), rows)
+    return table(("parameters", "Mbit/s", "sync interval", "with `merge`"), rows)
 
 
 PARTS: dict[str, Callable[[], str]] = {

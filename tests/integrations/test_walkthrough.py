@@ -77,7 +77,7 @@ def test_two_nodes_turn_a_file_into_a_model_that_generates(save, monkeypatch):
     tokenizer.chat_template = TEMPLATE
     for part in (tokenizer, kit.language_model()):
         part.save_pretrained(train[train.index("--model") + 1])
-    exec(snippets(PAGE)["Your file"][0], {})
+    exec(snippets(PAGE)["Prepare your dataset"][0], {})
     _, *rows = Path("mine.csv").read_text().splitlines()
     flags = save([row.split(",") for row in rows])
 
