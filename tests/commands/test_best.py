@@ -64,7 +64,7 @@ def test_export_and_fork_give_the_state_of_the_lowest_loss(cli, options):
 
 def test_a_former_best_state_is_swept(cli):
     train({4: 0.9, 10: 0.5})
-    assert "round 4 is gone" in cli("export run old.safetensors --round 4").err
+    assert "round 4 is no longer stored" in cli("export run old.safetensors --round 4").err
 
 
 def test_an_evaluation_after_the_last_round_can_be_the_best(cli):
@@ -80,7 +80,7 @@ def test_without_a_best_state_export_says_what_it_takes(cli, losses, options):
     train(losses, steps=20, **options)
     ended = cli("export run best.safetensors --best")
     assert ended.status != 0
-    assert "held-out loss" in ended.err
+    assert "validation loss" in ended.err
     assert not Path("best.safetensors").exists()
 
 

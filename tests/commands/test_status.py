@@ -150,7 +150,7 @@ def test_each_learner_is_shown_in_its_state(rounds, beat, state, share, is_probl
         ({"ago": lambda back: 100 + 10 * back}, "No round was committed"),
         ({"loss": lambda number: None if number > 30 else 2.0}, "a, b is not a finite"),
         ({"learners": lambda _: "a", "rejected": (("b", "stale"),)}, "rejected (stale)"),
-        ({"steps": {"a": 10, "b": 1}.get, "grace_seconds": 8.0}, "80% of their time for b"),
+        ({"steps": {"a": 10, "b": 1}.get, "grace_seconds": 8.0}, "80% of their time waiting for b"),
         ({"cosine": lambda _: 0.995}, "0.995"),
         ({"cosine": lambda number: 1.0 if number < 3 else 0.5}, "1.000 in the first"),
     ],

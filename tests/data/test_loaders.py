@@ -387,9 +387,9 @@ def test_a_store_that_refuses_the_cursor_stops_no_training(kind):
 def test_a_node_says_that_it_is_catching_up(monkeypatch, caplog):
     monkeypatch.setattr(streams, "SLOW_SECONDS", 0)
     life(store := gm.MemoryMailbox(), LOADERS["stream"](2), 4)
-    assert "passed over" not in caplog.text
+    assert "skipping batches" not in caplog.text
     life(store, LOADERS["stream"](2), 1)
-    assert "3 more follow" in caplog.text
+    assert "3 more to skip" in caplog.text
 
 
 def test_no_example_that_a_queue_has_dealt_is_passed_over(tmp_path):
@@ -406,7 +406,7 @@ def test_nodes_that_read_one_stream_in_two_orders_are_told_and_dealt_ones_are_no
     def told(name, seed):
         loader = DataLoader(Stream(random.Random(seed).sample(range(4096), 4096)), 512)
         life(store, loader, 8, learner_id=name, callbacks=[events := Events()])
-        return [(event.other, "one seed" in str(event)) for event in events.of(SameBatches)]
+        return [(event.other, "same seed" in str(event)) for event in events.of(SameBatches)]
 
     store = gm.MemoryMailbox()
     assert [told("a", 0), told("b", 0), told("c", 1)] == [[], [], [("a", True)]]

@@ -49,7 +49,7 @@ def test_loaders_of_two_kinds_stay_pairs_or_raise(kinds, deal):
     store = gm.MemoryMailbox()
     life(store, IN_ORDER[first](ALL), 3)
     read = []
-    refusal = pytest.raises(ValueError, match="one for one") if raises else nullcontext()
+    refusal = pytest.raises(ValueError, match="in lockstep") if raises else nullcontext()
     with refusal, node(store) as session:
         pairs = sums(session, IN_ORDER[first](ALL), IN_ORDER[second](NEGATED), deal=deal)
         for _ in range(32):
@@ -70,7 +70,7 @@ def test_a_list_and_a_stream_with_two_names_only_draw_a_warning(caplog):
     with node(gm.MemoryMailbox()) as session:
         loops = (session.batches(IN_ORDER[kind](ALL), deal=kind) for kind in ("list", "stream"))
         assert train(session, (batch for _, batch in zip(*loops, strict=False)), 4) == ALL[:8]
-    assert caplog.text.count("one for one") == 1
+    assert caplog.text.count("in lockstep") == 1
 
 
 def test_streams_that_split_each_step_at_random_part_at_once():

@@ -62,7 +62,7 @@ def second_node(store, first, second, deals=(True, True)):
 def test_a_node_and_status_say_what_differs(first, second, read, told, tmp_path, capsys):
     assert second_node(tmp_path, first, second) == (read, told)
     main(["status", str(tmp_path)])
-    assert capsys.readouterr().out.count("what a has read") == len(told)
+    assert capsys.readouterr().out.count("the data that a has read") == len(told)
 
 
 @pytest.mark.parametrize(

@@ -22,4 +22,4 @@ def test_each_node_reports_its_own_speed_beside_that_of_the_run():
     reports = run_virtual(main, limit_seconds=2000)
     assert [x.samples_per_second for x in reports] == pytest.approx([40, 40], rel=0.1)
     assert [x.own_samples_per_second for x in reports] == pytest.approx([10, 30], rel=0.1)
-    assert "samples a second (this node: " in str(reports[0])
+    assert "40 samples/s (10 here)" in reports[0].summary

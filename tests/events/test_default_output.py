@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import re
 import signal
 import sys
 
@@ -13,6 +14,7 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
 from gradientmail.diagnostics import progress
+from gradientmail.events import reporting
 from gradientmail.syncer import joining
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
@@ -65,7 +67,55 @@ def test_a_node_says_who_has_left_and_how_far_the_run_is(tmp_path, capsys, monke
         train(session)
     shown = capsys.readouterr().err
     assert "gradientmail: b left the run\n" in shown
-    assert "gradientmail: 33% of the run is done" in shown
+    assert "gradientmail: 33% done" in shown
+    assert "session.step" not in shown
+
+
+@pytest.mark.parametrize("verbose", [False, True])
+def test_the_progress_line_fits_100_columns_and_has_details_only_under_v(
+    verbose, capsys, monkeypatch
+):
+    monkeypatch.setattr(reporting._terminal, "level", logging.INFO if verbose else reporting.STORY)
+    progress = events.TrainingProgress(
+        round=1_234_567,
+        learners=128,
+        loss=0.0001234,
+        samples_per_second=12_345_678,
+        own_samples_per_second=123_456,
+        exchange_share=0.123,
+        period=1200,
+        limit="the price of egress",
+        progress=0.99,
+        seconds_left=119 * 60,
+    )
+    events.log_events(progress)
+    line = capsys.readouterr().err.strip()
+    assert (len(line) <= 100) != verbose
+    assert "99% done, 119 min left; 128 nodes, 12,345,678 samples/s" in line
+    assert ("1,200 steps, limited by the price of egress" in line) == verbose
+
+
+@pytest.mark.usefixtures("untouched")
+def test_messages_show_a_folder_as_it_was_typed(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    node("runs/first").close()
+    shown = capsys.readouterr().err
+    assert "created the run in runs/first: " in shown
+    assert "a joined the run in runs/first before" in shown
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "s3://bucket/a/b",
+        "s3://bucket/a?endpoint=http://127.0.0.1:1",
+        "gs://bucket/a",
+        "az://container/a?account=me",
+        "ssh://me@127.0.0.1:1/~/a",
+    ],
+)
+def test_messages_show_a_url_as_it_was_typed(url):
+    assert reporting.shown_address(gm.open_mailbox(url, create=False)) == url
 
 
 @pytest.mark.usefixtures("untouched")
@@ -89,7 +139,7 @@ def test_the_last_event_has_the_speed_of_the_run_beside_that_of_the_node(tmp_pat
             other.step(samples=20)
     (closed,) = seen.of(events.Closed)
     assert closed.samples_per_second == pytest.approx(3 * closed.own_samples_per_second)
-    assert "samples a second (this node: " in str(closed)
+    assert re.search(r"samples/s \(\S+ here\)", str(closed))
 
 
 @pytest.mark.usefixtures("untouched")

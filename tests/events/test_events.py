@@ -78,7 +78,10 @@ def test_the_same_event_for_many_learners_is_logged_as_one_line(
     assert [event.learner for event in told] == ["a", *learners]
     assert [record.getMessage() for record in caplog.records] == [
         "a left the run",
-        "1,000 nodes have not renewed their leases (spot-0000, spot-0001, spot-0002, ...)",
+        (
+            "1,000 nodes stopped sending heartbeats; training continues without them "
+            "(spot-0000, spot-0001, spot-0002, ...)"
+        ),
     ]
     few = [LearnerLeft(learner=learner) for learner in learners[:5]]
     assert together(few) == few

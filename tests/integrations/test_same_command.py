@@ -102,14 +102,14 @@ def test_without_a_length_a_second_start_is_warned_of_its_rate_and_its_batches(s
     second = script(Node(None, "b"))
     assert (first.batches, first.rates) == (second.batches, list(range(20, 0, -1)))
     assert [event.other for event in kit.of_kind(second.events, gm.events.SameBatches)] == ["a"]
-    assert caplog.text.count("starts anew") == 1
+    assert caplog.text.count("restarts from the beginning") == 1
 
 
 def test_a_constant_rate_on_other_batches_draws_no_warning(caplog):
     transformers(Node(None), max_steps=5)
     second = transformers(Node(None, "b"), max_steps=5, lr_scheduler_type="constant", seed=1)
     assert not kit.of_kind(second.events, gm.events.SameBatches)
-    assert "starts anew" not in caplog.text
+    assert "restarts from the beginning" not in caplog.text
 
 
 def test_a_schedule_by_epochs_follows_the_run_inside_an_epoch():

@@ -236,7 +236,7 @@ def test_the_files_that_a_folder_does_not_give_are_named():
         write(f"data/{name}", "text\na\n")
     assert load_training_data("data", byte_tokenizer()).summary.splitlines()[:3] == [
         "data/staff training.csv: the columns ['text']",
-        "2 of the folder's files left out, by name: ['billing.csv', 'old/more.xlsx']",
+        "2 of the folder's files left out because of their names: ['billing.csv', 'old/more.xlsx']",
         "1 examples from 1 rows",
     ]
 

@@ -1,5 +1,6 @@
 """What a trainer tells the run, and what it is told: evaluations, lengths, units, progress."""
 
+import re
 import shlex
 from pathlib import Path
 
@@ -129,4 +130,4 @@ def test_the_bar_of_transformers_ends_full_on_a_node_that_made_half_of_the_steps
 def test_lightning_prints_the_progress_of_the_run_beside_its_bar(capsys, monkeypatch):
     monkeypatch.setattr("gradientmail.diagnostics.progress.FIRST_SECONDS", 0.0)
     lightning(Node(20), enable_progress_bar=True)
-    assert "80% of the run is done, about" in capsys.readouterr().err
+    assert re.search(r"80% done, .+ left", capsys.readouterr().err)

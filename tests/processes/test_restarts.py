@@ -43,7 +43,7 @@ def test_the_example_goes_on_after_a_kill_with_its_steps(tmp_path: Path) -> None
     assert saved["session"]["local_step"] == 30
     with started(tmp_path, example("pass")) as process:
         assert process.wait() == 0
-        assert "goes on at local step 30, with the local parameters" in process.stderr
+        assert "resumes at local step 30, with the local parameters" in process.stderr
     paths = sorted((tmp_path / "runs/example/rounds").glob("*.json"))
     records = [json.loads(path.read_bytes()) for path in paths]
     steps = [row["local_step"] for record in records for row in record["participants"]]
@@ -63,7 +63,7 @@ def test_of_two_live_processes_with_one_id_the_newer_goes_on(tmp_path: Path) -> 
             assert older.wait() == 1
             assert "LearnerReplaced" in older.stderr
             assert "'node-1'" in older.stderr
-            assert "of its own (the sessions of one process share the default)" in older.stderr
+            assert "learner_id (sessions in one process share the default id)" in older.stderr
             rounds = tmp_path / "run" / "rounds"
             count = len(list(rounds.glob("*.json")))
             newer.until(lambda: len(list(rounds.glob("*.json"))) >= count + 2)

@@ -135,7 +135,7 @@ class Failing(WrappedMailbox):
 ERRORS = {
     "damaged": (gm.PayloadCorrupt, "blobs/rounds/"),
     "refused": (gm.MailboxRefused, "blobs/rounds/"),
-    "cancelled": (RuntimeError, "ended in CancelledError"),
+    "cancelled": (RuntimeError, "raised CancelledError"),
 }
 
 
@@ -213,7 +213,7 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     fetch, lease = seen.of(events.TaskFailed)
     assert (fetch.task, lease.task) == ("fetch", "lease")
     assert str(fetch) == (
-        "this node leaves, and its model may lack the newest commits: they did not "
+        "this node is leaving, and its model may be missing the latest commits: they did not "
         "arrive within 0.8 s"
     )
     assert session.rounds_seen == sent

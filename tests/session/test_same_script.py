@@ -165,7 +165,7 @@ def test_training_past_a_stop_draws_one_warning(capsys):
     assert [event.state for event in events.of(RunResumed)] == ["stopped"]
     assert main(["status", "run"]) == 0
     shown = capsys.readouterr().out
-    assert "asked to stop after round 1, but went on" in shown
+    assert "asked to stop after round 1, but continued" in shown
     assert "finished" in shown
 
 

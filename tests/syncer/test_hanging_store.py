@@ -63,7 +63,7 @@ def test_align_reports_a_hanging_call_too(monkeypatch, caplog):
 
 @pytest.mark.parametrize("use", [lambda *both: gm.Session(*both).close(), gm.align])
 def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeypatch, caplog):
-    said = "the mailbox has not answered the call that opens it"
+    said = "the mailbox has not answered the request to open it"
     stat = os.stat
     waits = iter(range(500))
 

@@ -31,7 +31,7 @@ def test_a_repeated_failure_is_reported_at_doubling_intervals() -> None:
     assert [event.times for event in events] == [1, 2, 4, 8, 16, 32, 64, 128]
     assert [event.round for event in events][:4] == [0, 1, 3, 7]
     assert str(events[2]) == (
-        "round 3: publish failed 4 times in a row and is tried again: "
+        "round 3: publish failed 4 times in a row and will be retried: "
         "OSError: [Errno 28] No space left on device"
     )
 
@@ -114,7 +114,7 @@ def test_a_node_that_cannot_delete_its_lease_reports_the_consequence() -> None:
         node.mailbox.connected = False
         await node.node.leave(patience=3.0, finish=False)
         assert str(happened(node, TaskFailed)[-1]) == (
-            "this node leaves without deleting its lease, which will expire: "
+            "this node could not delete its lease, which will expire by itself: "
             "the mailbox has not answered for 3 s"
         )
 

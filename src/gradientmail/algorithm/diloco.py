@@ -182,9 +182,9 @@ class DiLoCo:
     def _check_together(self) -> None:
         if self.fragments > self.sync_every:
             raise ValueError(
-                f"fragments={self.fragments!r} must be at most sync_every={self.sync_every!r}: a "
-                "step can exchange one fragment. Pass fragments=None for a default that fits "
-                "sync_every"
+                f"fragments={self.fragments!r} must be at most sync_every={self.sync_every!r}: "
+                "each step exchanges at most one fragment. Pass fragments=None for a default that "
+                "fits sync_every"
             )
         if self.in_flight > self.fragments:
             limit = "sync_every" if self.fragments == self.sync_every else "fragments"

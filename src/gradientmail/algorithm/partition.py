@@ -60,7 +60,7 @@ def partition(
     Raises ``ValueError`` for an empty schema, and for a block number that is not an integer.
     """
     if not schema:
-        raise ValueError("there is no parameter to cut into fragments")
+        raise ValueError("there is no parameter to split into fragments")
     parts: list[list[str]] = [[] for _ in range(min(fragments, len(schema)))]
     loads = [0] * len(parts)
     rest: Iterable[TensorSpec] = schema

@@ -46,7 +46,7 @@ class ResolvedOptions:
             and not replace(passed, merge=run.merge).differences(run)
         ):
             logger.warning(
-                "this node passes merge=%r, but adopts the run's %r", passed.merge, run.merge
+                "this node passes merge=%r, but uses the run's %r instead", passed.merge, run.merge
             )
             return []
         return passed.differences(run)

@@ -97,7 +97,7 @@ def spec_of(name: str, array: Array) -> TensorSpec:
     dtype = _DTYPES.get(str(array.dtype))
     if dtype is None:
         raise ValueError(
-            f"the parameter {name!r} is {array.dtype}; exchanged parameters can be float32, "
+            f"the parameter {name!r} is {array.dtype}; exchanged parameters must be float32, "
             "float16 or bfloat16. Convert it, or do not train it"
         )
     return TensorSpec(name, dtype, tuple(array.shape))

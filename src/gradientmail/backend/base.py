@@ -176,8 +176,8 @@ class Backend(ABC):
     def bind_with_buffers(self, model: object) -> Parameters:
         """Like ``bind``, but also bind the floating-point buffers, listed in ``averaged``."""
         raise ValueError(
-            f'buffers="average" is for PyTorch, JAX and Keras models; a {type(model).__name__} has '
-            f"none that the {self.name} backend knows of. Leave the option out"
+            f'buffers="average" is for PyTorch, JAX and Keras models; the {self.name} backend '
+            f"finds no buffers in a {type(model).__name__}. Omit the option"
         )
 
     def pool(self) -> BufferPool:

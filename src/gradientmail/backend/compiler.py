@@ -88,7 +88,7 @@ class Compiler:
             # As the newest hook this one runs first, before the others take their locks.
             os.register_at_fork(before=partial(threading.current_thread().join, LOAD_SECONDS))
             self._kernels = import_file(KERNELS, path)
-            logger.debug("fused kernels do the arithmetic from now on")
+            logger.debug("switching to fused kernels")
 
 
 COMPILER = Compiler()
@@ -106,8 +106,8 @@ def arithmetic_line() -> str:
 
 def _without_kernels(error: Exception) -> str:
     return (
-        f"A large model's arithmetic runs without fused kernels ({error}), and takes over twice as "
-        "long. They come with: pip install 'gradientmail[fast]'"
+        f"A large model's arithmetic runs without fused kernels ({error}), and takes over twice "
+        "as long. To install them: pip install 'gradientmail[fast]'"
     )
 
 

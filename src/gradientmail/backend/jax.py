@@ -128,7 +128,9 @@ class JaxParameters(AssignedParameters):
     def _array(self, leaves: list[Any], name: str) -> Array:
         array = _array_of(leaves[self._leaf_indices[name]]) if name in self._leaf_indices else None
         if not _is_float(array):
-            raise ValueError(f"the parameter {name!r} has left the model since the session began")
+            raise ValueError(
+                f"the parameter {name!r} was removed from the model since the session began"
+            )
         spec = self._specs.get(name)
         if spec is not None and spec != spec_of(name, array):
             raise ValueError(
@@ -339,8 +341,8 @@ def _matches(chosen: Any, name: str, leaf: object, default: bool) -> bool:
         return re.search(chosen, name) is not None
     if not _is_nnx(leaf, "Variable"):
         raise TypeError(
-            f"{name!r} is no NNX variable, so a filter must be a regular expression for names, "
-            f"not {chosen!r:.80}"
+            f"{name!r} is not an NNX variable, so a filter must be a regular expression for "
+            f"names, not {chosen!r:.80}"
         )
     path = tuple(int(key) if key.isdecimal() else key for key in name.split("."))
     return sys.modules["flax.nnx"].filterlib.to_predicate(chosen)(path, leaf)

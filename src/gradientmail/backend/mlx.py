@@ -230,7 +230,7 @@ class MlxParameters(Parameters):
             now = "gone"
         raise ValueError(
             f"the parameter {name!r} was {spec} when the session began and is {now}; change "
-            "modules, dtypes and shapes before that"
+            "modules, dtypes and shapes before the session"
         )
 
 

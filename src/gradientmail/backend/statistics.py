@@ -19,7 +19,8 @@ def is_running_statistic(name: str) -> bool:
 def missing_statistics(buffers: Collection[str], lack: str) -> str:
     """The warning that ``buffers`` are missing. ``lack`` begins it, as in "align cannot load"."""
     return (
-        f"{lack} the buffers {shown_names(sorted(buffers))}, which stay on each node. Without "
-        "its running statistics a model predicts badly: copy them from a node's model, or pass "
-        'some batches through it in training mode. A run with buffers="average" holds them'
+        f"{lack} the buffers {shown_names(sorted(buffers))}, which are local to each node. A "
+        "model predicts badly without its running statistics: copy them from a node's model, or "
+        "pass some batches through it in training mode. To store them in a run, use "
+        'buffers="average"'
     )

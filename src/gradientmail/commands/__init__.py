@@ -65,7 +65,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="gradientmail",
-        description="Tools for runs of GradientMail and the stores that they live in.",
+        description="Launch, monitor and manage GradientMail runs, and check the storage that "
+        "they use.",
     )
     version = f"gradientmail {gradientmail.__version__}"
     parser.add_argument(

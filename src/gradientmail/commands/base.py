@@ -32,8 +32,10 @@ MISUSED = 2  # the command line is wrong
 INTERRUPTED = 130
 UNREAD = 141  # the output's pipe was closed
 
-URL_HELP = "the path of a folder, ssh://user@host/path, or s3://bucket/prefix (or gs://, az://)"
-UNREACHED = "check the address, that the store is up, and what its own log says"
+URL_HELP = (
+    "the run's mailbox: a folder, ssh://user@host/path, or s3://bucket/prefix (or gs://, az://)"
+)
+UNREACHED = "check the address, whether the store is running, and the store's own log"
 """Advice for a store that does not answer, or answers that it is unavailable."""
 
 
@@ -43,7 +45,7 @@ UNREACHED = "check the address, that the store is up, and what its own log says"
 def round_number(text: str) -> int:
     """The number of a round."""
     if not text.isascii() or not text.isdigit():
-        raise argparse.ArgumentTypeError(f"{text!r} is not the number of a round")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a round number")
     return int(text)
 
 
@@ -109,9 +111,9 @@ async def find_run(exchange: Exchange, url: str) -> Run:
     _, creator = await exchange.last_claim(None) or (0, None)
     if creator:
         raise ProtocolError(
-            f"there is no run in {url} yet: {creator} has begun to create it. Try again later"
+            f"there is no run in {url} yet: {creator} is still creating it. Try again later"
         )
-    raise ProtocolError(f"there is no run in {url}: pass the address that its sessions have")
+    raise ProtocolError(f"there is no run in {url}: pass the mailbox address that the nodes use")
 
 
 def any_backend() -> Backend:

@@ -35,13 +35,16 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser = subcommands.add_parser(
         "delete",
         help="delete a run",
-        description="Ask, and then delete what a run has written. Other files stay, and so do runs "
-        "below it. A run with live nodes is refused. If the command is interrupted, nodes refuse "
-        "what is left, and the same command deletes that.",
+        description="Delete a run's files, after asking for confirmation. Other files and runs in "
+        "subfolders are kept. A run with live nodes is not deleted. If the command is "
+        "interrupted, no node can join the remains; run it again to finish.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
-        "-y", "--yes", action="store_true", help="do not ask; needed without a terminal"
+        "-y",
+        "--yes",
+        action="store_true",
+        help="do not ask for confirmation; required without a terminal",
     )
     return parser
 
@@ -51,11 +54,13 @@ async def run(arguments: argparse.Namespace) -> int:
     url = arguments.url
     exchange = await open_exchange(url)
     if not await holds_run(exchange):
-        raise GradientMailError(f"there is no run in {url}; gradientmail list shows those below it")
+        raise GradientMailError(
+            f"there is no run in {url}; gradientmail list shows the runs in its subfolders"
+        )
     if not arguments.yes:
         await _refuse_live_nodes(exchange, url)
         if not await _confirm(exchange, url):
-            print("nothing is deleted")
+            print("nothing was deleted")
             return FAULTY
     await _refuse_live_nodes(exchange, url)  # one may have joined while the question was open
     with progress_line():
@@ -70,8 +75,8 @@ async def _refuse_live_nodes(exchange: Exchange, url: str) -> None:
     alive = await read_alive(exchange, time.time())
     if alive:
         raise GradientMailError(
-            f"{url} has live nodes: {shown_learners(list(alive))}. End them first, as with "
-            "gradientmail stop. If they were killed, try again in "
+            f"{url} has live nodes: {shown_learners(list(alive))}. Stop them first, for example "
+            "with gradientmail stop. If they were killed, try again in "
             f"{shown_seconds(max(alive.values()))}"
         )
 
@@ -79,11 +84,13 @@ async def _refuse_live_nodes(exchange: Exchange, url: str) -> None:
 async def _confirm(exchange: Exchange, url: str) -> bool:
     """Show the run, and ask. Raises ``ValueError`` without a terminal."""
     if sys.stdin is None or not sys.stdin.isatty():
-        raise ValueError("there is no terminal to ask on: pass --yes to delete the run")
+        raise ValueError(
+            "cannot ask for confirmation without a terminal: pass --yes to delete the run"
+        )
     now = time.time()
     cells = cells_of(await read_summary(exchange, now), now)
     print(*table([("run", *HEADINGS), (url, *cells)]), sep="\n", file=sys.stderr)
-    print("Delete this run and its model for good? [y/N] ", end="", file=sys.stderr, flush=True)
+    print("Permanently delete this run and its model? [y/N] ", end="", file=sys.stderr, flush=True)
     answer = await _typed_line()
     return answer.strip().lower() in ("y", "yes")
 

@@ -107,7 +107,7 @@ def _find_nan(device: torch.device) -> str:
     found = TorchBackend().bind(model).not_finite()
     if found != ["infinity", "nan"]:
         raise _DeviceFault(f"of the tensors {list(tensors)}, {found} count as not finite")
-    return "NaN and infinity are found"
+    return "NaN and infinity are detected"
 
 
 async def _compare(device: torch.device, dtype: torch.dtype, algorithm: DiLoCo) -> str:

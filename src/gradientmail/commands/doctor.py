@@ -64,8 +64,8 @@ PRICES = {
     "writes": "per million PUT and LIST requests",
     "reads": "per million GET requests",
     "storage": "per GB stored for a month",
-    "egress": "per GB that leaves the store",
-    "uploads": "per GB that a node sends, which its own cloud may bill",
+    "egress": "per GB downloaded from the store (egress)",
+    "uploads": "per GB that a node uploads, if its own cloud bills egress",
 }
 FIELDS = {"params": "parameters", "precision": "delta_dtype", "commit_precision": "commit_dtype"}
 """The fields of ``Workload`` whose flags have another name."""
@@ -75,21 +75,35 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "doctor",
-        help="check a store before a run is put into it",
-        description="Check that a run can live in a store, measure it, and estimate the bill and a "
-        "node's host memory. If the store holds a run, that run replaces the defaults of the "
-        "estimates. Exit status: 0 when it can be used, 1 when not, 2 for a wrong command line.",
+        help="check a store, and estimate a run's bandwidth, cost and memory",
+        description="Check that a store can hold a run, measure its latency and throughput, and "
+        "estimate the run's cost and a node's host memory. If the store already holds "
+        "a run, the estimates are for that run. Exit status: 0 if the store can be "
+        "used, 1 if not, 2 for invalid arguments.",
     )
     add = parser.add_argument
     url = f"{URL_HELP}; omit it to get only the estimates"
     add("url", nargs="?", help=url)
     add("--json", action="store_true", help="print one JSON object")
-    device = "check a PyTorch device instead, such as cuda or mps: train there and on the CPU"
+    device = (
+        "check a PyTorch device such as cuda or mps instead, by comparing its training results "
+        "with the CPU's"
+    )
     add("--device", metavar="NAME", help=device)
     large = "size of the test payload (default: 64)"
     add("--large", type=amount, default=64, metavar="MIB", help=large)
-    add("--keys", type=amount, default=1100, help="keys to list (default: 1100)")
-    add("--samples", type=amount, default=20, help="measurements of each latency (default: 20)")
+    add(
+        "--keys",
+        type=amount,
+        default=1100,
+        help="number of keys in the listing test (default: 1100)",
+    )
+    add(
+        "--samples",
+        type=amount,
+        default=20,
+        help="number of measurements per latency (default: 20)",
+    )
     add("--seconds", type=_positive, default=120.0, help="time limit (default: 120)")
     _add_run_options(parser)
     prices = parser.add_argument_group("prices in dollars (default: AWS S3 Standard, us-east-1)")
@@ -111,21 +125,21 @@ class _DescribesRun(argparse.Action):
 def _add_run_options(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(given=())
     group = parser.add_argument_group(
-        "the run whose bill and memory are estimated",
-        "As with DiLoCo.auto, the run chooses the options that you leave out.",
+        "the run to estimate cost and memory for",
+        "Options that you omit are chosen automatically, as with DiLoCo.auto.",
     )
     usual = Workload()
     add = partial(group.add_argument, action=_DescribesRun)
     for flag, kind, default, what in (
-        ("--nodes", amount, usual.nodes, "machines that train"),
-        ("--ranks", amount, 1, "processes of a node on one machine, one for each GPU"),
-        ("--params", amount, usual.parameters, "parameters of the model, such as 350M"),
-        ("--step-seconds", _positive, usual.step_seconds, "how long an optimizer step takes"),
+        ("--nodes", amount, usual.nodes, "number of training machines"),
+        ("--ranks", amount, 1, "processes per node, one for each GPU"),
+        ("--params", amount, usual.parameters, "number of model parameters, such as 350M"),
+        ("--step-seconds", _positive, usual.step_seconds, "duration of one optimizer step"),
     ):
         add(flag, type=kind, default=default, help=f"{what} (default: %(default)g)")
-    poll = "poll_interval of the sessions, in seconds (default: polls follow the rounds)"
+    poll = "poll_interval of the sessions, in seconds (default: adapts to the rounds)"
     add("--poll", type=_positive, default=usual.poll, help=poll)
-    model = "a safetensors file or a model's folder, for real shapes in place of --params"
+    model = "a safetensors file or a model folder to read tensor shapes from, instead of --params"
     add("--model", type=local_path, metavar="PATH", help=model)
     add("--sync-every", type=amount, default=usual.sync_every, help="as in DiLoCo.auto")
     for flag in ("--fragments", "--full-every"):
@@ -137,9 +151,9 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
         ("--commit-precision", precisions, "as commit_dtype"),
     ):
         add(flag, type=_dtype, choices=choices, help=text)
-    up = "what a node's link sends; predicts the period"
+    up = "a node's upload bandwidth; used to predict the sync interval"
     add("--uplink", type=_positive, metavar="MBIT/S", help=up)
-    down = "what it receives (default: --uplink)"
+    down = "a node's download bandwidth (default: --uplink)"
     add("--downlink", type=_positive, metavar="MBIT/S", help=down)
     scratch = "as in Session: a folder, auto or none (default: auto)"
     add("--scratch", default="auto", metavar="FOLDER", help=scratch)
@@ -156,7 +170,7 @@ def _positive(text: str) -> float:
         value = float(text)
         if 0 < value < math.inf:
             return value
-    raise argparse.ArgumentTypeError(f"{text} is not a number over 0")
+    raise argparse.ArgumentTypeError(f"{text} is not a positive number")
 
 
 async def run(arguments: argparse.Namespace) -> int:
@@ -172,7 +186,7 @@ async def run(arguments: argparse.Namespace) -> int:
         if not arguments.given:  # a script whose $URL is empty must not report success
             raise ValueError("pass the url of a store, or describe a run, such as --params 7B")
         fields, lines = _estimated(plan, prices, scratch, link, arguments.ranks)
-        lines += ["", "No store was examined: pass its address for that."]
+        lines += ["", "No store was checked: pass its address to check one."]
         print(json.dumps(fields) if arguments.json else "\n".join(lines))
         return FINE
 
@@ -183,7 +197,7 @@ async def run(arguments: argparse.Namespace) -> int:
         seconds=arguments.seconds,
     )
     if not arguments.json:
-        print(f"examining the store, for {extent.seconds:g} s at most", file=sys.stderr)
+        print(f"checking the store for up to {extent.seconds:g} s", file=sys.stderr)
     with cancelled_by_signals():
         found = await _examined(url, extent)
     if found.usable:
@@ -212,18 +226,18 @@ async def run(arguments: argparse.Namespace) -> int:
 
 async def _run_on_device(arguments: argparse.Namespace) -> int:
     if arguments.url is not None or arguments.given:
-        raise ValueError("--device checks only the device: leave out the url and the run's options")
+        raise ValueError("--device checks only the device: omit the url and the run's options")
     from gradientmail.commands.devices import examine_device
 
     findings = await examine_device(arguments.device, arguments.seconds)
     states = {finding.state for finding in findings}
     usable = states == {"ok"}
     if usable:
-        verdict = "Training on this device gives the CPU's results."
+        verdict = "Training on this device gives the same results as on the CPU."
     elif "fault" in states:
         verdict = "This device cannot be used."
     else:
-        verdict = "Not every check has ended."
+        verdict = "Some checks did not finish."
     if arguments.json:
         fields = {"device": arguments.device, "usable": usable, "verdict": verdict}
         print(json.dumps({**fields, "findings": [asdict(finding) for finding in findings]}))
@@ -285,8 +299,10 @@ def _lack_of_room(folder: Path, plan: Workload) -> Iterator[Finding]:
     disk = shutil.disk_usage(_existing(folder))
     kept = bill.requests_of(plan).stored_bytes
     if disk.total and disk.free < kept:  # some mounts report no size
-        detail = f"the run will keep {kept / 1e9:.1f} GB, and {disk.free / 1e9:.1f} GB are free"
-        yield Finding("room", "warning", detail, "give a new run a larger disk, or a bucket")
+        detail = (
+            f"the run will keep {kept / 1e9:.1f} GB, but only {disk.free / 1e9:.1f} GB are free"
+        )
+        yield Finding("room", "warning", detail, "use a larger disk or a bucket for a new run")
 
 
 def _soft_delete(url: str, plan: Workload, prices: Prices) -> Finding:
@@ -374,7 +390,7 @@ def _scratch(text: str) -> Where:
     """The value of ``--scratch``, as a session would have it."""
     where = scratch_of("scratch", None if text.lower() == "none" else text)
     if isinstance(where, Path) and not _existing(where).is_dir():
-        raise ValueError(f"--scratch must be a folder, and {_existing(where)} is none")
+        raise ValueError(f"--scratch must be a folder, but {_existing(where)} is not")
     return where
 
 
@@ -412,5 +428,5 @@ def _memory(plan: Workload, scratch: Where, ranks: int) -> MemoryPlanned:
         disk = _existing(folder)
         if file_system(disk) not in IN_MEMORY:
             return replace(estimate(budget, MappedFiles(disk), available), scratch=str(folder))
-        warn(f"{folder} cannot be the scratch folder: it keeps its files in memory")
+        warn(f"{folder} cannot be the scratch folder: it keeps its files in memory (such as tmpfs)")
     return estimate(budget, None, available)

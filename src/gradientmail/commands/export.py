@@ -43,25 +43,29 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "export",
-        help="write the model of a run into files",
-        description="Write the newest committed parameters as safetensors, with the model's own "
-        "names, shapes and dtypes. No framework is needed, and one fragment at a time is held in "
-        "memory. Whole files are written, or none.",
+        help="export a run's model as safetensors",
+        description="Write the latest merged parameters as safetensors, with the model's own "
+        "names, shapes and dtypes. The command needs no framework, and holds one "
+        "fragment in memory at a time. It never leaves a partial file.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument("out", type=local_path, help="a file NAME.safetensors, or a folder")
     state = parser.add_mutually_exclusive_group()
     state.add_argument("--best", action="store_true", help=BEST_HELP)
     state.add_argument(
-        "--round", type=round_number, metavar="N", help="as of this round, while it is kept"
+        "--round",
+        type=round_number,
+        metavar="N",
+        help="export the model as of this round, if the run still keeps it",
     )
     parser.add_argument(
         "--like",
         type=local_path,
         metavar="FOLDER",
-        help="the model that the run began with, as save_pretrained writes it: its untrained "
-        "tensors and its other files, such as configuration and tokenizer, are copied, so that "
-        "from_pretrained loads OUT. For an adapter, the adapter's folder and not the base model's",
+        help="the folder of the run's starting model, as written by save_pretrained. Its "
+        "untrained tensors and other files, such as the configuration and tokenizer, are "
+        "copied so that from_pretrained can load OUT. For an adapter, pass the adapter's "
+        "folder, not the base model's",
     )
     return parser
 
@@ -120,7 +124,7 @@ def _without_like(manifest: Manifest, out: Path, folder: Path) -> Like:
         warnings.append(f"the export is a bare adapter, which PEFT cannot load. {ADAPTER_FOLDER}")
     elif frozen := shown_names(untrained_of(manifest)):
         lack = f"the export lacks the untrained {frozen}"
-        warnings.append(f"{lack}. Unless loading rebuilds them, copy them with --like")
+        warnings.append(f"{lack}. If loading does not rebuild them, copy them with --like")
     return Like(warnings=warnings)
 
 
@@ -167,9 +171,9 @@ async def _write(
                 differing.append(tensor.name)
     if differing:
         warn(
-            f"the untrained {shown_names(sorted(differing))} of --like had other values when the "
-            "run was created. Unless training changes them, pass the model that the run began "
-            "with, including its random parts"
+            f"the untrained {shown_names(sorted(differing))} of --like had different values when "
+            "the run was created. If training does not change them, pass the run's starting "
+            "model, including its randomly initialized parts"
         )
 
 
@@ -181,6 +185,6 @@ def _complete(staging: Path, folder: Path, stem: str, changes: target.Changes) -
     backups = target.move_in(staging, folder, stem, changes)
     if backups:
         names = shown_names([str(path.relative_to(folder)) for path in backups], 30)
-        warn(f"files of {folder} were in the way, and are renamed to {names}")
+        warn(f"existing files in {folder} were renamed to {names}")
     if changes.kept:
         warn(f"{folder} keeps its own {shown_names([str(name) for name in changes.kept], 30)}")

@@ -59,17 +59,21 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "fork",
-        help="begin a new run from a state of a run",
-        description="Create a run from the newest model of another, or from an older one that it "
-        "has kept, with fresh outer momentum. The old run does not change. One fragment at a time "
-        "is held in memory. A whole run is created, or none.",
+        help="start a new run from another run's model",
+        description="Create a run from another run's latest model, or from an earlier one that it "
+        "has kept. The outer momentum is reset, and the source run is not changed. "
+        "The command holds one fragment in memory at a time, and never leaves a "
+        "partial run.",
     )
     parser.add_argument("url", help=URL_HELP)
-    parser.add_argument("new_url", help="where the new run will be")
+    parser.add_argument("new_url", help="the mailbox of the new run")
     state = parser.add_mutually_exclusive_group()
     state.add_argument("--best", action="store_true", help=BEST_HELP)
     state.add_argument(
-        "--round", type=round_number, metavar="N", help="the newest kept state up to this round"
+        "--round",
+        type=round_number,
+        metavar="N",
+        help="start from the latest kept model at or before this round",
     )
     parser.add_argument(
         "--set",
@@ -78,7 +82,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         action="extend",
         default=[],
         metavar="NAME=VALUE",
-        help="options of DiLoCo to change, as in sync_every=200 commit_dtype=F4 merge=WeightedMean",
+        help="DiLoCo options to change, such as sync_every=200 commit_dtype=F4 merge=WeightedMean",
     )
     return parser
 
@@ -100,7 +104,9 @@ async def run(arguments: argparse.Namespace) -> int:
     cursors = await cursors_at(source, len(old.fragments), parent.round, _warn_of_cursor)
     store = await asyncio.to_thread(open_with_key, arguments.new_url, customer_key())
     target = Exchange(RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=5))
-    taken = ValueError(f"there is a run in {arguments.new_url}: pass an empty folder or prefix")
+    taken = ValueError(
+        f"there is a run in {arguments.new_url} already: pass an empty folder or prefix"
+    )
     if await find_manifest(target) is not None:
         raise taken
     refs: dict[int, Ref] = {}

@@ -25,15 +25,15 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "list",
-        help="show the runs below a folder or in a bucket",
-        description="Show the runs below a folder, a prefix or a whole bucket, with their state, "
-        "progress and estimated size. Hidden folders and symbolic links are not searched.",
+        help="list the runs in a folder or bucket",
+        description="List the runs under a folder, a prefix or a whole bucket, with their state, "
+        "progress and estimated size. Hidden folders and symbolic links are skipped.",
     )
     parser.add_argument(
         "url",
         nargs="?",
         default=".",
-        help="a folder, s3://bucket or any address above runs (default: the current folder)",
+        help="the folder, s3://bucket or other address to search (default: the current folder)",
     )
     parser.add_argument("--json", action="store_true", help="print a JSON list")
     return parser
@@ -49,7 +49,7 @@ async def run(arguments: argparse.Namespace) -> int:
     with progress_line():
         found = await find_runs(store, now, _show_progress)
     for folder, error in sorted(found.refused.items()):
-        warn(f"{url_below(url, folder)} is left out: {error}")
+        warn(f"skipping {url_below(url, folder)}: {error}")
     runs = {url_below(url, folder): found.runs[folder] for folder in sorted(found.runs)}
     if arguments.json:
         print(json.dumps([{"url": place, **asdict(summary)} for place, summary in runs.items()]))

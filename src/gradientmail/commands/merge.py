@@ -24,23 +24,28 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "merge",
-        help="close the rounds of a run, without training",
-        description="Merge the rounds of a run until Ctrl-C or SIGTERM, so that no node has to "
-        "upload commits. Start it on a small machine beside the bucket, before or during the run. "
-        "It needs only NumPy, and the extras of the run's store and compression. If it dies, a "
-        "node takes over.",
+        help="act as a run's dedicated aggregator, without training",
+        description="Merge a run's rounds until Ctrl-C or SIGTERM, so that the training nodes do "
+        "not have to upload commits. Start it on a small machine near the bucket, "
+        "before or during the run. It needs only NumPy and the extras for the run's "
+        "store and compression. If it dies, a training node takes over.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
-        "--threads", type=amount, help="for merging; default: one for each core that it may use"
+        "--threads",
+        type=amount,
+        help="number of threads for merging (default: one per available core)",
     )
     parser.add_argument(
         "--billed",
         choices=("yes", "no"),
-        help="whether the store's traffic costs money; default: as for a Session",
+        help="whether the store charges for traffic (default: detected, as in Session)",
     )
     parser.add_argument(
-        "--max-requests-per-minute", type=amount, metavar="N", help="the budget that the nodes have"
+        "--max-requests-per-minute",
+        type=amount,
+        metavar="N",
+        help="the request limit; use the same value as the nodes",
     )
     return parser
 

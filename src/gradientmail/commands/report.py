@@ -26,11 +26,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "report",
-        help="draw the history of a run, or compare runs, in one HTML file",
-        description="Write a page that draws a run's evaluations, loss, speed, who was in which "
-        "round, agreement, times and traffic, against rounds, samples or time. Given several runs, "
-        "draw their losses together, and say how much sooner than the first each reached the same "
-        f"loss. Runs of over {MOST_RECORDS:,} rounds are sampled. The page needs no network.",
+        help="plot a run's history, or compare runs, in one HTML file",
+        description="Write a self-contained HTML page that plots a run's evaluations, loss, "
+        "throughput, node participation, agreement, round times and traffic against "
+        "rounds, samples or time. With several runs, it plots their losses together "
+        "and shows how much faster than the first run each one reached the same loss. "
+        f"Runs of more than {MOST_RECORDS:,} rounds are sampled.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
@@ -39,8 +40,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--metric",
         metavar="NAME",
-        help="the evaluation to compare by, where lower is better (default: a held-out loss that "
-        "all runs have, else the training loss)",
+        help="the evaluation metric to compare; lower must be better (default: a validation loss "
+        "that all runs have, otherwise the training loss)",
     )
     parser.add_argument(
         "-o",

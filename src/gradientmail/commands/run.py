@@ -48,10 +48,11 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "run",
         help="start a training command as a node of a run",
         usage="%(prog)s url [options] -- command ...",
-        description="Start an unchanged command, whose trainer of transformers, TRL, Lightning or "
-        "mlx-lm joins the run, or creates it. The nodes share the data, and the steps that the "
-        "first node's trainer would make alone. The exit status is the command's. After SIGTERM "
-        "the node saves a checkpoint and publishes its steps, and the status is 143.",
+        description="Run an unmodified training command as a node. Its transformers, TRL, "
+        "Lightning or mlx-lm trainer joins the run, or creates it. The nodes shard "
+        "the data, and split the training steps that the first node's trainer would "
+        "take alone. The exit status is the command's. On SIGTERM the node saves a "
+        "checkpoint, publishes its steps and exits with status 143.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
@@ -60,20 +61,21 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--node",
         metavar="NAME",
-        help="this node's name; keep it over restarts. Default: a new one at each start",
+        help="this node's name; reuse it after a restart (default: a new name at each start)",
     )
     length = parser.add_mutually_exclusive_group()
     length.add_argument(
         "--total-samples",
         type=amount,
         metavar="N",
-        help="the run's length in examples of all nodes, as in 200k; default: the trainer's",
+        help="the run's length in examples, summed over all nodes, such as 200k (default: the "
+        "trainer's own length)",
     )
     length.add_argument(
         "--total-tokens",
         type=amount,
         metavar="N",
-        help="the run's length in labelled tokens; batches without them count their examples",
+        help="the run's length in labelled tokens; a batch without labels counts its examples",
     )
     parser.add_argument(
         "--set",
@@ -82,47 +84,57 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         nargs="+",
         default=[],
         metavar="NAME=VALUE",
-        help="options of the run or of this node, as for DiLoCo.auto or Session: sync_every=200 "
-        "merge=WeightedMean poll_interval=5 billed=false",
+        help="options of DiLoCo.auto or Session, such as sync_every=200 merge=WeightedMean "
+        "poll_interval=5 billed=false",
     )
     parser.add_argument(
         "--rate-factor",
         type=_rate_factor,
         metavar="FACTOR",
-        help="multiplies the learning rate of a new run: a number, 1 for none, or sqrt for the "
-        "square root of the contributing nodes; default: sqrt in a fine-tuning",
+        help="learning-rate multiplier for a new run: a number (1 disables scaling), or sqrt for "
+        "the square root of the number of contributing nodes (default: sqrt when fine-tuning)",
     )
     dealing = parser.add_mutually_exclusive_group()
     dealing.add_argument(
         "--deal",
         default=True,
         metavar="NAME",
-        help="share the data with the nodes that name it alike; default: recognize the same data",
+        help="shard the data with the nodes that pass the same name (default: detect identical "
+        "data automatically)",
     )
     dealing.add_argument(
-        "--no-deal", dest="deal", action="store_false", help="read all of this node's data"
+        "--no-deal",
+        dest="deal",
+        action="store_false",
+        help="disable data sharding: this node reads all of its data",
     )
     parser.add_argument(
         "--no-resume",
         dest="resume",
         action="store_false",
-        help="restore nothing from this node's checkpoints, unless the command asks for it",
+        help="do not resume from this node's checkpoints, unless the command itself asks to",
     )
     parser.add_argument(
         "--buffers",
         choices=("local", "average"),
         default="local",
-        help="whether buffers such as batch norm's stay local (the default) or are exchanged",
+        help="whether buffers such as batch norm statistics stay local (the default) or are "
+        "averaged across nodes",
     )
     parser.add_argument(
         "--stop-timeout",
         type=float,
         metavar="SECONDS",
-        help="leave the run within this time after SIGTERM; default: 25 s after the checkpoint",
+        help="time limit for leaving the run after SIGTERM (default: 25 s after the checkpoint is "
+        "saved)",
     )
     output = parser.add_mutually_exclusive_group()
     output.add_argument(
-        "-v", "--verbose", action="count", default=0, help="print more lines; twice, every round"
+        "-v",
+        "--verbose",
+        action="count",
+        default=0,
+        help="print more detail; -vv also prints every round",
     )
     output.add_argument("-q", "--quiet", action="store_true", help="print only warnings")
     return parser
@@ -158,7 +170,8 @@ def _checked_command(words: list[str]) -> list[str]:
     command = words[1:] if words[0] == "--" else words
     if shutil.which(command[0]) is None:
         raise ValueError(
-            f"there is no program {command[0]!r}. Write: gradientmail run URL -- PROGRAM ARGUMENTS"
+            f"cannot find the program {command[0]!r}. Usage: gradientmail run URL -- PROGRAM "
+            "ARGUMENTS"
         )
     return command
 

@@ -61,14 +61,14 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "status",
-        help="show who trains in a run, how fast, and what is wrong",
+        help="show a run's nodes, throughput, loss and problems",
         description=(
-            "Read the newest records of a run and show its evaluations, nodes, pace and loss, "
-            "and what is wrong. "
-            "It takes about forty requests, however long the run is. Without a held-out loss, "
-            f"each kept round adds {MEAN_ROUNDS}. Exit status: 1 if a PROBLEM is shown, "
-            "such as that no run is there, or that all nodes have left before total_samples, "
-            "early stopping or a gradientmail stop; 2 for a wrong command line; otherwise 0."
+            "Show a run's evaluations, nodes, throughput, loss and problems, from its latest "
+            "records. This makes about forty requests, however long the run is, plus "
+            f"{MEAN_ROUNDS} for each kept round if there is no validation loss. Exit status: 1 if "
+            "a PROBLEM is shown (for example, there is no run, or all nodes left before "
+            "total_samples, early stopping or a gradientmail stop), 2 for invalid arguments, "
+            "otherwise 0."
         ),
     )
     parser.add_argument("url", help=URL_HELP).required = False  # ``--watch URL`` takes it
@@ -78,7 +78,7 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         nargs="?",
         const=WATCH_SECONDS,
         metavar="SECONDS",
-        help="show it again at this interval in seconds (default: 10), until Ctrl-C",
+        help="refresh at this interval in seconds (default: 10) until Ctrl-C",
     )
     return parser
 
@@ -132,7 +132,7 @@ def _url_and_interval(arguments: argparse.Namespace) -> tuple[str, float | None]
     if url is None:
         raise ValueError("pass the url of a run")
     if seconds is not None and not 0.5 <= seconds < 1e6:
-        raise ValueError("--watch takes from 0.5 to under a million seconds")
+        raise ValueError("--watch must be at least 0.5 seconds and less than a million")
     return url, seconds
 
 
@@ -167,7 +167,7 @@ def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
         yield Line(f"other metrics: {', '.join(others)}")
     if status.period:
         limit = f", limited by {status.period_limit}" if status.period_limit else ""
-        yield Line(f"period: {status.period:,} steps{limit}")
+        yield Line(f"sync interval (period): {status.period:,} steps{limit}")
     if status.best:
         yield Line(f"best, for export --best and fork --best: {in_words(status.best)}")
     if status.kept_rounds:
@@ -208,7 +208,7 @@ def _ending(status: Status) -> Iterator[str]:
         point = f"round {number}" if unit == "round" else f"{number:,} samples"
         outcome = ""
         if status.passed_stop:
-            outcome = ", but went on: it was started again, or a loop ignores session.stopping"
+            outcome = ", but continued: it was restarted, or a loop ignores session.stopping"
         elif status.stop_reached:
             outcome = ", which it has reached"
         yield f"asked to stop after {point}{outcome}"
@@ -239,9 +239,9 @@ def _pace(status: Status, now: float) -> Iterator[str]:
     else:
         yield f"round {status.round} ({shown_seconds(max(now - status.committed_at, 0.0))} ago)"
     if status.rounds_per_hour is not None:
-        yield f"{shown_rate(status.rounds_per_hour)} rounds an hour"
+        yield f"{shown_rate(status.rounds_per_hour)} rounds/h"
     if status.tokens_per_second is not None:
-        yield f"{shown_rate(status.tokens_per_second)} samples a second"
+        yield f"{shown_rate(status.tokens_per_second)} samples/s"
     if status.samples is not None:
         yield f"{status.samples:,} samples so far"
     if status.loss is not None:
@@ -265,7 +265,9 @@ def _table(learners: Sequence[LearnerStatus]) -> Iterator[Line]:
     if hidden:
         yield Line(f"... and {len(hidden):,} more; --json lists all")
     if any(node.state == "unknown" for node in learners):
-        yield Line("not all leases have times: use --watch to see whether rounds still come")
+        yield Line(
+            "some heartbeats have no timestamp: use --watch to see whether the run is advancing"
+        )
 
 
 def _row(node: LearnerStatus) -> tuple[str, ...]:

@@ -29,8 +29,8 @@ NOTICE_ROUNDS = 4
 NOTICE_SECONDS = 3.0
 """Nodes get at least this long to find a request, however quick the rounds are."""
 TOO_NEAR = (
-    ". The change comes so late that some nodes may miss it, and end with different models; "
-    "gm.align then loads the last commit"
+    ". This is so late that some nodes may miss it and end with different models; if so, load the "
+    "last commit with gm.align"
 )
 
 type StopRequest = tuple[str, int]
@@ -41,36 +41,37 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "stop",
-        help="have all nodes of a run end at one round, or take one out",
-        description="Ask all nodes to end at the same round. session.stopping turns true there, "
-        "and the training loop should leave then. A run that is started again goes on.",
+        help="stop all nodes at the same round, or remove one node",
+        description="Ask all nodes to stop at the same round. At that round session.stopping "
+        "becomes true, and the training loop should exit. If you start the nodes "
+        "again later, the run resumes.",
     )
     parser.add_argument("url", help=URL_HELP)
     when = parser.add_mutually_exclusive_group()
-    when.add_argument("--at-round", type=round_number, metavar="N", help="after this round")
+    when.add_argument("--at-round", type=round_number, metavar="N", help="stop after this round")
     when.add_argument(
         "--at-samples",
         type=amount,
         metavar="N",
-        help="after this many samples of all nodes, as status shows them. They are tokens only if "
-        "the run counts tokens, as with run --total-tokens",
+        help="stop after this many samples, summed over all nodes as in status. Samples are "
+        "tokens only if the run counts tokens, as with run --total-tokens",
     )
     when.add_argument(
         "--at-tokens",
         dest="at_samples",
         type=amount,
         metavar="N",
-        help="the older name of --at-samples",
+        help="older name for --at-samples",
     )
     when.add_argument(
         "--cancel",
         action="store_true",
-        help="take back the request for the run, or with --node the one for that node",
+        help="cancel the stop request for the run or, with --node, for that node",
     )
     parser.add_argument(
         "--node",
         metavar="NAME",
-        help="end only this node, and merge nothing from that name until --cancel",
+        help="stop only this node, and ignore updates from its name until --cancel",
     )
     return parser
 
@@ -81,7 +82,7 @@ async def run(arguments: argparse.Namespace) -> int:
     found = await find_run(exchange, arguments.url)
     if arguments.node is not None:
         if arguments.at_round is not None or arguments.at_samples is not None:
-            raise ValueError("--node ends a node now: leave out --at-round and --at-samples")
+            raise ValueError("--node stops a node immediately: omit --at-round and --at-samples")
         print(await stop_node(exchange, found, arguments.node, cancel=arguments.cancel))
     elif arguments.cancel:
         print(await cancel(exchange, found))
@@ -108,12 +109,14 @@ async def stop(
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so that a request always exists
     await exchange.delete(old for old in leases if old.startswith(layout.STOPS) and old != key)
     if all(layout.is_merger(who) for who, _ in layout.beats_among(leases)):
-        text += ". No node is in the run now, so this ends the next job; --cancel withdraws it"
+        text += (
+            ". No node is running now, so this will stop the next job; use --cancel to withdraw it"
+        )
     elif record is not None and record.closed_at is None:
-        text += ". A node of version 0.1.0 closed the newest round; such nodes ignore the request"
+        text += ". A node of version 0.1.0 merged the latest round; such nodes ignore the request"
     elif _any_near(run, record, notice, older ^ {request}):
         text += TOO_NEAR
-    return f"the nodes end {text}"
+    return f"the nodes will stop {text}"
 
 
 async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = False) -> str:
@@ -130,18 +133,20 @@ async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = F
             raise ValueError(f"the run has no node {name!r}; its nodes are: {names}")
     if cancel:
         await exchange.delete([layout.out_key(name)])
-        return f"{name} may take part again" if name in out else f"{name} was not taken out"
+        return (
+            f"{name} may rejoin the run" if name in out else f"{name} was not removed from the run"
+        )
     await exchange.mailbox.put_if_absent(layout.out_key(name), b"{}")
     is_last = all(map(layout.is_merger, holders - out - {name}))
-    rest = "No other node is in the run now" if is_last else "The others go on"
-    return f"{name} ends within a few rounds, and stays out until --cancel. {rest}"
+    rest = "No other node is in the run now" if is_last else "The other nodes continue"
+    return f"{name} will stop within a few rounds, and cannot rejoin until --cancel. {rest}"
 
 
 async def cancel(exchange: Exchange, run: Run) -> str:
     """Withdraw the requests to stop the run, and say so."""
     keys = await exchange.keys(layout.STOPS)
     if not keys:
-        return "nobody has asked the run to stop"
+        return "there is no stop request to cancel"
     await exchange.delete(keys)
     withdrawn = set(filter(None, map(layout.parse_stop_key, keys)))
     text = "the request is withdrawn"
@@ -178,7 +183,7 @@ def _request(
     samples = record.samples if record else 0
     if at_samples is not None:
         if samples is None:
-            raise ValueError("version 0.1.0 closed rounds without counting samples: use --at-round")
+            raise ValueError("version 0.1.0 merged rounds without counting samples: use --at-round")
         if at_samples <= samples:
             raise ValueError(f"the run has {samples:,} samples already")
         return "samples", at_samples

@@ -41,28 +41,33 @@ _FOREIGN = (
     "or start a new run from the newest correct parameters"
 )
 _GO_BACK = (
-    "go back: stop all nodes, delete the records from that round on and everything under "
+    "roll back: stop all nodes, delete the records from that round on and everything under "
     "snapshots/, and start the nodes again. In a run with full_every, use gradientmail fork "
     "--round instead, with an earlier round that status lists as kept"
 )
 REMEDIES = {
     "manifest": "check that this is the run's URL. If the run is new, try again later. If it was "
-    "there before, put the object back from any copy of the mailbox (it never changes)",
-    "records": "put the object back from a copy of the mailbox. Without a copy, do nothing about "
-    f"an older record; for the newest record of a fragment, {_GO_BACK}. Delete an object that lies "
-    "beyond the last round. If a record has a second copy, move the run to a store that is not "
-    "synchronized, and delete that copy",
+    "there before, restore the object from any copy of the mailbox (it never changes)",
+    "records": "restore the object from a copy of the mailbox. Without a copy, ignore an older "
+    f"record; for the newest record of a fragment, {_GO_BACK}. Delete an object that "
+    "lies beyond the last round. If a record has a second copy, move the run to a "
+    "store that is not synchronized, and delete that copy",
     "versions": _FOREIGN,
     "participants": _FOREIGN,
-    "payloads": "put the object back from a copy of the mailbox. If a running node still holds it, "
-    f"or if you have just gone back, the fragment's next commit replaces it. Otherwise {_GO_BACK}",
-    "snapshots": "nothing: closers reject this contribution; delete its record if it stays",
+    "payloads": "restore the object from a copy of the mailbox. If a running node still holds it, "
+    "or if you have just rolled back, the fragment's next commit replaces it. "
+    f"Otherwise {_GO_BACK}",
+    "snapshots": "nothing: the aggregator rejects this contribution; delete its record if it "
+    "remains",
     "bases": _FOREIGN,
     "commits": _FOREIGN,
     "theta": _FOREIGN,
-    "end": "a node of version 0.6.0 or older has trained on: upgrade it, and export again",
-    "leftovers": "look for TaskFailed events of the task 'sweep' at the nodes: can they delete?",
-    "leases": "look for TaskFailed events of the task 'lease' at the nodes: can they delete?",
+    "end": "a node of version 0.6.0 or older kept training after the run ended: upgrade it, and "
+    "export again",
+    "leftovers": "check the nodes' logs for TaskFailed events of the task 'sweep': the nodes may "
+    "lack permission to delete",
+    "leases": "check the nodes' logs for TaskFailed events of the task 'lease': the nodes may "
+    "lack permission to delete",
 }
 """Advice on a violation, by invariant."""
 
@@ -77,24 +82,26 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     """Add the parser of this subcommand."""
     parser = subcommands.add_parser(
         "verify",
-        help="check a run's mailbox against every invariant that can be read from it",
-        description="Check every invariant that can be read from a mailbox, and compute commits "
-        "again where their deltas are still there. The run may be live, since this writes "
-        "nothing. Exit status: 0 if all holds, 1 if not, 2 for a wrong command line.",
+        help="check a run's mailbox for corruption and protocol violations",
+        description="Check every invariant that is visible in a mailbox, and recompute the "
+        "commits whose deltas are still stored. The command writes nothing, so it is "
+        "safe on a live run. Exit status: 0 if all invariants hold, 1 if not, 2 for "
+        "invalid arguments.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
         "--backend",
         choices=("auto", *BACKENDS, "none"),
         default="auto",
-        help="the framework that recomputes commits (auto: the first installed; none: skip that)",
+        help="the framework that recomputes commits (auto: the first one installed; none: do not "
+        "recompute)",
     )
     parser.add_argument(
         "--since",
         type=round_number,
         default=0,
         metavar="ROUND",
-        help="leave out the records of earlier rounds (the newest are always read)",
+        help="skip the records before this round (the latest ones are always read)",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     return parser
@@ -200,7 +207,7 @@ def _was_never_swept(keys: Sequence[str]) -> bool:
 
 def _lines(url: str, backend: str, report: Report) -> Iterator[str]:
     if report.violations and not report.rounds and report.objects == len(report.strays):
-        yield f"there is no run in {url}: pass the address that its sessions have"
+        yield f"there is no run in {url}: pass the mailbox address that the nodes use"
         return
     first = f" from round {report.since} on" if report.since else ""
     yield f"{url}: {counted(report.rounds, 'round')}{first} in {report.objects} objects"
@@ -209,8 +216,9 @@ def _lines(url: str, backend: str, report: Report) -> Iterator[str]:
         yield "no arithmetic was checked: that needs a --backend, such as numpy"
     else:
         yield (
-            f"commits, with {backend}: {report.recomputed} computed again from their deltas, "
-            f"{report.consistent} compared only with the version before; the others are swept"
+            f"commits, with {backend}: {report.recomputed} recomputed from their deltas, "
+            f"{report.consistent} compared only with the previous version; the others were "
+            "garbage-collected"
         )
     if report.strays:
         shown = shown_names([repr(key) for key in report.strays], 5)

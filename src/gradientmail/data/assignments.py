@@ -182,7 +182,7 @@ class Bookmark:
             elif is_level and (rival.has_one_length or rival.was_level):
                 if rival.is_fatal:
                     raise ValueError(rival.error)
-                logger.warning("%s. If they are unrelated, ignore this", rival.error)
+                logger.warning("%s. You can ignore this if the loaders are unrelated", rival.error)
                 rival.was_level = False
 
     def close(self) -> None:

@@ -103,8 +103,8 @@ class UndealtFeed(Feed):
 
     is_dealt = False
     advice = (
-        "This loader is not dealt out among the nodes, since it has deal=False or a state of its "
-        "own. Give each node another seed or shard"
+        "This loader is not sharded across nodes, because it has deal=False or keeps its own "
+        "state. Give each node a different seed or shard"
     )
 
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:

@@ -11,8 +11,8 @@ from gradientmail.data.streams import StreamFeed
 
 _EMPTY = "has no batches: check its data, and its batch size if it drops a short last batch"
 _USED_UP = (
-    "is used up before the run's end. Pass what can start again, such as a DataLoader, a list, or "
-    "an object whose __iter__ is a generator"
+    "is used up before the run ends. Pass an iterable that can be restarted, such as a "
+    "DataLoader, a list, or an object whose __iter__ is a generator"
 )
 
 

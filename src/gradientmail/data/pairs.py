@@ -15,12 +15,13 @@ READ_AHEAD = 256
 """A thread, or a loop that draws in bursts, may be so many batches ahead of its pair."""
 
 _CAUSES = {
-    "shuffled": "the first is a list of batches, which is shuffled, and the other can only be read "
-    "forwards. Draw from the list after the other loader, and it is read in order",
-    "recut": "the first is cut anew, since the run began it with another batch size. Give all "
-    "nodes one batch size, or draw from the other loader first",
-    "restores": "only one of them saves and restores its own position. Make both alike, or pass "
-    "deal=False",
+    "shuffled": "the first is a list of batches, which is shuffled, but the other can only be "
+    "read sequentially. Draw from the other loader first, so that the list is read in "
+    "order",
+    "recut": "the first is re-batched, because the run started reading it with a different batch "
+    "size. Use the same batch size on every node, or draw from the other loader first",
+    "restores": "only one of them saves and restores its own position. Make both or neither "
+    "stateful, or pass deal=False",
 }
 
 
@@ -80,7 +81,7 @@ def obstacle(first: Pairing, later: Pairing) -> str:
         cause = "recut"
     else:
         cause = ""
-    error = "two loaders are drawn one for one, but their batches would not match"
+    error = "two loaders are read in lockstep, but their batches would not match"
     return as_user_writes(f"{error}: {_CAUSES[cause]}") if cause else ""
 
 

@@ -41,9 +41,9 @@ class StreamFeed(Feed):
     """
 
     advice = (
-        'If the stream shuffles by the global generators, pass the same deal="name" everywhere. '
-        "Otherwise give it one seed, and its loader the same number of workers and ranks. With "
-        "workers or ranks, the batch size must be equal too. In place of a generator around a "
+        'If the stream shuffles with the global random generators, pass the same deal="name" on '
+        "every node. Otherwise use the same seed and the same number of workers and ranks on "
+        "every node; with workers or ranks, also the same batch size. If a generator wraps a "
         "DataLoader, pass the DataLoader itself"
     )
 
@@ -239,9 +239,9 @@ class StreamFeed(Feed):
         if seconds >= self._slow_seconds:
             self._slow_seconds = 2 * seconds
             logger.warning(
-                "for %.0f s, this node has passed over batches of its stream that the run has "
-                "dealt already, and %d more follow. For a large corpus, let shared_queue deal its "
-                "files instead. A stream that draws its examples at random needs %s",
+                "this node has spent %.0f s skipping batches of its stream that were already "
+                "assigned, and has %d more to skip. For a large corpus, shard its files with "
+                "shared_queue instead. If the stream draws random examples, pass %s",
                 seconds,
                 left,
                 as_user_writes("deal=False"),

@@ -26,8 +26,8 @@ QUIET_SECONDS = 30.0
 """A round may wait this long without a warning, or 30 polls or three gaps if that is longer."""
 
 TOO_SLOW = (
-    "Waiting for it would cost the run more than its steps add. If the run needs its data, set "
-    "quorum_size to the number of nodes"
+    "Waiting for it would cost the run more than its steps contribute. If the run needs its data, "
+    "set quorum_size to the number of nodes"
 )
 ADVICE = (
     "That is normal while it evaluates or saves. Otherwise check that it calls session.step, and "
@@ -107,7 +107,7 @@ class Attendance:
         streak.is_due = False
         rejected = tuple(dict.fromkeys(why for _, why in streak.last if why is not None))
         advice = TOO_SLOW if self._is_too_slow and learner == self._own else ADVICE
-        why = f"it had published nothing when they closed{self._times_of(learner)}. {advice}"
+        why = f"it had published nothing when they were merged{self._times_of(learner)}. {advice}"
         return LearnerMissing(
             learner=learner,
             rounds=tuple(number for number, _ in streak.last),

@@ -34,8 +34,7 @@ def cost_warnings(store: Mailbox, run: Run) -> Iterator[MailboxCaution]:
     base = soft_delete.monthly_dollars(run.traffic.stored / 60)
     per_node = soft_delete.monthly_dollars(run.traffic.deltas / 60)
     cost = (
-        f"about {base} a month plus {per_node} for each node, at one exchange of this model a "
-        "minute"
+        f"about {base} a month plus {per_node} for each node, if this model is synced once a minute"
     )
     found = soft_delete.caution(address, cost)
     yield MailboxCaution(subject=found.subject, detail=found.detail, advice=found.advice)
@@ -78,10 +77,11 @@ class Egress:
             self._may_warn = False
             yield MailboxCaution(
                 subject="egress",
-                detail=f"at the present period this node downloads {follower:,.0f} GB a day, or "
-                f"{closer:,.0f} GB while it closes rounds. Outside the bucket's region, "
-                f"{self._cloud} bills up to ${follower * price:,.0f} or ${closer * price:,.0f} a "
-                "day for that in America and Europe, and more elsewhere",
-                advice="train in that region. A store with free egress helps only machines whose "
-                "uploads are free too",
+                detail=f"at the current sync interval, this node downloads {follower:,.0f} GB a "
+                f"day, or {closer:,.0f} GB while it is the aggregator. Outside the "
+                f"bucket's region, {self._cloud} charges up to ${follower * price:,.0f} or "
+                f"${closer * price:,.0f} a day for that egress in America and Europe, and "
+                "more elsewhere",
+                advice="train in that region. A store with free egress only helps if the "
+                "machines' uploads are free too",
             )

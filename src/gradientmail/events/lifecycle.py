@@ -29,7 +29,7 @@ class WaitingForCreator(Event):
     def __str__(self) -> str:
         return (
             f"waiting for {self.learner} to create the run; it has uploaded "
-            f"{counted(self.uploads, 'fragment')}. If it has died, this node takes over"
+            f"{counted(self.uploads, 'fragment')}. If it has died, this node will take over"
         )
 
 
@@ -43,10 +43,14 @@ class RunCreated(Event):
     asked: int = 0
     """How many fragments were requested, if the model has too few tensors for them; else 0."""
     mailbox: str = ""
-    """The store's ``repr``, if it defines one."""
+    """The mailbox's address; empty if the store has none."""
 
     def __str__(self) -> str:
-        asked = f" ({self.asked} were asked for, but it has too few tensors)" if self.asked else ""
+        asked = (
+            f" ({self.asked} were requested, but the model has too few tensors)"
+            if self.asked
+            else ""
+        )
         return (
             f"created the run{_where(self.mailbox)}: {self.parameters:,} parameters in "
             f"{counted(self.fragments, 'fragment')}{asked}"
@@ -66,11 +70,14 @@ class RateScaled(Event):
 
     def __str__(self) -> str:
         if self.factor is not None:
-            return f"this node multiplies its learning rate by {self.factor:g}, as the run asks"
+            return (
+                f"this node multiplies its learning rate by {self.factor:g}, the run's rate_factor"
+            )
         return as_user_writes(
-            "the nodes share this job's steps. To go as far as one machine, this node multiplies "
-            "its learning rate by the square root of their number, up to 3. If you have raised the "
-            "rate yourself, undo that, or begin a new run with DiLoCo.auto(rate_factor=1)"
+            "the nodes split this job's training steps. To make up for that, this node multiplies "
+            "its learning rate by the square root of the number of nodes, up to 3. If you already "
+            "raised the learning rate, undo that, or start a new run with "
+            "DiLoCo.auto(rate_factor=1)"
         )
 
 
@@ -82,7 +89,7 @@ class Joined(Event):
     rounds_seen: int
     """Newest committed round in the model, −1 in a fresh run."""
     mailbox: str = ""
-    """The store's ``repr``, if it defines one."""
+    """The mailbox's address; empty if the store has none."""
 
     def __str__(self) -> str:
         when = f"at round {self.rounds_seen}" if self.rounds_seen >= 0 else "before the first round"
@@ -99,11 +106,13 @@ class BuffersStayLocal(Event):
     """True if ``buffers="average"`` was given, but they are infinite or not in the run."""
 
     def __str__(self) -> str:
-        fix = as_user_writes('give every node of a new run buffers="average" (not with MLX)')
+        fix = as_user_writes(
+            'start a new run with buffers="average" on every node (not available with MLX)'
+        )
         if self.infinite:
-            fix = "begin a new run in which they exist and are finite"
+            fix = "start a new run from a model in which they exist and are finite"
         return (
-            f"not exchanged: {counted(len(self.buffers), 'floating-point buffer')} "
+            f"not exchanged between nodes: {counted(len(self.buffers), 'floating-point buffer')} "
             f"({shown_names(self.buffers)}). If training changes them, as with batch norm, {fix}"
         )
 
@@ -126,7 +135,7 @@ class SnapshotPublished(Event):
         final = "final " if self.final else ""
         what = f"published {final}delta of {counted(self.steps, 'step')}"
         if not self.steps:
-            what = "published that this node contributes nothing"
+            what = "published an empty snapshot"
         size = shown_bytes(self.nbytes)
         return f"round {self.round}: {what} ({size} in {self.seconds:.2f} s)"
 
@@ -140,7 +149,7 @@ class RoundClaimed(Event):
     """1 for the first claim on the round, higher after a takeover."""
 
     def __str__(self) -> str:
-        return f"round {self.round}: this node closes it (claim {self.claim})"
+        return f"round {self.round}: this node is the aggregator (claim {self.claim})"
 
 
 @event_class(INFO)
@@ -156,10 +165,10 @@ class TookOver(Event):
 
     def __str__(self) -> str:
         who = f" instead of {self.previous}" if self.previous else ""
-        why = "its lease is gone or stale"
+        why = "its lease was released or has expired"
         if self.reason != "lease":
-            why = f"no commit has come for {self.after_seconds:.0f} s"
-        return f"round {self.round}: this node closes it{who}: {why}"
+            why = f"nothing was committed for {self.after_seconds:.0f} s"
+        return f"round {self.round}: this node becomes the aggregator{who}: {why}"
 
 
 @event_class(INFO)
@@ -170,7 +179,7 @@ class HandedOver(Event):
     successor: str
 
     def __str__(self) -> str:
-        return f"from round {self.round} on, {self.successor} closes the rounds"
+        return f"{self.successor} is the aggregator from round {self.round} on"
 
 
 @event_class(INFO)
@@ -181,8 +190,8 @@ class MomentumReset(Event):
 
     def __str__(self) -> str:
         return (
-            f"round {self.round}: the outer momentum was lost with the last closer, and starts "
-            "again at zero. The parameters are kept"
+            f"round {self.round}: the outer momentum was lost with the previous aggregator and is "
+            "reset to zero. The parameters are not affected"
         )
 
 
@@ -253,7 +262,7 @@ class RoundSuperseded(Event):
     round: int
 
     def __str__(self) -> str:
-        return f"round {self.round}: another node committed it first; following that record"
+        return f"round {self.round}: another node committed it first; using that commit"
 
 
 @event_class(DEBUG)
@@ -300,34 +309,39 @@ class TrainingProgress(Event):
 
     @property
     def done(self) -> str:
-        """The run's progress and time left, in words; empty if it has no length."""
+        """The run's progress and time left, in words; empty if the run has no length."""
         if self.progress is None:
             return ""
-        left = f", about {shown_seconds(self.seconds_left)} left" if self.seconds_left else ""
+        left = f", {shown_seconds(self.seconds_left)} left" if self.seconds_left else ""
         return f"{_done(self.progress)}{left}"
 
-    def __str__(self) -> str:
-        text = f"{self.done}; " if self.done else ""
-        text += counted(self.learners, "node")
+    @property
+    def summary(self) -> str:
+        """The progress line that is printed by default. ``str(event)`` adds details to it."""
+        text = f"{self.done or f'round {self.round}'}; {counted(self.learners, 'node')}"
         if self.samples_per_second is not None:
             text += f", {_speeds(self.samples_per_second, self.own_samples_per_second)}"
         if self.loss is not None:
             text += f", loss {self.loss:.4g}"
-        text += f"; round {self.round}, {self.exchange_share:.1%} of the time in the exchange"
-        if self.period:
-            text += f", a period of {self.period:,} steps"
-        if self.period and self.limit:
-            text += f", limited by {self.limit}"
         return text
+
+    def __str__(self) -> str:
+        details = [f"round {self.round}"] if self.done else []
+        details.append(f"{self.exchange_share:.1%} of the time in session.step")
+        if self.period:
+            details.append(f"sync interval {self.period:,} steps")
+        if self.period and self.limit:
+            details.append(f"limited by {self.limit}")
+        return f"{self.summary}; {', '.join(details)}"
 
 
 def _done(progress: float) -> str:
-    return f"{int(100 * progress + 1e-9)}% of the run is done"
+    return f"{int(100 * progress + 1e-9)}% done"
 
 
 def _speeds(of_run: float, own: float | None) -> str:
-    here = "" if own is None else f" (this node: {shown_rate(own)})"
-    return f"{shown_rate(of_run)} samples a second{here}"
+    here = "" if own is None else f" ({shown_rate(own)} here)"
+    return f"{shown_rate(of_run)} samples/s{here}"
 
 
 @event_class(DEBUG)
@@ -347,8 +361,8 @@ class Aligned(Event):
 
     def __str__(self) -> str:
         return (
-            f"round {self.round}: aligned with version {self.version} of fragment "
-            f"{self.fragment}, which lacks {self.steps_replaced} local steps"
+            f"round {self.round}: loaded version {self.version} of fragment {self.fragment}, "
+            f"which does not include the last {self.steps_replaced} local steps"
         )
 
 
@@ -361,7 +375,7 @@ class LeaseRenewed(Event):
     """The nodes that this node considers live."""
 
     def __str__(self) -> str:
-        return f"lease renewed (beat {self.beat}); live nodes: {shown_learners(self.live)}"
+        return f"lease renewed (heartbeat {self.beat}); live nodes: {shown_learners(self.live)}"
 
 
 @event_class(INFO)
@@ -385,7 +399,10 @@ class LearnerLost(OfLearner):
     """A node went silent: its lease is stale."""
 
     def __str__(self) -> str:
-        return self._said("has not renewed its lease", "have not renewed their leases")
+        return self._said(
+            "stopped sending heartbeats; training continues without it",
+            "stopped sending heartbeats; training continues without them",
+        )
 
 
 @event_class(INFO)
@@ -399,8 +416,9 @@ class LeasesLeftOver(Event):
 
     def __str__(self) -> str:
         return (
-            f"{counted(len(self.learners), 'old lease')} ({shown_names(self.learners)}) of "
-            "nodes that are in none of the last rounds; each counts again once it is renewed"
+            f"ignoring {counted(len(self.learners), 'old lease')} ({shown_names(self.learners)}) "
+            "of nodes that took part in no recent round. Such a node counts as live again after "
+            "its next heartbeat"
         )
 
 
@@ -415,8 +433,8 @@ class StopRequested(Event):
         if self.round is None:
             return "the request to stop was withdrawn or postponed"
         return (
-            f"the run is asked to stop after round {self.round}; session.stopping then turns true. "
-            "gradientmail stop --cancel withdraws the request"
+            f"the run will stop after round {self.round}, where session.stopping becomes true. To "
+            "keep training, use gradientmail stop --cancel"
         )
 
 
@@ -427,7 +445,10 @@ class LeaseLost(Event):
     learner: str
 
     def __str__(self) -> str:
-        return f"another session joined as {self.learner}; this one publishes nothing more"
+        return (
+            f"another session joined as {self.learner}, so this one stops publishing. Give each "
+            "session a unique learner_id"
+        )
 
 
 @event_class(INFO)
@@ -457,8 +478,8 @@ class ClosingWaits(Event):
     def __str__(self) -> str:
         what = "to be readable" if self.unreadable else "to be committed"
         return (
-            f"before it leaves, this node waits for {_rounds(self.rounds)} {what}. It gives up if "
-            f"no commit comes for {self.at_most_seconds:.0f} s; Ctrl-C leaves now"
+            f"waiting for {_rounds(self.rounds)} {what} before leaving. This node gives up after "
+            f"{self.at_most_seconds:.0f} s without a commit; press Ctrl-C to leave now"
         )
 
 
@@ -483,10 +504,13 @@ class GaveUp(Event):
         rounds = _rounds(self.rounds)
         if self.signalled:
             return (
-                f"after the signal this node has waited {self.waited_seconds:.0f} s, and leaves "
-                f"without {rounds}. What it has uploaded can still be merged"
+                f"this node waited {self.waited_seconds:.0f} s after the signal, and is leaving "
+                f"without the result of {rounds}. Other nodes can still merge what it has uploaded"
             )
-        return f"{what} for {self.waited_seconds:.0f} s; this node leaves without {rounds}"
+        return (
+            f"{what} for {self.waited_seconds:.0f} s, so this node is leaving without the result "
+            f"of {rounds}"
+        )
 
 
 @event_class(WARNING)
@@ -497,8 +521,8 @@ class NeverClosed(Event):
 
     def __str__(self) -> str:
         return (
-            f"the program ends with the session of {self.learner} still open, so its last steps "
-            "are in no round. A program that has made a Session itself must call its close()"
+            f"the program is exiting with the session of {self.learner} still open, so its last "
+            "steps are not merged. Call session.close(), or use the session in a with block"
         )
 
 
@@ -529,7 +553,7 @@ class Closed(Event):
             how += f" after {counted(self.steps, 'step')}"
         when = f" at round {self.rounds_seen}"
         if self.rounds_seen < 0:
-            when = ", before any commit had reached its model"
+            when = ", before it loaded any commit"
         text = f"{self.learner} {how}{when}{_REASONS.get(self.reason, '')}"
         if self.progress is not None and self.reason != "ended":
             text += f"; {_done(self.progress)}"
@@ -539,10 +563,10 @@ class Closed(Event):
 
 
 _REASONS = {
-    "finished": ", since the run has its total_samples",
-    "ended": ", since a node ended the run",
-    "early": ", since its trainer stopped early",
+    "finished": ", because the run has reached its total_samples",
+    "ended": ", because a node ended the run",
+    "early": ", because its trainer stopped early",
     "stopped": ", as gradientmail stop asked",
     "signal": ", after a signal",
-    "program": ", since its training has ended",
+    "program": ", because its training ended",
 }

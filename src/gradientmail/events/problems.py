@@ -34,12 +34,15 @@ class ParametersNotFinite(Event):
 
     def __str__(self) -> str:
         what = (
-            "were not finite" if self.beyond != self.tensors else "moved beyond delta_dtype's range"
+            "were not finite"
+            if self.beyond != self.tensors
+            else "changed by more than delta_dtype can represent"
         )
         local = f", nor the buffers {shown_names(self.local_buffers)}" if self.local_buffers else ""
         return (
-            f"round {self.round}: {_shown(self.tensors)} {what}, and the last committed values are "
-            f"back. The optimizer's state was not restored{local}: reset it if it holds NaN"
+            f"round {self.round}: {_shown(self.tensors)} {what}, so the last committed values "
+            f"were restored. The optimizer's state was not restored{local}: reset it if it "
+            "contains NaN"
         )
 
 
@@ -52,9 +55,9 @@ class ParametersOutOfRange(Event):
 
     def __str__(self) -> str:
         return (
-            f"round {self.round}: the outer step goes beyond the range of {_shown(self.tensors)}; "
-            "values were clamped to the largest finite ones. A node diverges, or the learning "
-            "rates are too high"
+            f"round {self.round}: the outer step overflowed in {_shown(self.tensors)}, so the "
+            "values were clamped to the largest finite ones. Check whether a node has diverged or "
+            "the learning rates are too high"
         )
 
 
@@ -84,9 +87,9 @@ class UntrainedPartsDiffer(Event):
 
     def __str__(self) -> str:
         return (
-            f"the run does not exchange {_shown(self.parts)}, and the values here differ from "
-            f"those of {self.created_by}, which created it. If the model computes with them, load "
-            "them from one file on every node, or draw them with one seed"
+            f"the values of {_shown(self.parts)} differ between this node and {self.created_by}, "
+            "which created the run, and the run does not exchange them. If the model uses them, "
+            "load them from the same file on every node, or initialize them with one seed"
         )
 
 
@@ -110,9 +113,10 @@ class ParametersStayLocal(Event):
 
     def __str__(self) -> str:
         return (
-            f"not exchanged, although the optimizer trains them: {_shown(self.tensors)}. Each node "
-            "learns its own, which may not fit the shared model. For a new run, make their module "
-            "an attribute of the model, as in model.head = loss.classifier"
+            f"the optimizer trains {_shown(self.tensors)} outside the model, which the run does "
+            "not exchange. Each node learns its own values, which may not fit the shared model. "
+            "Make their module an attribute of the model, as in model.head = loss.classifier, and "
+            "start a new run"
         )
 
 
@@ -138,7 +142,7 @@ class MomentumLost(Event):
     def __str__(self) -> str:
         return (
             f"round {self.round}: the outer state of fragment {self.fragment} cannot be read "
-            f"({self.error}); its momentum starts again at zero, and the parameters are kept"
+            f"({self.error}), so its momentum is reset to zero. The parameters are not affected"
         )
 
 
@@ -183,9 +187,9 @@ class ParametersStandStill(Event):
 
     def __str__(self) -> str:
         return (
-            f"the last {self.rounds} deltas of {self.learner} were the same as those before them, "
-            "so it adds nothing to the run. Check that the optimizer trains the very model that "
-            "the session was given"
+            f"the last {self.rounds} deltas of {self.learner} were identical to earlier ones, so "
+            "this node contributes nothing. Check that the optimizer trains the same model object "
+            "that was passed to the session"
         )
 
 
@@ -203,10 +207,8 @@ class LearnerMissing(OfLearner):
     """What is known of the cause, and what to do."""
 
     def __str__(self) -> str:
-        rounds = f"in none of the last {self.missed} rounds, up to round {self.rounds[-1]}"
-        who = self._said(
-            f"holds its lease and was {rounds}", f"hold their leases and were {rounds}"
-        )
+        rounds = f"missed the last {self.missed} rounds, up to round {self.rounds[-1]}"
+        who = self._said(f"is alive but {rounds}", f"are alive but {rounds}")
         return f"{who}: {self.why}"
 
 
@@ -218,13 +220,13 @@ class TrainsAlone(Event):
     rounds: int
     """The number of rounds so far."""
     mailbox: str = ""
-    """The store's ``repr``, if it defines one."""
+    """The address of the mailbox, or the absolute path of a folder; empty if it has none."""
 
     def __str__(self) -> str:
-        here = f": here it is {self.mailbox}" if self.mailbox else ""
+        here = f". This node uses {self.mailbox}" if self.mailbox else ""
         return (
-            f"{self.learner} has been alone in all {self.rounds} rounds of the run. If others "
-            f"should take part, give them the same mailbox address{here}"
+            f"{self.learner} has trained alone for all {self.rounds} rounds of the run. If you "
+            f"started other nodes, check that they use the same mailbox address{here}"
         )
 
 
@@ -239,9 +241,10 @@ class TrainsWithout(Event):
 
     def __str__(self) -> str:
         return (
-            f"the run has trained for {self.periods} periods without {self.learner}, which had "
-            f"{self.share:.0%} of its samples. If that node had data of its own kind, the model is "
-            "forgetting it: let all nodes train equally long, or give them all the same data"
+            f"the run has trained for {self.periods} sync intervals without {self.learner}, which "
+            f"contributed {self.share:.0%} of its samples. If that node had different data, the "
+            "model is forgetting it: keep all nodes training until the end, or give them all the "
+            "same data"
         )
 
 
@@ -263,9 +266,10 @@ class DeltaTooLong(Event):
         else:
             what = f"scaled by {self.scale:.2f}"
         return (
-            f"round {self.round}: the delta of {self.learner} is far longer than the others. It "
-            f"is {what}. Check that node's learning rate and data; a node that is late or slow "
-            "should take its rate from session.progress. gradientmail stop --node takes it out"
+            f"round {self.round}: the delta (pseudo-gradient) of {self.learner} has a much larger "
+            f"norm than the others, and was {what}. Check that node's learning rate and data; a "
+            "late or slow node should base its schedule on session.progress. To remove the node, "
+            "use gradientmail stop --node"
         )
 
 
@@ -287,9 +291,10 @@ class RoundWaits(Event):
         rejected = shown_learners(self.rejected) or "nobody"
         missing = shown_learners(self.missing) or "nobody"
         return (
-            f"round {self.round} has waited {self.seconds:.0f} s for {self.quorum_size} snapshots: "
-            f"accepted {accepted}; rejected {rejected}; nothing yet from {missing}. A live node "
-            "must call session.step or leave; a dead one is left out when its lease runs out"
+            f"round {self.round} has waited {self.seconds:.0f} s for {self.quorum_size} "
+            f"snapshots: accepted {accepted}; rejected {rejected}; nothing yet from {missing}. A "
+            "live node must call session.step or leave; a dead one is dropped when its lease "
+            "expires"
         )
 
 
@@ -311,8 +316,8 @@ class BuffersQuantized(Event):
 
     def __str__(self) -> str:
         return (
-            f"the run rounds averaged buffers to 8 or 4 bits, which can make a variance negative: "
-            f"{_shown(self.buffers)}. A new run exchanges buffers in F32"
+            "the run quantizes averaged buffers to 8 or 4 bits, which can make a variance "
+            f"negative: {_shown(self.buffers)}. A new run exchanges buffers in F32"
         )
 
 
@@ -326,7 +331,7 @@ class LayersNotInitialized(Event):
         return f"some layers are still flagged as not initialized: {_shown(self.flags)}"
 
 
-_FLUSH = "In a DiLoCo of your own, set flush_on_close=True"
+_FLUSH = "If you construct DiLoCo yourself, set flush_on_close=True"
 
 
 @event_class(WARNING)
@@ -353,11 +358,13 @@ class NothingShared(Event):
         if not self.steps:
             return (
                 f"{self.learner} never called session.step, so the changes to its model are "
-                "dropped. Call session.step after every optimizer step"
+                "discarded. Call session.step after every optimizer step"
             )
         fix = "Raise quorum_size, so that rounds wait for it" if self.flushes else _FLUSH
         steps = counted(self.steps, "step")
-        return f"no round includes the {steps} of {self.learner}, so they are dropped. {fix}"
+        return (
+            f"none of the {steps} of {self.learner} reached a round, so they are discarded. {fix}"
+        )
 
 
 @event_class(WARNING)
@@ -377,10 +384,10 @@ class StepsDropped(Event):
     """No longer set."""
 
     def __str__(self) -> str:
-        fix = f"For quick steps or a slow link, raise sync_every. {_FLUSH}"
+        fix = f"If steps are fast or the network is slow, raise sync_every. {_FLUSH}"
         if self.exited:
-            fix = "An exit skips the flush: exit only after the session has closed"
-        return f"{self.steps} of {self.learner}'s {self.of} steps are in no commit. {fix}"
+            fix = "Exiting inside the session skips the flush: close the session before you exit"
+        return f"{self.steps} of {self.learner}'s {self.of} steps were never merged. {fix}"
 
 
 @event_class(WARNING)
@@ -393,9 +400,9 @@ class CheckpointOutdated(Event):
 
     def __str__(self) -> str:
         return (
-            f"the checkpoint is {self.periods} periods old, so training goes on from the run's "
-            "newest commits and not from its weights. To go back, begin a new run with "
-            f"`gradientmail fork URL NEW_URL --round {max(self.round, 0)}`"
+            f"the checkpoint is {self.periods} sync intervals old, so training continues from the "
+            "run's latest weights instead. To roll back, start a new run with `gradientmail fork "
+            f"URL NEW_URL --round {max(self.round, 0)}`"
         )
 
 
@@ -412,7 +419,7 @@ class StateRestored(Event):
     """The largest number of uncommitted local steps that any fragment in ``moved`` lost."""
 
     def __str__(self) -> str:
-        start = f"this node goes on at local step {self.local_step}"
+        start = f"this node resumes at local step {self.local_step}"
         kept = f"the local parameters of {counted(len(self.kept), 'fragment')}"
         moved = f"newer commits of {counted(len(self.moved), 'fragment')}"
         if self.kept:
@@ -437,8 +444,8 @@ class StoreUnavailable(Event):
     def __str__(self) -> str:
         if not self.answered:
             return (
-                "no usable answer from the mailbox yet: check its address, or wait; it is asked "
-                f"again in {self.retry_seconds:.1f} s, and Ctrl-C stops. {self.error}"
+                f"no usable answer from the mailbox yet; retrying in {self.retry_seconds:.1f} s. "
+                f"Check its address, or press Ctrl-C to stop. {self.error}"
             )
         return (
             f"mailbox {self.operation} failed, retrying in {self.retry_seconds:.1f} s: {self.error}"
@@ -454,7 +461,7 @@ class StoreAvailable(Event):
     """How long this call has failed. The outage may have begun before it."""
 
     def __str__(self) -> str:
-        return f"the mailbox answers again: a {self.operation} that kept failing has succeeded"
+        return f"the mailbox is reachable again: a retried {self.operation} succeeded"
 
 
 @event_class(WARNING)
@@ -465,11 +472,11 @@ class StoreOverdue(Event):
     seconds: float
 
     def __str__(self) -> str:
-        call = "the call that opens it" if self.operation == "open" else f"a {self.operation}"
+        call = "the request to open it" if self.operation == "open" else f"a {self.operation}"
         return (
-            f"the mailbox has not answered {call} for {self.seconds:.0f} s. The "
-            "exchange goes on when the answer comes. Check the network and, if the mailbox is a "
-            "mounted folder, the mount's server"
+            f"the mailbox has not answered {call} for {self.seconds:.0f} s. Syncing resumes when "
+            "it does. Check the network and, if the mailbox is a mounted folder, the mount's "
+            "server"
         )
 
 
@@ -488,11 +495,19 @@ class TaskFailed(Event):
 
     def __str__(self) -> str:
         if self.task == "evaluation":
-            return f"status and report will lack an evaluation, which was not stored: {self.error}"
+            return (
+                "an evaluation could not be stored, so status and report will not show it: "
+                f"{self.error}"
+            )
         if not self.repeated and self.task == "lease":
-            return f"this node leaves without deleting its lease, which will expire: {self.error}"
+            return (
+                f"this node could not delete its lease, which will expire by itself: {self.error}"
+            )
         if not self.repeated:
-            return f"this node leaves, and its model may lack the newest commits: {self.error}"
+            return (
+                "this node is leaving, and its model may be missing the latest commits: "
+                f"{self.error}"
+            )
         where = "" if self.round is None else f"round {self.round}: "
         times = f" {self.times} times in a row" if self.times > 1 else ""
-        return f"{where}{self.task} failed{times} and is tried again: {self.error}"
+        return f"{where}{self.task} failed{times} and will be retried: {self.error}"

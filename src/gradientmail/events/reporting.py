@@ -122,10 +122,11 @@ class EventLog:
         is_shown = isinstance(event, SHOWN)
         if _terminal.level is not None:
             if (STORY if is_shown else event.level) >= _terminal.level:
-                write_line(f"{event}{note}", beside_bar=True)
+                text = str(event) if _terminal.level <= logging.INFO else _brief(event)
+                write_line(text + note, beside_bar=True)
             return
         if is_shown and _is_logging_untouched():
-            write_line(str(event))
+            write_line(_brief(event))
         logger.log(event.level, "%s" + note, event)  # noqa: G003 - the event stays the argument
 
     def admit(self, topic: object) -> str | None:
@@ -138,6 +139,11 @@ class EventLog:
         self._repeats[topic] = _Repeats(seen, logged=seen, logged_at=self._now())
         omitted = before.seen - before.logged
         return f" ({counted(omitted, 'similar line')} omitted)" if omitted else ""
+
+
+def _brief(event: Event) -> str:
+    """Return the event's message without the details that only ``-v`` and the log show."""
+    return event.summary if isinstance(event, TrainingProgress) else str(event)
 
 
 def _is_logging_untouched() -> bool:
@@ -227,9 +233,10 @@ def in_words(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else repr(error)
 
 
-def called(store: object) -> str:
-    """The ``repr`` of a store; empty if it has no ``__repr__`` of its own."""
-    return "" if type(store).__repr__ is object.__repr__ else repr(store)
+def shown_address(store: object) -> str:
+    """Return a store's address for messages; empty if its class does not describe itself."""
+    text = str(store)
+    return "" if text == object.__repr__(store) else text
 
 
 def is_due(count: int, first: int = 1) -> bool:

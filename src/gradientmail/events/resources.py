@@ -23,8 +23,8 @@ class MemoryPlanned(Event):
 
     def __str__(self) -> str:
         text = (
-            f"beside the model this node takes about {shown_bytes(self.follower_bytes)} of host "
-            f"memory, {shown_bytes(self.closer_bytes)} while it closes rounds"
+            f"in addition to the model, this node needs about {shown_bytes(self.follower_bytes)} "
+            f"of host memory, or {shown_bytes(self.closer_bytes)} while it is the aggregator"
         )
         if self.other_ranks_bytes:
             text += f" (its other ranks take up to {shown_bytes(self.other_ranks_bytes)} of that)"
@@ -32,8 +32,8 @@ class MemoryPlanned(Event):
             text += f", and up to {shown_bytes(self.scratch_bytes)} of disk in {self.scratch}"
         if self.scratch_lacks_bytes:
             text += (
-                f". That disk lacks {shown_bytes(self.scratch_lacks_bytes)}, which raises the "
-                "memory needed"
+                f". That disk is {shown_bytes(self.scratch_lacks_bytes)} short, so more memory is "
+                "needed"
             )
         return text
 
@@ -65,8 +65,9 @@ class ScratchFailed(Event):
     def __str__(self) -> str:
         times = f" ({self.times} failures so far)" if self.times > 1 else ""
         return (
-            f"the scratch folder {self.folder} cannot be used: {self.error}{times}. Training goes "
-            "on with more memory and downloads. Give scratch a folder with room on a local disk"
+            f"the scratch folder {self.folder} cannot be used: {self.error}{times}. Training "
+            "continues, but needs more memory and downloads. Set scratch to a folder on a local "
+            "disk with free space"
         )
 
 
@@ -110,5 +111,8 @@ class StoreThrottled(Event):
     error: str
 
     def __str__(self) -> str:
-        advice = as_user_writes("If it has a known limit, state it with max_requests_per_minute=N")
-        return f"the store asks for fewer requests, so rounds become rarer. {advice}. {self.error}"
+        advice = as_user_writes("If you know its limit, set max_requests_per_minute=N")
+        return (
+            f"the store is rate-limiting requests, so the nodes will sync less often. {advice}. "
+            f"{self.error}"
+        )

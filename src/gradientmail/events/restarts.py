@@ -15,8 +15,9 @@ class TakenOut(Event):
 
     def __str__(self) -> str:
         return (
-            f"{self.learner} is taken out of the run: session.stopping is true, and its steps are "
-            f"not merged. gradientmail stop URL --node {self.learner} --cancel lets it in again"
+            f"{self.learner} was removed from the run: session.stopping is true, and its steps "
+            f"are not merged. To let it rejoin, use gradientmail stop URL --node {self.learner} "
+            "--cancel"
         )
 
 
@@ -28,8 +29,8 @@ class StopIgnored(Event):
 
     def __str__(self) -> str:
         return (
-            f"the run was to stop {self.steps} steps ago, and this node trains on: leave the "
-            "training loop when session.stopping is true"
+            f"this node is still training {self.steps} steps after the run was asked to stop. "
+            "Leave the training loop when session.stopping is true"
         )
 
 
@@ -41,9 +42,10 @@ class RunUnfinished(Event):
 
     def __str__(self) -> str:
         return (
-            f"the last node ends at {self.progress:.0%} of the run's total_samples, and so of its "
-            "schedule. To go on, start it again: a loop over session.batches(loader) lasts until "
-            "the run's end, and a trainer needs more steps or epochs"
+            f"the last node is leaving at {self.progress:.0%} of the run's total_samples, so the "
+            "learning-rate schedule is unfinished. To continue, start the node again: loop over "
+            "session.batches(loader), which lasts until the run ends, or give the trainer more "
+            "steps or epochs"
         )
 
 
@@ -57,8 +59,9 @@ class SameBatches(Event):
 
     def __str__(self) -> str:
         advice = self.advice or (
-            "Take the batches from session.batches(loader), which deals them out. Other data, as "
-            "in Keras's fit, needs another order or shard on each node: seed it with session.seed"
+            "Read the batches from session.batches(loader), which shards them across nodes. Other "
+            "data, as in Keras's fit, needs a different order or shard on each node: seed it with "
+            "session.seed"
         )
         return (
             f"{self.learner} seems to read the same examples as {self.other}, which wastes its "
@@ -73,7 +76,10 @@ class CursorDamaged(Event):
     error: str
 
     def __str__(self) -> str:
-        return f"some examples will be read again, since a record is damaged: {self.error}"
+        return (
+            "a record of the data position is damaged, so some examples will be read again: "
+            f"{self.error}"
+        )
 
 
 @event_class(WARNING)
@@ -86,16 +92,16 @@ class RunResumed(Event):
 
     def __str__(self) -> str:
         state = {
-            "finished": "has reached its total_samples, so session.stopping is true. To train on, "
-            "use gradientmail fork --set total_samples=N",
-            "ended": "was ended by one of its nodes, so session.stopping is true. To train on, "
-            "use gradientmail fork",
-            "stopped": "was stopped, and now goes on past that request (gradientmail stop --cancel "
-            "removes it)",
-            "idle": "had nobody training, and now goes on",
+            "finished": "has reached its total_samples, so session.stopping is true. To train "
+            "further, use gradientmail fork --set total_samples=N",
+            "ended": "was ended by one of its nodes, so session.stopping is true. To train "
+            "further, use gradientmail fork",
+            "stopped": "was stopped earlier; resuming despite that request (gradientmail stop "
+            "--cancel removes it)",
+            "idle": "had no active nodes; resuming",
         }[self.state]
-        held = f"round {self.round}" if self.round >= 0 else "the initial ones"
+        held = f"round {self.round}" if self.round >= 0 else "its initial weights"
         return (
-            f"the model's weights are now the run's ({held}). The run in "
-            f"{self.mailbox or 'this mailbox'} {state}. To begin afresh, use a new mailbox"
+            f"the model's weights were replaced by the run's ({held}). The run in "
+            f"{self.mailbox or 'this mailbox'} {state}. To start from scratch, use a new mailbox"
         )

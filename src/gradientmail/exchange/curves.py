@@ -64,12 +64,12 @@ def period_limit(record: RoundRecord) -> str:
         "polls": "polls",
         "egress": "the price of egress",
         "requests": "the price of requests",
-        "files": "the files that rounds leave",
+        "files": "the number of stored files",
         "delay": "the delay of commits",
     }
     cause = of_the_run.get(period.cause, f"{period.node}'s {period.cause}")
     if period.merger_halves:
-        return f"{cause} (gradientmail merge beside the store would halve it)"
+        return f"{cause} (gradientmail merge near the store would halve it)"
     return cause
 
 

@@ -26,7 +26,7 @@ from gradientmail.exchange.records import (
 )
 from gradientmail.mailbox.base import Mailbox, get_at_most
 
-REPAIR = "Put the object back from a copy of the mailbox; gradientmail verify lists all damage"
+REPAIR = "Restore the object from a copy of the mailbox; gradientmail verify lists all damage"
 """Error messages end with this advice when an object of the run cannot be read."""
 LISTED_ROUNDS = 32
 """Frequent listings begin this many rounds back. A bucket with versions keeps a marker for each
@@ -76,9 +76,9 @@ class Exchange:
         record = await self._read_record(key, ROUND_LIMIT, _round_record)
         if record is not None and self.run_id and record.run not in ("", self.run_id):
             raise ProtocolError(
-                f"{key} is a commit of another run than that of {layout.MANIFEST}. If the other "
-                "records are too, put back the right manifest. Otherwise it comes from a deleted "
-                "run whose nodes still ran: stop those nodes, and delete this object"
+                f"{key} belongs to another run than {layout.MANIFEST} does. If the other records "
+                "do too, restore the right manifest. Otherwise it was written by nodes of a "
+                "deleted run that were still running: stop those nodes, and delete this object"
             )
         return record
 

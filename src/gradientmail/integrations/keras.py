@@ -218,7 +218,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         if has_schedule and session.progress is not None:
             logger.warning(
                 "the optimizer's schedule follows this node's steps, not the run's total_samples. "
-                "Give the optimizer a number, and GradientMailCallback learning_rate="
+                "Give the optimizer a constant learning rate, and pass the schedule to "
+                "GradientMailCallback as learning_rate="
             )
         if session.stopping:
             fit.final_weights = self.model.get_weights()
@@ -306,7 +307,7 @@ class GradientMailCallback(keras.callbacks.Callback):
                 return count
         self._leave(publish=False)
         raise ValueError(
-            "the model's train_step counts no samples: give GradientMailCallback batch_size="
+            "the model's train_step counts no samples: pass batch_size= to GradientMailCallback"
         )
 
     def _set_rate(self, session: Session) -> None:
@@ -384,9 +385,9 @@ class GradientMailCallback(keras.callbacks.Callback):
         fit.commit_checksum = self._checksum()
         if session.progress == 1 and length.has_end(session, fit.steps) and not epoch.is_last:
             logger.warning(
-                "the run has ended in this node's epoch %d of %d: fit counts only its own batches. "
-                "So do validation_freq and LearningRateScheduler; for a schedule, give "
-                "GradientMailCallback learning_rate=",
+                "the run ended in this node's epoch %d of %d, because fit counts only this node's "
+                "batches. So do validation_freq and LearningRateScheduler; for a schedule that "
+                "follows the run, pass learning_rate= to GradientMailCallback",
                 epoch.number + 1,
                 self.params["epochs"],
             )

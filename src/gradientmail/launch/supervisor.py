@@ -31,9 +31,12 @@ WAYS_IN = (
     "loop a gradientmail.Session, or Keras's fit a GradientMailCallback"
 )
 NO_TRAINER = f"the command has ended, but no trainer has joined the run. {WAYS_IN}"
-TRAINS_ALONE = f"the command trains alone: it makes steps, but no trainer has joined. {WAYS_IN}"
+TRAINS_ALONE = (
+    f"the command trains alone: it takes optimizer steps, but no trainer has joined. {WAYS_IN}"
+)
 MAY_TRAIN_ALONE = (
-    f"no trainer has joined the run yet. Unless the command is loading, it trains alone. {WAYS_IN}"
+    "no trainer has joined the run yet. Unless the command is still loading, it trains alone. "
+    f"{WAYS_IN}"
 )
 
 

@@ -47,9 +47,9 @@ def refuse_second() -> None:
     """Raise ``GradientMailError`` if the command has ended a training already."""
     if LaunchFolder.inherited().has_reached("finished"):
         raise GradientMailError(
-            "this command begins a second training, whose model would be overwritten by the result "
-            "of the first. Start each training with its own gradientmail run and mailbox, or give "
-            "each trainer a GradientMailCallback"
+            "this command starts a second training job, whose model would be overwritten by the "
+            "result of the first. Start each job with its own gradientmail run and mailbox, or "
+            "give each trainer a GradientMailCallback"
         )
 
 

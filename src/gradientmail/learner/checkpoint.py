@@ -207,10 +207,10 @@ class Checkpoint:
             _check(f"state's fragment {index}", row, _FRAGMENT)
             if row["version"] > version.number:
                 raise ValueError(
-                    f"the state was saved at version {row['version']} of fragment {index}, and the "
-                    f"mailbox has version {version.number}: the mailbox was rolled back, or is a "
-                    "different copy of the run, or holds a new run from the same initial weights. "
-                    "Train on without load_state_dict"
+                    f"the state was saved at version {row['version']} of fragment {index}, and "
+                    f"the mailbox has version {version.number}: the mailbox was rolled back, or "
+                    "is a different copy of the run, or holds a new run from the same initial "
+                    "weights. Continue without load_state_dict"
                 )
             same = row["version"] == version.number
             if same and row["anchor"] != version.payload.ref.sha256:
@@ -288,9 +288,9 @@ def differs(parameters: Parameters, backend: Backend, run: Run, versions: list[V
 
 
 _ANOTHER_RUN = (
-    "the state was saved in another run than the one under this mailbox; train on without "
-    "load_state_dict, or open the mailbox that it belongs to. If this session has just created "
-    "the run, it has done so from the weights that the model held"
+    "the state was saved in another run than the one in this mailbox. Continue without "
+    "load_state_dict, or open the mailbox that the state belongs to. If this session has just "
+    "created the run, the run starts from the weights that the model had"
 )
 
 

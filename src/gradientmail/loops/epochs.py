@@ -214,9 +214,9 @@ class _Passes[T]:
             follower.finish()
         elif not follower.is_interrupted:
             follower.warn(
-                f"the loop has ended at {follower.position / follower.plan.stop:.0%} of the "
-                "length that session.shard was given. If the script has resumed from a "
-                "checkpoint, pass the epochs that are left: epochs=range(done, total)"
+                f"the loop ended at {follower.position / follower.plan.stop:.0%} of the length "
+                "that session.shard was given. If the script has resumed from a checkpoint, pass "
+                "the epochs that are left: epochs=range(done, total)"
             )
 
     def _close_feed(self) -> None:

@@ -76,8 +76,8 @@ class PlanFollower:
         if self.position - self.run.done > SMALL_GAP * self.plan.stop:
             self.warn(
                 f"the script resumes at {self.position / self.plan.stop:.0%} of its training, but "
-                f"the run is at {self.run.done / self.plan.stop:.0%}, and goes on from there. If "
-                "the checkpoint is from another run, start again without it"
+                f"the run is at {self.run.done / self.plan.stop:.0%}, and continues from there. "
+                "If the checkpoint is from another run, start again without it"
             )
             self.position = self.run.done
             self._has_skipped = True

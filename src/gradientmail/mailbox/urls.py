@@ -171,7 +171,7 @@ def path_of(url: str) -> str | None:
     if scheme:
         return None
     if os.name != "nt" and re.search(r"^[A-Za-z]:(/|$)|\\", url):
-        raise ValueError("this is a path of Windows; on this system, parts are separated by /")
+        raise ValueError("this is a Windows path; on this system, use / as the separator")
     return _local(url)
 
 
@@ -180,8 +180,8 @@ def s3_arguments(url: str) -> dict[str, Any]:
     found = S3_URL.fullmatch(url)
     if found is None:
         raise ValueError(
-            "an S3 URL is s3://bucket/prefix?endpoint=https://host&region=name, with a prefix of "
-            "its own for each run, and %23 for #"
+            "an S3 URL is s3://bucket/prefix?endpoint=https://host&region=name, with a separate "
+            "prefix for each run; write # as %23"
         )
     known = [*S3_OPTIONS, *(name for name in PARAMETERS if name != "SSECustomerKey")]
     prefix = check_key(_decoded(found["prefix"]))
@@ -197,8 +197,8 @@ def cloud_address(url: str) -> Address:
     if found is None:
         raise ValueError(
             "write gs://bucket/prefix, az://container/prefix?account=name or "
-            "abfss://container@account.dfs.core.windows.net/prefix, with a prefix of its own for "
-            "each run, and %23 for #"
+            "abfss://container@account.dfs.core.windows.net/prefix, with a separate prefix for "
+            "each run; write # as %23"
         )
     scheme = _scheme(url)
     prefix = check_key(_decoded(found["prefix"]))
@@ -217,7 +217,7 @@ def ssh_address(url: str) -> SshAddress:
     if found is None or not 0 < int(found["port"] or 22) < 2**16:
         raise ValueError(
             "write ssh://user@host:port/absolute/path or ssh://user@host:port/~/path, with a "
-            "folder of its own for each run. Its only option is ?connections=N, from 1 to 99. It "
+            "separate folder for each run. Its only option is ?connections=N, from 1 to 99. It "
             "takes no password: ssh uses your keys and ~/.ssh/config"
         )
     path = check_key(_decoded(found["path"]))
@@ -250,7 +250,10 @@ def _options(query: str | None, known: Sequence[str]) -> dict[str, str]:
 def _scheme(url: str) -> str:
     """The scheme in lower case, if this module knows it; empty for a plain path."""
     if not url or url != url.strip() or re.search(r"[\x00-\x1f\x7f]", url):
-        raise ValueError("the URL of a mailbox is empty, or has outer spaces or control characters")
+        raise ValueError(
+            "the URL of a mailbox is empty, or has leading or trailing spaces, or contains "
+            "control characters"
+        )
     if re.search(r"(^|;)(AccountKey|SharedAccessSignature)=", url):
         raise ValueError(
             "credentials do not belong in an address: put this one into "
@@ -267,7 +270,7 @@ def _scheme(url: str) -> str:
             f"{KEY_VARIABLE}"
         )
     if scheme not in ("s3", "ssh", "file", "memory", *CLOUD_OPTIONS):
-        raise ValueError(f"{scheme}:// begins a link or another program's address; {FORMS}")
+        raise ValueError(f"{scheme}:// is not a supported kind of mailbox; {FORMS}")
     return scheme
 
 
@@ -279,7 +282,8 @@ def _local(path: str) -> str:
         )
     if NOT_LOCAL.match(path) and not os.path.lexists(path):
         raise ValueError(
-            "this path would be a new folder on this machine alone. Expand variables, or write "
+            "this path looks like a remote address or an unexpanded variable, but would create a "
+            "local folder that only this machine sees. Expand variables, or write "
             "ssh://user@host/path or s3://bucket/prefix?endpoint=https://host. For a local folder "
             "of this name, put ./ before it"
         )

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from gradientmail.clock import Clock
 from gradientmail.events.base import shown_names
-from gradientmail.events.reporting import called, logger
+from gradientmail.events.reporting import logger, shown_address
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
@@ -30,8 +30,8 @@ GRACE_SECONDS = 1.0
 """After the timeout, ``wait`` allows this many more seconds for a pending store call to finish."""
 WARN_SECONDS = 30.0
 WAITING = (
-    "barrier %r%s has waited %g s; %d of %d nodes have arrived (%s). Each needs the same "
-    "mailbox address and an id of its own"
+    "barrier %r%s has waited %g s; %d of %d nodes have arrived (%s). Every node needs the same "
+    "mailbox address and its own id"
 )
 
 
@@ -159,7 +159,7 @@ class Barrier:
         store.use(mailbox, has_worked=self._has_worked)
         meeting.mailbox = store.mailbox
         asyncio.get_running_loop().call_later(
-            WARN_SECONDS, _log_waiting, meeting, called(mailbox), WARN_SECONDS
+            WARN_SECONDS, _log_waiting, meeting, shown_address(mailbox), WARN_SECONDS
         )
         return await meeting.complete(deadline - store.clock.now())
 

@@ -41,7 +41,7 @@ IDLE_SECONDS = 600.0
 lease timeouts. The holders may be waiting for it, such as at a barrier."""
 EARLY_UNITS = 256
 """A reader without a node keeps the markers of so many read units, in case a session opens."""
-WAITING = "the queue has no unit left, and waits in case one of these fails to finish its own: %s"
+WAITING = "the queue is empty; waiting in case one of these nodes fails to finish its units: %s"
 
 
 class Ledger:

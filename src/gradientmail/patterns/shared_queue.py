@@ -17,7 +17,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn, Self, override
 
-from gradientmail.events.reporting import called
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
@@ -453,7 +452,4 @@ class _Group:
 
 
 def _is_same_mailbox(store: object, mailbox: Mailbox) -> bool:
-    if store is mailbox:
-        return True
-    name = called(mailbox)
-    return name != "" and called(store) == name
+    return store is mailbox or repr(store) == repr(mailbox)

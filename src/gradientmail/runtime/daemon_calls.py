@@ -58,7 +58,7 @@ async def uncancelled[T](work: Awaitable[T]) -> T:
         if _was_requested(error):
             raise
         raise RuntimeError(
-            f"a call of the mailbox or a callback ended in {error!r}, but this node cancelled "
+            f"a mailbox call or a callback raised {error!r}, although this node cancelled "
             "nothing. To have a call retried, raise MailboxUnavailable"
         ) from None
 

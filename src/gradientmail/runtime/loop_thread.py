@@ -68,7 +68,9 @@ class LoopThread:
                     return self.loop.run_forever()
                 except BaseException as error:  # such as a task's SystemExit; its caller gets it
                     with suppress(BaseException):  # a handler of the log may fail again
-                        logger.error("a background task ended in %r; the others go on", error)
+                        logger.error(
+                            "a background task failed with %r; the other tasks continue", error
+                        )
 
     async def offload[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs

@@ -7,6 +7,6 @@ def require_posix() -> None:
     """Raise ``OSError`` on Windows, which lacks the calls for memory, files and signals."""
     if sys.platform == "win32":
         raise OSError(
-            "GradientMail does not run on Windows itself. Run it in WSL2, Windows' own Linux: "
-            "`wsl --install` sets that up"
+            "GradientMail does not run natively on Windows. Run it in WSL2, which `wsl --install` "
+            "sets up"
         )

@@ -9,7 +9,7 @@ from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.statistics import local_statistics, missing_statistics
 from gradientmail.diagnostics.model import model_warnings
 from gradientmail.events import BuffersStayLocal, MailboxCaution, log_events
-from gradientmail.events.reporting import logger
+from gradientmail.events.reporting import logger, shown_address
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import BLOBS
 from gradientmail.exchange.nearby import other_runs
@@ -103,8 +103,8 @@ def _load(
 ) -> int:
     if open_sessions.sessions_with(parameters.identity | {id(model)}):
         raise RuntimeError(
-            "this model is in an open session, which keeps it aligned by itself; align a copy of "
-            "it (copy.deepcopy), or close the session first"
+            "this model is in an open session, which already loads the run's weights into it. "
+            "Align a copy (copy.deepcopy), or close the session first"
         )
     store = Store(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
     try:
@@ -157,9 +157,10 @@ def _load(
 def _no_run(mailbox: Mailbox) -> MailboxCaution:
     folder = folder_of(mailbox)
     nearby = other_runs(folder) if folder else ""
-    detail = f"align found no run in {mailbox!r} and loaded nothing"
+    address = shown_address(mailbox) or "this mailbox"
+    detail = f"align found no run in {address} and loaded nothing"
     return MailboxCaution(
         subject="address",
         detail=f"{detail}; {nearby}" if nearby else detail,
-        advice="pass the address that the run's sessions have, after the first has started",
+        advice="pass the mailbox address that the nodes use, after the first node has started",
     )

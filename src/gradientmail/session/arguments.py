@@ -59,7 +59,7 @@ def positive_integer(samples: object, *, least: int = 1) -> int:
     except TypeError:
         raise TypeError(
             f"samples must be {wanted}, not {type(samples).__name__}: the number of samples (or "
-            "tokens) in this optimizer step. Pass int(...) of it"
+            "tokens) in this optimizer step. Convert it with int(...)"
         ) from None
     if not least <= count <= MOST_SAMPLES:
         raise ValueError(f"samples must be {wanted} (2**40 at most), not {count}")

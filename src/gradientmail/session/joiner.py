@@ -26,7 +26,7 @@ from gradientmail.events import (
     RunCreated,
     RunResumed,
 )
-from gradientmail.events.reporting import called
+from gradientmail.events.reporting import shown_address
 from gradientmail.exchange import layout
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.records import Manifest, Wanted
@@ -266,7 +266,7 @@ class Joiner:
         nearby = other_runs(folder) if folder else ""
         if nearby:
             detail = f"this session creates a new run in {folder}, although {nearby}"
-            advice = "pass the address of the run that you mean, or an empty folder for a new one"
+            advice = "pass the address of the existing run, or an empty folder for a new one"
             self._announce(MailboxCaution(subject="address", detail=detail, advice=advice))
         buffers: list[memoryview] = []
         arrays: dict[TensorSpec, Array] = {}
@@ -299,7 +299,7 @@ class Joiner:
                 fragments=made,
                 parameters=sum(spec.count for spec in stored.schema),
                 asked=asked if asked > made else 0,
-                mailbox=called(self._store),
+                mailbox=shown_address(self._store),
             )
             self._announce(event)
         return stored
@@ -318,7 +318,7 @@ class Joiner:
             self._settings,
             self._clock,
             self._announce,
-            mailbox=called(self._store),
+            mailbox=folder_of(self._store) or shown_address(self._store),
             cloud=cloud_of(self._store) if self._settings.is_billed else "",
             handoff=self._handoff,
         )
@@ -393,7 +393,7 @@ class Joiner:
         model_differs = partial(differs, parameters, self._backend, run, anchors)
         state = resumed_state(context.watch, context.learner, self._clock.wall(), model_differs)
         if state:
-            where = called(self._store)
+            where = shown_address(self._store)
             self._announce(RunResumed(mailbox=where, round=rounds_held(anchors), state=state))
 
     # Parameters that need no download

@@ -69,8 +69,8 @@ class Merger:
                 return
             await self._clock.sleep(self._settings.poll_interval)
         raise self._handoff.failure or GradientMailError(
-            "this node does not get its rounds closed, so it leaves them to the others. Mend "
-            "the errors above, or start it on a quicker machine or link"
+            "this node cannot merge rounds in time, so it leaves them to the others. Fix the "
+            "errors above, or start it on a faster machine or network"
         )
 
     async def leave(self) -> None:

@@ -96,7 +96,8 @@ class Readings:
         if self._has_read_to_end and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "session.batches yields nothing, since an earlier call has read on to the run's "
-                "end. In a loop over epochs, the first epoch has taken the whole run. To keep your "
-                "epochs, pass optimizer= to the session, and use session.shard(loader, epochs=N)"
+                "session.batches yields nothing, because an earlier call already read to the end "
+                "of the run. In a loop over epochs, that means the first epoch consumed the whole "
+                "run. To keep your epochs, pass optimizer= to the session, and use "
+                "session.shard(loader, epochs=N)"
             )

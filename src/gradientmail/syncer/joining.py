@@ -33,9 +33,9 @@ async def find_manifest(exchange: Exchange) -> Manifest | None:
         manifest = await exchange.manifest()  # it may have been created since the first read
         if manifest is None:
             raise ProtocolError(
-                f"{layout.MANIFEST} is gone, although the run has rounds. Put it back from a "
-                "copy. If you have deleted the run, one of its nodes still writes there: "
-                "stop it, and delete again"
+                f"{layout.MANIFEST} is gone, although the run has rounds. Restore it from a copy. "
+                "If you have deleted the run, one of its nodes still writes there: stop it, and "
+                "delete again"
             )
     return manifest
 

@@ -15,7 +15,7 @@ from gradientmail.backend.base import Parameters
 from gradientmail.clock import Flag, Signal
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Joined, MailboxCaution, TaskFailed
-from gradientmail.events.reporting import called, in_words
+from gradientmail.events.reporting import in_words, shown_address
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Handoff, rounds_held
 from gradientmail.mailbox.base import Cautious
@@ -69,7 +69,7 @@ class Node:
         joined = Joined(
             learner=context.learner,
             rounds_seen=rounds_held(handoff.anchors),
-            mailbox=called(presence.mailbox),
+            mailbox=shown_address(presence.mailbox),
         )
         context.announce(joined)
         presence.tasks.start_endless(self.watch.run(context.failures))

@@ -196,9 +196,9 @@ class NodePresence:
             return True
         self._announce(LeaseLost(learner=learner))
         error = LearnerReplaced(
-            f"a newer session has joined this run with the name {learner!r}, so this one "
-            "publishes nothing more. Stop it, or give every session a learner_id of its own (the "
-            "sessions of one process share the default)"
+            f"a newer session has joined this run as {learner!r}, so this one stops publishing. "
+            "Stop this session, or give each session a unique learner_id (sessions in one process "
+            "share the default id)"
         )
         self._fall_silent(error)
         return False

@@ -75,9 +75,9 @@ def to_example(row: Row, columns: Columns, *, pairs_as_chats: bool) -> TextExamp
         return TextExample(_joined([system, *prompt_cells]), as_text(answer))
 
     if not any(map(_is_answer, completion)):
-        raise RowLeftOut("no answer of the assistant")
+        raise RowLeftOut("no assistant message")
     if any(map(_is_empty_question, [*prompt, *completion])):
-        raise RowLeftOut("an empty message of the user")
+        raise RowLeftOut("an empty user message")
     return ChatExample(prompt, completion, _template_options(extras))
 
 

@@ -80,7 +80,10 @@ def load_training_data(
     if len(sources) > SHOWN_FILES:
         lines.append(f"and more files, {len(sources):,} in all")
     if unread := unread_files(source, sources):
-        lines.append(f"{len(unread):,} of the folder's files left out, by name: {unread!r:.500}")
+        lines.append(
+            f"{len(unread):,} of the folder's files left out because of their names: "
+            f"{unread!r:.500}"
+        )
     lines.append(f"{len(kept):,} examples from {len(records):,} rows")
     lines.extend(_count_remarks(records))
     if len(kept) > 0:
@@ -125,7 +128,7 @@ class _Conversion:
         labels = tokens.labels[: self.max_length]
         if all(label == NO_LOSS for label in labels[1:]):  # nothing predicts the first token
             too_long = f"the prompt fills the {self.max_length:,} tokens of --max-length"
-            return _left_out(too_long if is_cut else "no token to learn")
+            return _left_out(too_long if is_cut else "no token to train on")
         return {
             "input_ids": tokens.input_ids[: self.max_length],
             "labels": labels,

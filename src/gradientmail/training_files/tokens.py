@@ -44,7 +44,7 @@ def tokenize(example: TextExample | ChatExample, tokenizer: Any) -> Tokens:
 def _apply_template(example: ChatExample, tokenizer: Any) -> tuple[str, str]:
     """The text of the prompt alone, and that of the whole chat."""
     if not tokenizer.chat_template:
-        raise ValueError("it is a chat, so the model needs a chat template: take an Instruct model")
+        raise ValueError("it is a chat, so the model needs a chat template: use an Instruct model")
     apply = tokenizer.apply_chat_template
     options = example.template_options | {"tokenize": False}
     prompt = apply(example.prompt, add_generation_prompt=True, **options) if example.prompt else ""

@@ -8,18 +8,21 @@ from gradientmail.runtime.pickles import set_fields
 
 INVARIANTS: Mapping[str, str] = MappingProxyType(
     {
-        "manifest": "there is one manifest, it can be read, and its initial payloads are there",
-        "records": "one record a round, without a gap, each under its own key",
-        "versions": "round r is of fragment r mod P and makes version r div P + 1",
-        "participants": "a commit lists who contributed, each once, with its weight and length",
-        "payloads": "payloads that a record names exist until they may be swept, and hash to it",
+        "manifest": "there is exactly one manifest, it is readable, and its initial payloads exist",
+        "records": "each round has exactly one record, under its own key, with no gaps",
+        "versions": "round r updates fragment r mod P to version r div P + 1",
+        "participants": "a commit lists each contributor once, with its weight and norm",
+        "payloads": "payloads that a record names exist until they may be garbage-collected, and "
+        "match their hashes",
         "snapshots": "a snapshot has its payload as long as its round is open",
         "bases": "a delta starts from the version that its commit replaces",
-        "commits": "a commit is the outer step on the version before and the deltas listed",
-        "theta": "the published parameters are what master or update make of them, rounded once",
+        "commits": "a commit equals the outer step applied to the previous version and the listed "
+        "deltas",
+        "theta": "the published parameters equal the master copy or the update's result, rounded "
+        "once",
         "end": "no round is committed once a node has left with the finished run's result",
-        "leftovers": "what commits made unnecessary is swept within 4·P rounds",
-        "leases": "a node has no more beats than a renewal needs",
+        "leftovers": "objects that commits made obsolete are garbage-collected within 4·P rounds",
+        "leases": "a node has no more heartbeats stored than a renewal needs",
     }
 )
 """The invariants that can be read from a mailbox, by name."""

@@ -105,5 +105,5 @@ def lease_violations(keys: Iterable[str]) -> Iterator[Violation]:
     beats = Counter(learner for learner, _ in layout.beats_among(keys))
     for learner, count in sorted(beats.items()):
         if count > MOST_BEATS:
-            text = f"{count} beats, expected at most {MOST_BEATS}"
+            text = f"{count} heartbeats, expected at most {MOST_BEATS}"
             yield Violation("leases", layout.beats_prefix(learner), text)

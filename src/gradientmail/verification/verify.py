@@ -255,8 +255,8 @@ class Verification:
         spare = len(run.fragments) if last >= 0 else 0
         if newest > last + 1 + spare and layout.round_key(last + 1) not in keys:
             text = (
-                f"missing with all later ones, though the parameters of round {newest} are there. "
-                "That is harmless only if a deleted run has left those"
+                f"missing, as are all later records, although the parameters of round {newest} "
+                "exist. This is harmless only if a deleted run left those behind"
             )
             self._violations.append(Violation("records", layout.round_key(last + 1), text))
         if self._swept:
@@ -276,7 +276,10 @@ class Verification:
         async with aclosing(read_concurrently(passed, self._exchange.is_shut)) as answers:
             async for number, is_shut in answers:
                 if is_shut:
-                    text = f"the run had ended with round {number - 1}, but it goes on to {last}"
+                    text = (
+                        f"the run had ended with round {number - 1}, but it continues to round "
+                        f"{last}"
+                    )
                     self._violations.append(Violation("end", layout.round_key(number), text))
                     return
 

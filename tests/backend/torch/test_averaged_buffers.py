@@ -179,7 +179,7 @@ def test_a_repair_names_the_buffers_that_it_cannot_restore(buffers, caplog):
         model(torch.full((3, 2), torch.nan))
         model.weight.data.fill_(torch.nan)
         session.step(samples=1)
-    (line,) = (line for line in caplog.messages if "values are back" in line)
+    (line,) = (line for line in caplog.messages if "values were restored" in line)
     is_named = "nor the buffers running_mean, running_var" in line
     assert is_named == model.running_mean.isnan().any() == (buffers == "local")
 

@@ -136,7 +136,7 @@ def test_doctor_says_what_the_links_must_carry_and_names_a_new_scratch_folder(
     assert main(["doctor", *SEVEN_BILLION, "--scratch", str(tmp_path / "new")]) == 0
     out = capsys.readouterr().out
     # In 100 s a follower moves 14 GB each way. The closer sends 14 + 14 + 56 GB.
-    assert "1,120 Mbit/s, and that of the node that closes rounds 6,720 Mbit/s" in out
+    assert "1,120 Mbit/s per node, and 6,720 Mbit/s for the aggregator" in out
     assert f"of disk in {tmp_path / 'new'}" in out
 
 

@@ -282,9 +282,7 @@ def test_no_node_loads_a_commit_of_the_old_run() -> None:
         world, new = await commit_lands_in_a_new_run()
         await new.train(100)
         assert new.learner.rounds_seen == 14
-        assert "rounds/0000000015.json is a commit of another run" in str(
-            happened(new, TaskFailed)[0]
-        )
+        assert "rounds/0000000015.json belongs to another run" in str(happened(new, TaskFailed)[0])
         await world.archive.delete(["rounds/0000000015.json"])
         await new.train(100)
         assert new.learner.rounds_seen > 30

@@ -147,8 +147,8 @@ class _PinnedAllocator:
             except RuntimeError as error:
                 self._can_pin = False
                 logger.warning(
-                    "no more host memory can be pinned (%s). Training goes on with ordinary "
-                    "memory, so step waits while a snapshot leaves the GPU",
+                    "cannot pin more host memory (%s). Training continues with pageable memory, "
+                    "so step blocks while a snapshot is copied from the GPU",
                     str(error).partition("\n")[0],
                 )
         return empty()

@@ -168,8 +168,8 @@ def _by_name(found: list[Place]) -> dict[str, Place]:
     for place in found:
         if place.name in named:
             raise ValueError(
-                f"two tensors are both called {place.name!r} once the wrappers around the model "
-                "are left out; rename one"
+                f"two tensors are both called {place.name!r} after the model's wrappers are "
+                "removed; rename one"
             )
         named[place.name] = place
     return named

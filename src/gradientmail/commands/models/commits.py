@@ -116,9 +116,13 @@ class CommittedModel:
             if self._wanted is not None:
                 older = "".join(f"{kept_round}, " for kept_round in kept[-10:])
                 rounds = f"{older}{last - count} to {last}"
-                raise PayloadCorrupt(f"round {self.round} is gone; the kept rounds are {rounds}")
+                raise PayloadCorrupt(
+                    f"round {self.round} is no longer stored; the kept rounds are {rounds}"
+                )
             record = newer
-            self.warnings.add("the run went on: some fragments are of later rounds")
+            self.warnings.add(
+                "the run advanced while it was read, so some fragments are from later rounds"
+            )
 
 
 def _normalized(data: memoryview, spec: TensorSpec) -> memoryview:

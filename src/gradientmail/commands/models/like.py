@@ -169,7 +169,8 @@ def _warnings(folder: Path, found: Match, lacking: Sequence[str]) -> Iterator[st
     ]
     if statistics:
         yield (
-            f"the run does not hold batch norm's statistics ({shown_names(sorted(statistics))}), "
-            f"so those of {folder} are copied. They fit only if a node saved that folder after its "
-            'training. A run with buffers="average" holds them'
+            "the run does not hold the batch norm statistics "
+            f"({shown_names(sorted(statistics))}), so they are copied from {folder}. They are "
+            "only correct if a node saved that folder after training. To store them in a run, use "
+            'buffers="average"'
         )

@@ -111,8 +111,8 @@ def _with_prefix(
     has_collisions = len(set(renamed.values())) < len(renamed)
     if another_fits_better or has_collisions:
         raise ValueError(
-            "several parts of the run's model fit the saved one, as a student and its teacher do. "
-            f"Export into a new folder without --like. {WAY_OUT}"
+            "several parts of the run's model match the saved model, for example a student and "
+            f"its teacher. Export into a new folder without --like. {WAY_OUT}"
         )
     return renamed
 

@@ -49,7 +49,9 @@ class Changes:
 def check_target(out: Path, folder: Path, like: Path | None) -> None:
     """Raise unless a model can be written to ``out``, which is ``folder`` or a file in it."""
     if folder.exists() and not folder.is_dir():
-        raise NotADirectoryError(errno.ENOTDIR, "not a folder, nor *.safetensors", str(folder))
+        raise NotADirectoryError(
+            errno.ENOTDIR, "neither a folder nor a .safetensors file", str(folder)
+        )
     if out != folder and out.is_dir():
         raise ValueError(f"{out} is a folder with the name of a file: choose another name")
     if out == folder and out.suffix in WEIGHTS:
@@ -61,8 +63,9 @@ def check_target(out: Path, folder: Path, like: Path | None) -> None:
         is_replaced = like is not None and any(like.glob(pattern))
         if old and not is_replaced:
             raise ValueError(
-                f"{out} holds {old.name}, so its library would not load just the export. Export "
-                f"into another folder{'' if like else ', and pass this one as --like'}"
+                f"{out} holds {old.name}, which would be loaded instead of or along with the "
+                "export. Export into another "
+                f"folder{'' if like else ', and pass this one as --like'}"
             )
 
 
@@ -101,7 +104,9 @@ def changes_to(folder: Path, like: Like) -> Changes:
     for name, source in sorted(like.files.items()):
         old = folder / name
         if old.is_dir():
-            raise IsADirectoryError(errno.EISDIR, "a folder is in the way of a file", str(old))
+            raise IsADirectoryError(
+                errno.EISDIR, "a folder has the name of a file to be written", str(old)
+            )
         if old.exists() and filecmp.cmp(source, old, shallow=False):
             continue
         is_own = OWN.fullmatch(name.name) or (name.suffix == ".py" and not has_code)

@@ -9,7 +9,7 @@ from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.run import Run
 from gradientmail.syncer.best import best_after, offers_in
 
-BEST_HELP = "the state with the lowest held-out loss, which status names"
+BEST_HELP = "use the model with the lowest validation loss, as shown by status"
 
 
 def best_of(run: Run, latest: RoundRecord | None, stored: Sequence[Evaluation]) -> Best | None:
@@ -28,8 +28,8 @@ async def read_best(exchange: Exchange, run: Run) -> Best:
     best = best_of(run, await exchange.round(newest) if newest >= 0 else None, stored)
     if best is None:
         raise ValueError(
-            "the run keeps no best state. That takes a held-out loss, such as eval_loss, from a "
-            "trainer's evaluation or session.log_evaluation, and a keep_every other than 0"
+            "the run keeps no best state. It needs a validation loss, such as eval_loss, from a "
+            "trainer's evaluation or session.log_evaluation, and keep_every must not be 0"
         )
     return best
 
@@ -40,6 +40,6 @@ def in_words(best: Best) -> str:
     loss = f"{best.name} {shown_value(best.value)}"
     if best.model == "commit" and best.measured == best.round:
         return f"{state}, with {loss}"
-    model = "the commit" if best.model == "commit" else f"the own model of {best.learner}"
+    model = "the commit" if best.model == "commit" else f"{best.learner}'s local model"
     when = f"at round {best.measured}" if best.measured >= 0 else "before the first round"
     return f"{state}, the nearest commit to {loss} of {model} {when}"

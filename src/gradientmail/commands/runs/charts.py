@@ -74,9 +74,9 @@ def run_data(history: History) -> dict[str, object]:
     records = history.records
     attendance = Counter(part.learner for record in records for part in record.participants)
     names = sorted(name for name, _ in attendance.most_common(MOST_LEARNERS))
-    presence_note = "A line for each node"
+    presence_note = "One row per node"
     if len(names) < len(attendance):
-        presence_note = f"The {len(names)} of {len(attendance)} nodes in the most rounds"
+        presence_note = f"The {len(names)} most active of {len(attendance)} nodes"
     times = [record.closed_at for record in records]
     samples = [record.samples for record in records]
     cosines = [record.cosine for record in records]
@@ -117,7 +117,7 @@ def _facts(history: History, learners: int) -> list[tuple[str, str]]:
     headlines = list(filter(is_headline, newest_values(history.evaluations)))[:2]
     times = [record.closed_at for record in records if record.closed_at is not None]
     seconds = times[-1] - times[0] if times else 0.0
-    time_label = "time" if len(times) == len(records) else "time, as far as recorded"
+    time_label = "time" if len(times) == len(records) else "recorded time"
     last_loss = mean_loss(newest_with_metrics(history.run, records))
     traffic = _traffic(history)
     rounds_per_record = history.rounds / max(len(records), 1)
@@ -132,8 +132,8 @@ def _facts(history: History, learners: int) -> list[tuple[str, str]]:
         (time_label, shown_seconds(seconds) if times else "-"),
         ("last loss", "-" if last_loss is None else shown_value(last_loss)),
         ("traffic", shown_bytes(round(uploaded + downloaded))),
-        ("would cost on AWS S3", f"${_dollars(history, seconds):,.2f}" if seconds > 0 else "-"),
-        ("plus, if nodes are outside AWS", f"${downloaded / GB * EGRESS['AWS']:,.2f}"),
+        ("estimated cost on AWS S3", f"${_dollars(history, seconds):,.2f}" if seconds > 0 else "-"),
+        ("extra egress cost outside AWS", f"${downloaded / GB * EGRESS['AWS']:,.2f}"),
     ]
 
 

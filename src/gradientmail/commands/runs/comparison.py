@@ -69,7 +69,7 @@ def compare(histories: Sequence[History], metric: str | None) -> Comparison:
     baseline = crossing(curves[metric][0].points, target)
     rows = [_row(history, curve, target, baseline) for history, curve in runs]
     name = "a training loss of" if metric == LOSS else metric
-    about = f"What each run took to {name} {target:.4g}, the result that all have reached"
+    about = f"Time and samples to reach {name} {target:.4g}, a value that all runs reached"
     return Comparison(about, [HEADINGS, *rows], curves)
 
 

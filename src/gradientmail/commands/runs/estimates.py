@@ -32,25 +32,27 @@ def as_lines(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> 
     """The estimates as text. ``costs`` are a month's dollars by item."""
     requests = bill.requests_of(plan)
     yield (
-        f"\n{counted(plan.nodes, 'node')}, {plan.parameters:,} parameters, a round every "
-        f"{round(plan.round_seconds, 2):g} s. A round is {requests.puts:.0f} PUT, "
-        f"{requests.lists:.1f} LIST and {requests.gets:.0f} GET, "
-        f"{shown_bytes(round(requests.received_bytes))} read; "
-        f"{shown_bytes(round(requests.stored_bytes))} are kept."
+        "\n"
+        f"{counted(plan.nodes, 'node')}, {plan.parameters:,} parameters, a round every "
+        f"{round(plan.round_seconds, 2):g} s. Each round makes {requests.puts:.0f} PUT, "
+        f"{requests.lists:.1f} LIST and {requests.gets:.0f} GET requests, and downloads "
+        f"{shown_bytes(round(requests.received_bytes))}. The mailbox holds "
+        f"{shown_bytes(round(requests.stored_bytes))}."
     )
     follower, closer = (max(round(rate), 1) for rate in bill.link_megabits(plan))
     yield (
-        f"A node's link must carry {follower:,} Mbit/s, and that of the node that closes rounds "
-        f"{closer:,} Mbit/s.\nSlower links (--uplink, --downlink) lengthen the period."
+        f"Bandwidth needed: {follower:,} Mbit/s per node, and {closer:,} Mbit/s for the "
+        "aggregator.\n"
+        "With less (--uplink, --downlink), the nodes sync less often."
     )
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
     yield f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),"
-    yield "if the store charges by request and gigabyte, at the prices that --help shows or yours."
+    yield "if the store charges per request and per gigabyte. To change the prices, see --help."
     month = bill.over_a_month(plan)
     if month != plan:
         yield (
-            f"In a bucket the period grows from {plan.sync_every} steps, to save egress. The "
-            f"estimate is for the month's mean, {month.sync_every}."
+            f"In a bucket the sync interval grows from {plan.sync_every} steps to save egress. "
+            f"The estimate uses the month's average, {month.sync_every}."
         )
     aws = bill.monthly_dollars(month, Prices(egress=EGRESS["AWS"], uploads=EGRESS["AWS"]))
     if not costs["egress"]:

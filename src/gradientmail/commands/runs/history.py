@@ -51,9 +51,9 @@ class History:
         notes = []
         if self.is_sampled:
             notes.append(
-                f"{self.url} is sampled: {MOST_RECORDS:,} of its {self.rounds:,} rounds were read, "
-                f"in evenly spaced stretches of {STRETCH_ROUNDS}. What happened between them is "
-                "not shown, and totals are estimates"
+                f"{self.url} is sampled: {MOST_RECORDS:,} of its {self.rounds:,} rounds were "
+                f"read, in evenly spaced blocks of {STRETCH_ROUNDS}. What happened between them "
+                "is not shown, and totals are estimates"
             )
         if self.batches > MOST_BATCHES:
             notes.append(f"The evaluations of {self.url} are sampled")

@@ -55,11 +55,12 @@ def lines_of_advice(found: list[Alternative]) -> Iterator[str]:
     usual, thin, merged = found
     limit = f", limited by {usual.limit}" if usual.limit else ""
     yield (
-        f"\nWith these options, the period on this link is {usual.sync_every:,} steps "
+        "\n"
+        f"With these options, the period on this link is {usual.sync_every:,} steps between syncs "
         f"({shown_seconds(usual.seconds)}){limit}."
     )
     if thin.sync_every < usual.sync_every:
         options = ", ".join(f"{name}={value!r}" for name, value in THIN.items())
         yield f"It is {thin.sync_every:,} steps with {options}."
     if merged.sync_every < thin.sync_every:
-        yield f"Adding `gradientmail merge` beside the store makes it {merged.sync_every:,} steps."
+        yield f"Adding `gradientmail merge` near the store makes it {merged.sync_every:,} steps."

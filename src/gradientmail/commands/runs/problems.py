@@ -73,25 +73,25 @@ def _attendance(status: Status) -> Iterator[Problem]:
         has_length = status.progress is not None
         yield Problem(
             f"The run is {'paused' if has_length else 'finished'}: all nodes have left. "
-            "gradientmail export writes its model. To train on, start its script again with the "
-            "same address",
+            "gradientmail export writes its model. To continue training, start its script again "
+            "with the same address",
             is_notice=not has_length,
         )
     if silent := [node for node in present if node.state == "silent"]:
         least = shown_seconds(min(node.seen_seconds or 0.0 for node in silent))
         yield Problem(
-            f"No sign of life from {_named(silent)} for {least}. Look at the log. If a process has "
-            "died, start it again with the same learner_id; the others go on without it"
+            f"No heartbeat from {_named(silent)} for {least}. The other nodes continue without "
+            "it. Check its log; if the process has died, restart it with the same learner_id"
         )
     for node in present:
         if node.rejected:
             reasons = ", ".join(node.rejected)
-            yield Problem(f"Snapshots of {node.learner} are rejected ({reasons}): look at its log")
+            yield Problem(f"Snapshots of {node.learner} are rejected ({reasons}): check its log")
     if late := [node for node in present if node.state == "late" and not node.rejected]:
         yield Problem(
-            f"Most of the newest rounds closed without {_named(late)}. Unless that was a pause, "
-            "such as an evaluation, use a faster link or machine, or raise quorum_size or "
-            "sync_every in the next run"
+            f"Most recent rounds were merged without {_named(late)}. If that was not just a "
+            "pause, such as an evaluation, use a faster network or machine, or raise quorum_size "
+            "or sync_every in the next run"
         )
 
 
@@ -101,11 +101,12 @@ def _guarded(status: Status) -> Iterator[Problem]:
         is_over = node.state == "left" or status.is_finished
         rounds = node.left_out if is_over else node.scaled
         if rounds and node.state != "out":
-            advice = f". gradientmail stop URL --node {node.learner} takes it out"
+            advice = f". To remove it, use gradientmail stop URL --node {node.learner}"
             ending = "" if is_over else advice
             yield Problem(
-                f"Deltas of {node.learner} are far longer than the others, and were scaled down or "
-                f"left out in {counted(rounds, 'recent round')}: check its learning rate{ending}"
+                f"Deltas of {node.learner} have a much larger norm than the others, and were "
+                f"scaled down or left out in {counted(rounds, 'recent round')}: check its "
+                f"learning rate{ending}"
             )
 
 
@@ -115,9 +116,9 @@ def _stragglers(status: Status) -> Iterator[Problem]:
     slow = [node for node in timed if SLOWER * (node.steps_per_second or 0.0) < fastest]
     if slow and status.grace_share > 0.5:
         yield Problem(
-            f"Rounds wait {min(status.grace_share, 1):.0%} of their time for {_named(slow)}. "
-            "Unless that was a pause, give a slow node smaller batches, or take it out with "
-            "gradientmail stop URL --node NAME"
+            f"Rounds spend {min(status.grace_share, 1):.0%} of their time waiting for "
+            f"{_named(slow)}. If that was not just a pause, give the straggler smaller batches, "
+            "or remove it with gradientmail stop URL --node NAME"
         )
 
 
@@ -131,8 +132,8 @@ def _stall(status: Status, now: float) -> Iterator[Problem]:
         age = max(now - status.joined_at, 0.0)
         restarted = f"The nodes started only {shown_seconds(age)} ago"
         yield Problem(
-            f"No round was committed for {shown_seconds(waited)}, although one used to come every "
-            f"{shown_seconds(usual)}. {restarted if age < longest else 'Look at the logs'}",
+            f"No round was committed for {shown_seconds(waited)}, although the usual interval is "
+            f"{shown_seconds(usual)}. {restarted if age < longest else 'Check the logs'}",
             is_notice=age < longest,
         )
 
@@ -155,9 +156,9 @@ def _same_direction(status: Status) -> Iterator[Problem]:
     if recent > NEARLY_PARALLEL or first > PARALLEL:
         yield Problem(
             f"All nodes move in the same direction (cosine {max(recent, first):.3f} in the "
-            f"{'first' if first > recent else 'newest'} rounds). That is harmless unless they "
-            "read the same examples. session.batches(loader) deals the data out among them, and "
-            "so do the callbacks of transformers and Lightning with total_samples",
+            f"{'first' if first > recent else 'newest'} rounds). This is only a problem if they "
+            "read the same examples. To shard the data, use session.batches(loader), or pass "
+            "total_samples to the transformers or Lightning callback",
             is_notice=max(recent, first) <= PARALLEL,
         )
 

@@ -30,7 +30,7 @@ class BrokenGuarantee(Exception):
 async def reachable(store: Trial) -> str:
     """The store answers."""
     if await store.get("nothing") is not None:
-        raise BrokenGuarantee("an object with a name drawn at random is there already")
+        raise BrokenGuarantee("an object with a new random name already exists")
     return "it answers"
 
 
@@ -54,7 +54,7 @@ async def create_once(store: Trial) -> str:
     await store.put("once", b"first")
     is_created_again = await store.put("once", b"second", store.reader)
     if is_created_again or await store.get("once") != b"first":
-        raise BrokenGuarantee("an object that existed was written again")
+        raise BrokenGuarantee("an existing object was overwritten")
     writers = (store.writer, store.reader)
     for race in range(RACES):
         name = f"race/{race}"
@@ -67,7 +67,8 @@ async def create_once(store: Trial) -> str:
         # A failed attempt may have created the object, and then nobody is told.
         if len(winners) > 1 or (not winners and len(store.failures) == failures):
             raise BrokenGuarantee(
-                f"{len(winners)} of {RACERS} racing writers were told that they had won"
+                f"{len(winners)} of {RACERS} concurrent writers were told that they had created "
+                "the object"
             )
         if await store.get(name) not in (winners or bodies):
             raise BrokenGuarantee(

@@ -87,7 +87,7 @@ class Examination:
         if not self.usable:
             return "Time ran out before it was clear whether this store can be used."
         if "skipped" in states:
-            return "No fault found, but not everything was tried. See above."
+            return "No fault found, but some checks were skipped. See above."
         if "warning" in states:
             return "This store can be used. See the warnings above."
         return "This store can be used."
@@ -125,8 +125,8 @@ async def _checked(store: Trial, extent: Extent) -> Examination:
         found.latency = await asyncio.wait_for(_latencies(store, extent.samples), ends - clock())
     found.findings += await _cautions(store.writer)
     if failures := store.failures:
-        detail = f"{len(failures)} calls failed and were repeated; the last: {failures[-1]}"
-        advice = "a run repeats such calls too, and waits"
+        detail = f"{len(failures)} calls failed and were retried; the last: {failures[-1]}"
+        advice = "a run also retries such calls, which delays it"
         found.findings.append(Finding("failures", "warning", detail, advice))
     return found
 
@@ -144,7 +144,7 @@ async def _tried(store: Trial, name: str, check: Check, limit: float) -> Finding
             return Finding(name, "fault", f"no usable answer: {store.failures[-1]}", UNREACHED)
         if name == "reachable":
             return no_answer(name, limit)
-        return Finding(name, "skipped", "not done in time", MORE_TIME)
+        return Finding(name, "skipped", "did not finish in time", MORE_TIME)
     except (GradientMailError, OSError, ValueError) as error:
         is_of_run = name == "run" and isinstance(error, ProtocolError)  # the store itself works
         return Finding(name, "warning" if is_of_run else "fault", str(error) or repr(error))
@@ -157,8 +157,8 @@ def no_answer(check: str, seconds: float) -> Finding:
 
 async def _look_for_run(store: Trial) -> str:
     if await store.until_answered(partial(find_manifest, Exchange(store.reader))):
-        return "one is here already: sessions with this address join it"
-    return "none is here yet: the first session makes it"
+        return "one is here already: sessions with this address will join it"
+    return "none is here yet: the first session will create it"
 
 
 async def _latencies(store: Trial, samples: int) -> list[Latency]:
@@ -202,7 +202,9 @@ def finding_of(caution: Caution) -> Finding:
 
 async def _cleaned(store: Trial, patience: float) -> list[Finding]:
     """Remove the checks' objects. There are findings if any may remain."""
-    left = Finding("tidy", "warning", f"objects below {store.folder} may be left", "remove them")
+    left = Finding(
+        "tidy", "warning", f"test objects may remain under {store.folder}", "remove them"
+    )
     if not store.has_written:
         return []
     try:

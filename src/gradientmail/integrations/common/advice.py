@@ -9,7 +9,7 @@ from gradientmail.session.session import Session, member_of
 BATCHES = 4
 """Nodes compare a digest of so many first batches."""
 NO_LENGTH = (
-    'In a run that GradientMailCallback begins with total_samples="trainer", it deals them out'
+    'To shard the data, start the run with GradientMailCallback(mailbox, total_samples="trainer")'
 )
 ADVANCED = 0.1
 """A trainer's place in its schedule may differ from the run's by this share."""
@@ -43,8 +43,9 @@ class Advice:
         if rate != self._first_rate and is_run_ahead and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "this trainer's learning-rate schedule starts anew in a run that has trained on "
-                "%d samples, which can spoil the model. Resume from a checkpoint, or let the "
-                'schedule follow a new run: give GradientMailCallback total_samples="trainer"',
+                "this trainer's learning-rate schedule restarts from the beginning in a run that "
+                "has already trained on %d samples, which can harm the model. Resume from a "
+                "checkpoint, or start a new run whose schedule follows its progress: pass "
+                'total_samples="trainer" to GradientMailCallback',
                 self._session.samples_seen,
             )

@@ -193,9 +193,9 @@ class TrainerSession(Session):
         total = self.algorithm.total_samples
         if self.count != "trainer":
             logger.warning(
-                'total_samples="trainer" has no effect, since the run exists and counts %s. This '
-                "node does so too, up to the run's total_samples=%s. To change that number, use "
-                "gradientmail fork URL NEW_URL --set total_samples=N",
+                'total_samples="trainer" has no effect, because the run already exists and counts '
+                "%s. This node counts the same way, up to the run's total_samples=%s. To change "
+                "that number, use gradientmail fork URL NEW_URL --set total_samples=N",
                 UNITS[self.count],
                 total,
             )
@@ -203,8 +203,8 @@ class TrainerSession(Session):
         if self._has_the_runs_length():
             return
         doubt = (
-            ". The run does not name its unit: if other nodes count tokens, this one weighs far "
-            'too little, so leave out total_samples="trainer"'
+            ". The run does not record its unit: if other nodes count tokens, this node gets far "
+            'too little weight, so omit total_samples="trainer"'
         )
         logger.warning(
             "this trainer plans %d steps of %d examples, but the run keeps its total_samples=%s%s. "
@@ -223,9 +223,9 @@ class TrainerSession(Session):
         steps = self._steps
         if self.progress == 0 and has_end(self, steps.planned) and steps.done:
             logger.warning(
-                "the checkpoint is at step %d of %d, but the run is at its start, and so is a "
-                'schedule that follows it. A new run with total_samples="trainer" goes on from the '
-                "checkpoint's step",
+                "the checkpoint is at step %d of %d, but the run is at its start, so a schedule "
+                "that follows the run starts over. To continue from the checkpoint's step, start "
+                'a new run with total_samples="trainer"',
                 steps.done,
                 steps.planned,
             )
@@ -272,8 +272,8 @@ def warn_if_short(session: Session, steps: float, step_samples: int, unit: str) 
     total = session.algorithm.total_samples or 0
     if has_end(session, steps) and total < SHORT * steps * step_samples:
         logger.warning(
-            "total_samples=%d counts %s here, about %d in a step. So the run ends after about %d "
-            "of the trainer's %d steps. For all of them, begin a new run with "
+            "total_samples=%d counts %s here, about %d per step, so the run will end after about "
+            "%d of the trainer's %d steps. To run all of them, start a new run with "
             'GradientMailCallback(mailbox, total_samples="trainer")',
             total,
             unit,

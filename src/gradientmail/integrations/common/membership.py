@@ -209,7 +209,7 @@ class Membership:
                 self.session.load_state_dict(state)
         except ValueError as error:
             logger.warning(
-                "training goes on from the run's parameters, without the checkpoint's session "
+                "training continues from the run's parameters, without the checkpoint's session "
                 "state (%s)",
                 error,
             )
@@ -416,7 +416,7 @@ def tell_of_rest(session: Session) -> None:
     ):
         logger.warning(
             "this trainer has reached its own limit of steps or epochs at %d%% of the run, so its "
-            "model is not the run's result. To go on, start it again",
+            "model is not the run's result. To continue, start it again",
             100 * session.progress,
         )
 

@@ -21,7 +21,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 
 STRIPPED = (
-    "this callback was sent to a process during a training, so it lacks its options: make a new "
+    "this callback was sent to a process during a fit call, so it lacks its options: make a new "
     "GradientMailCallback"
 )
 REFUSED_STRATEGIES = {

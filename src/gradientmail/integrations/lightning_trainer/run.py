@@ -34,9 +34,9 @@ def tell_of_epochs(trainer: Any, session: Session) -> None:
     planned_epochs = planned(trainer, "epoch")
     if own_epochs < planned_epochs:
         logger.warning(
-            "the run has ended in this node's epoch %d of %d. For data that is not dealt or has no "
-            "length, current_epoch counts only the node's own passes; callback.progress follows "
-            "the run",
+            "the run ended in this node's epoch %d of %d. If the data is not sharded or has no "
+            "length, current_epoch counts only this node's epochs; use callback.progress for the "
+            "run's progress",
             own_epochs,
             math.ceil(planned_epochs),
         )

@@ -233,5 +233,7 @@ def _session_state(path: Path) -> dict[str, Any] | None:
     except FileNotFoundError:
         return None
     except Exception as error:  # a damaged file may raise anything; only uncommitted steps are lost
-        logger.warning("%s cannot be read (%s); training goes on from the commit", path, error)
+        logger.warning(
+            "%s cannot be read (%s); training continues from the run's weights", path, error
+        )
         return None

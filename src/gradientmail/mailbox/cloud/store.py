@@ -57,6 +57,10 @@ class CloudMailbox:
         """The class, and the place of its objects."""
         return f"CloudMailbox({self._bucket.where})"
 
+    def __str__(self) -> str:
+        """The mailbox's URL, or obstore's description of a store that was passed in."""
+        return self._bucket.where
+
     def __getstate__(self) -> tuple[Any, int]:
         """Pickle only the constructor's arguments."""
         return self._arguments

@@ -74,6 +74,6 @@ def unwritable_cautions(root: str) -> Iterator[Caution]:
             yield Caution("folders", detail, advice, blocks_run=True)
             return
         if not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
-            detail = f"this user cannot write into {path}, so its nodes cannot do their work"
+            detail = f"this user cannot write into {path}, so its nodes cannot take part in the run"
             yield Caution("permissions", detail, SHARE_RUN, blocks_run=True)
             return

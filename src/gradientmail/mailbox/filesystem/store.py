@@ -79,7 +79,8 @@ class FilesystemMailbox:
         It also removes the unfinished files of killed writers. ``create=False`` is for readers: it
         changes nothing, and a missing folder is an error.
         """
-        self.path = located(_checked_path(os.fspath(path)))
+        self._given_path = os.fspath(path)
+        self.path = located(_checked_path(self._given_path))
         self._creates = create
         self._staging = Staging(self.path)
         self._pool = HOST
@@ -104,6 +105,10 @@ class FilesystemMailbox:
         """The constructor call that opens this mailbox."""
         return f"FilesystemMailbox({self.path!r})"
 
+    def __str__(self) -> str:
+        """The folder's path, as it was passed."""
+        return self._given_path
+
     def __copy__(self) -> Self:
         """A copy that shares what this mailbox knows of its folder."""
         copied = object.__new__(type(self))
@@ -127,6 +132,7 @@ class FilesystemMailbox:
         """Open the folder in the child process."""
         vars(self).update(state)
         FilesystemMailbox.__init__(self, self.path, create=self._creates)
+        self._given_path = state.get("_given_path", self.path)
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         """Create ``key`` with ``data`` and flush it to disk. Return False if the key exists."""
@@ -334,9 +340,9 @@ class FilesystemMailbox:
                 self._staging.open()
                 return
         raise MailboxUnavailable(
-            f"the mailbox folder {self.path} was deleted or is not mounted: bring it back, and the "
-            "run goes on. If you have moved it to another disk, or to begin a new run there, start "
-            "all its processes again"
+            f"the mailbox folder {self.path} was deleted or is not mounted: restore it, and the "
+            "run will continue. If you moved it to another disk, or want a new run there, restart "
+            "all its processes"
         )
 
 
@@ -355,7 +361,7 @@ def _checked_path(path: str) -> str:
             '"s3://bucket/prefix", to Session or open_mailbox'
         )
     if path.startswith("~"):
-        raise ValueError(f"{path!r}: ~ is expanded by a shell, not here; write the whole path")
+        raise ValueError(f"{path!r}: ~ is not expanded here; write the full path")
     return path
 
 
@@ -366,7 +372,7 @@ def _is_folder(root: str) -> bool:
     except FileNotFoundError:
         return False
     except NotADirectoryError:
-        reason = "a mailbox needs a folder, and a file is in the way"
+        reason = "the mailbox must be a folder, but this path is a file or is inside one"
         raise NotADirectoryError(errno.ENOTDIR, reason, root) from None
     except OSError as error:
         raise translate(error, "opening the mailbox", root) from error

@@ -239,7 +239,9 @@ class Bucket:
                 return
             token = page.get("NextContinuationToken")
             if token in spent_tokens:
-                raise MailboxUnavailable(f"listing {prefix!r} in {self.where}: its pages never end")
+                raise MailboxUnavailable(
+                    f"listing {prefix!r} in {self.where}: the pagination never ends"
+                )
             spent_tokens.add(token)
             page = persist(partial(request, ContinuationToken=token))
 

@@ -101,7 +101,7 @@ class Client:
             self._session = self._session or _new_session(self._options.region)
             credentials = self._session.get_credentials()
             if credentials is None:
-                raise LookupError("boto3 has found none")
+                raise LookupError("boto3 found no credentials")
             if timeout not in self._clients:
                 self._clients[timeout] = _new_client(self._session, self._options, timeout)
                 self.endpoint = self._clients[timeout].meta.endpoint_url

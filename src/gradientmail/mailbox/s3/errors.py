@@ -68,9 +68,10 @@ NO_CHECKSUMS = (
 )
 HINTS: dict[str | int, str] = {
     **dict.fromkeys((*MENDABLE_CODES, 401), NEW_KEYS),
-    TLS: "check the endpoint's scheme and host, or name the authority's file in AWS_CA_BUNDLE",
-    FOREIGN: "this is no answer of S3. Check the endpoint's scheme, host and port, HTTPS_PROXY and "
-    "NO_PROXY, and that the store behind any proxy is up",
+    TLS: "check the endpoint's scheme and host, or set AWS_CA_BUNDLE to the certificate "
+    "authority's file",
+    FOREIGN: "this is not an S3 response. Check the endpoint's scheme, host and port, HTTPS_PROXY "
+    "and NO_PROXY, and that the store behind any proxy is up",
     "RequestTimeTooSkewed": "this machine's clock is wrong: set it",
     "SignatureDoesNotMatch": f"check the secret key. If reads work and {NO_CHECKSUMS}",
     "NoSuchBucket": "create it, or check the name, the endpoint and the region",

@@ -34,7 +34,7 @@ def broken_condition(bucket: Bucket, base: str) -> str | None:
         if status_of(error) not in (400, 405, 501):
             raise
         bucket.put(name, b"1", condition=False)  # fails too, unless the condition is to blame
-        fault = f"does not take If-None-Match ({error.__cause__})"
+        fault = f"does not support If-None-Match ({error.__cause__})"
     else:
         try:
             is_replaced = bucket.put(name, b"2")

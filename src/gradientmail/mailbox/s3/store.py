@@ -107,6 +107,11 @@ class S3Mailbox:
         where = f", endpoint_url={self.endpoint_url!r}" if self.endpoint_url else ""
         return f"S3Mailbox({self.bucket!r}, {self.prefix!r}{where})"
 
+    def __str__(self) -> str:
+        """The mailbox's URL, with the endpoint as its only option."""
+        query = f"?endpoint={self.endpoint_url}" if self.endpoint_url else ""
+        return f"s3://{self.bucket}/{self.prefix}{query}"
+
     def __copy__(self) -> Self:
         """A copy that shares the threads and connections."""
         copied = object.__new__(type(self))

@@ -40,8 +40,8 @@ class RemoteFolder:
         self.root = root.attributes or self.root
         if was_seen and root.attributes is None:
             raise MailboxUnavailable(
-                f"the mailbox folder {self.address} was deleted or is not mounted: bring it back, "
-                "and the run goes on. To begin a new run there, start all its processes again"
+                f"the mailbox folder {self.address} was deleted or is not mounted: restore it, "
+                "and the run will continue. To start a new run there, restart all its processes"
             )
         return replies
 
@@ -76,7 +76,7 @@ class RemoteFolder:
             case Status.INVALID:
                 raise ValueError(f"{what}: a name is too long or invalid; use a shorter key")
             case Status.MISSING:
-                raise MailboxUnavailable(f"{what}: a folder on the way is missing")
+                raise MailboxUnavailable(f"{what}: a parent folder is missing")
             case _:
                 raise MailboxUnavailable(
                     f"{what} has failed, and SFTP gives no reason; check that the disk has space "

@@ -71,6 +71,10 @@ class SshMailbox:
         """The class, and the place of its objects."""
         return f"SshMailbox({self.address})"
 
+    def __str__(self) -> str:
+        """The mailbox's URL."""
+        return str(self.address)
+
     def __getstate__(self) -> tuple[RemoteFolder, bool, int]:
         """Pickle no connection."""
         return self._folder, self._creates, self._limit

@@ -50,7 +50,7 @@ class Writer:
         if folder.root is None and self._creates_root:
             self._make_root(connection)
         if folder.root is None or not folder.root.is_folder:
-            raise MailboxRefused(f"{folder.address} is no folder, and none can be made there")
+            raise MailboxRefused(f"{folder.address} is not a folder, and cannot be created as one")
         staging = folder.path(RESERVED)
         connection.ask(sftp.mkdir(staging), _share_folder(staging, folder.root))
         self._test_links(connection)
@@ -228,8 +228,8 @@ class Writer:
 
     def _unfit(self, reason: str) -> MailboxRefused:
         return MailboxRefused(
-            f"{self._folder.address} cannot create an object once and for good: {reason}. Use "
-            "OpenSSH's server and a folder on that machine's own disk, or a bucket"
+            f"{self._folder.address} cannot create objects atomically: {reason}. Use OpenSSH's "
+            "server and a folder on that machine's own disk, or a bucket"
         )
 
 

@@ -76,7 +76,7 @@ class Follower(Rank):
     def _serve(self) -> None:
         channel = self.link.background
         try:
-            while order := channel.receive(f"a sign of life from rank {self._leader}"):
+            while order := channel.receive(f"a heartbeat from rank {self._leader}"):
                 channel.answer(self._carry_out(order))
             self.link.parting = True
             channel.answer(None)

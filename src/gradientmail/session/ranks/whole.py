@@ -210,7 +210,7 @@ class WholeParameters(Parameters):
             try:
                 channel.send(Order(method, arguments, self.take_unused()))
                 result = method(self._part, *arguments, **own)
-                return [result, *channel.answers("a sign of life from the other ranks")]
+                return [result, *channel.answers("a heartbeat from the other ranks")]
             except BaseException as error:
                 self._link.fail(error)
                 raise

@@ -30,18 +30,18 @@ def judge(
 ) -> tuple[str, str] | None:
     """Check a snapshot's record. If it cannot be merged, return reason and detail; else None."""
     if run_id and record.run not in ("", run_id):
-        return "stale", "it belongs to another run than this node does"
+        return "stale", "it belongs to another run"
     if record.steps <= 0 or record.tokens <= 0:
         return "zero_steps", (
             f"it counts {record.steps} steps and {record.tokens} samples, probably because its "
             "parameters were not finite"
         )
     if record.schema_digest != digest:
-        return "schema", "it was made from a model with another schema"
+        return "schema", "it was made from a model with a different schema"
     if record.base_version != base_version:
-        return (
-            "stale",
-            f"it starts from version {record.base_version}, the fragment is at {base_version}",
+        return "stale", (
+            f"it is based on version {record.base_version}, but the fragment is at version "
+            f"{base_version}"
         )
     return None
 

@@ -13,13 +13,13 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 
 REPLACED = (
-    "this session's run was deleted, and another run was created in its place. The session "
-    "publishes nothing more, and the model keeps its parameters: save them if you need them"
+    "this session's run was deleted, and another run was created in its place. The session stops "
+    "publishing, and the model keeps its parameters: save them if you need them"
 )
 DAMAGED = MailboxCaution(
     subject="damage",
-    detail="the run's manifest.json is gone or damaged, and nobody can join or load without it",
-    advice="put it back from a copy, or save the model after this session and begin a new run",
+    detail="the run's manifest.json is gone or damaged, so no node can join or load the run",
+    advice="restore it from a copy, or save the model after this session and start a new run",
 )
 
 

@@ -118,7 +118,7 @@ class Progress:
                 record = found.get(round_number) or await self._read(round_number)
             if record is None:
                 key = layout.round_key(round_number)
-                raise ProtocolError(f"{key} is missing below later rounds. {REPAIR}")
+                raise ProtocolError(f"{key} is missing, although later rounds exist. {REPAIR}")
             return record
 
         records = await asyncio.gather(*map(read, wanted), return_exceptions=True)
