@@ -15,14 +15,14 @@ type FragmentNames = tuple[tuple[str, ...], ...]
 
 @dataclass(frozen=True, slots=True)
 class ByBytes:
-    """Tensors go, largest first, to the fragment that holds the fewest bytes."""
+    """Balances fragments by size: each tensor, largest first, goes to the smallest fragment."""
 
     kind = "by_bytes"
 
 
 @dataclass(frozen=True, slots=True)
 class Strided:
-    """Blocks (layers) go to the fragments in turn, so that each gets layers from all depths.
+    """Assigns blocks (layers) to fragments round-robin, so each gets layers from all depths.
 
     Each tensor's name is searched for ``block_pattern``, whose first group is the block's number.
     """

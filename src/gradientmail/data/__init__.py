@@ -1,7 +1,11 @@
-"""Deals the data out: all nodes share one endless order, and each reads other positions of it.
+"""Dynamic data sharding: all nodes share one endless order, and each reads different parts of it.
 
-A ``Feed`` describes its loader's data, and the run's catalog names the cursor of that data. The
-``Dealer`` claims grants of positions from that cursor on the loop's thread, and puts them into a
-``GrantQueue``. On the training thread, the feed cuts them into ``Assignments`` and loads their
-batches.
+A *position* is an index into that order, which continues across epochs. Each data set has a
+*cursor* in the mailbox that records which positions have been handed out. A *grant* is the set of
+positions that one node has claimed. To *deal* is to shard in this way.
+
+A ``Feed`` wraps a loader and fingerprints its data, and the run's catalog maps that fingerprint to
+a cursor. On the background thread, the ``Dealer`` claims grants from the cursor and puts them into
+a ``GrantQueue``. On the training thread, the feed splits them into batches (``Assignments``) and
+loads those.
 """

@@ -1,4 +1,4 @@
-"""What the dealer knows of a grant queue: which positions it holds, and how many more it needs."""
+"""The dealer's bookkeeping for one loader: the positions it holds, and how many more it needs."""
 
 import math
 from typing import NamedTuple
@@ -11,17 +11,17 @@ from gradientmail.learner.length import ALMOST
 
 GRANT_ROUNDS = 8
 GRANT_SECONDS = 2.0
-"""A grant lasts at least so long, so that claims are a small part of a node's requests."""
+"""A grant lasts at least this long, so that claims are a small part of a node's requests."""
 TURNS = 4
-"""A grant also lasts while each node could claim so many times, since they must take turns."""
+"""A grant also lasts long enough for each node to claim this many times, as claims are serial."""
 GROWTH = 8
-"""While a node's speed is uncertain, a grant is at most so many times what it has read."""
+"""While a node's throughput is uncertain, a grant is at most this many times what it has read."""
 LAST_GRANTS = 3
-"""What a node has left to do is cut into so many grants, so that it ends with few unread."""
+"""A node's remaining work is split into this many grants, so that little is unread at the end."""
 
 
 class Moment(NamedTuple):
-    """A point in a run."""
+    """A point in a run, measured in seconds, rounds and progress."""
 
     seconds: float
     round: int
@@ -30,7 +30,7 @@ class Moment(NamedTuple):
 
 
 class Account:
-    """The dealer's record of one grant queue. It is used on the loop's thread."""
+    """The dealer's bookkeeping for one grant queue. Used on the background thread."""
 
     def __init__(self, grant_queue: GrantQueue, chain: Chain, loop: int, opened: Moment) -> None:
         self.grant_queue = grant_queue
@@ -38,18 +38,21 @@ class Account:
         self.loop = loop
         self.opened = opened
         self.held: Spans = ()
-        """The positions whose fate is open."""
+        """The granted positions that are neither committed nor given up yet."""
         self.unread: Spans = ()
         self.dropped: Spans = ()
-        """Like ``unread``, these go back with the next record. The commits lack their steps."""
+        """Positions whose steps reached no commit. Like ``unread``, they are returned next."""
         self.granted = 0
-        """The number of all positions that were granted."""
+        """The total number of positions granted so far."""
         self.highest = 0
         """The end of the last grant."""
         self._settled = 0
 
     def settle(self, counts: Counts, *, is_last: bool) -> None:
-        """Sort out the positions whose fate is known. If this ``is_last``, that is all of them."""
+        """Remove the committed, dropped and unread positions from ``held``.
+
+        With ``is_last``, no more commits will come, so all that remains counts as unread.
+        """
         grant_queue = self.grant_queue
         committed = counts.committed()
         while grant_queue.marks:
@@ -68,15 +71,15 @@ class Account:
             self.unread += rest
 
     def is_due(self) -> bool:
-        """Whether there is a reason to write a record."""
+        """Whether to write a cursor record, either to claim more positions or to return some."""
         if self.grant_queue.is_released:
             return bool(self.unread) or not self.held
         return self.grant_queue.drawn >= self.grant_queue.refill_at
 
     def wanted(self, now: Moment, claim_seconds: float, live: int) -> tuple[int, bool]:
-        """The size of the next grant, and whether the run's end limits it.
+        """Return the size of the next grant, and whether the run's end limits it.
 
-        All durations are taken as multiples of the time so far, in which ``drawn`` were read.
+        Durations are computed as multiples of the time since the account was opened.
         """
         grant_queue = self.grant_queue
         opened = self.opened
@@ -97,7 +100,7 @@ class Account:
         return max(batches, fewest) * per_batch, last < usual
 
     def grant(self, learner: str, token: str, claimed: Spans, number: int) -> Grant:
-        """This account's entry in a record of round ``number``."""
+        """Return this account's entry for a cursor record that is written in round ``number``."""
         step, positions = self.grant_queue.stepped
         per_step = positions / max(step - self.grant_queue.began.step, 1)
         if positions < self._settled:  # a commit holds the step that was made just now
@@ -116,7 +119,7 @@ class Account:
         )
 
     def receive(self, claimed: Spans) -> None:
-        """The record is written: pass ``claimed`` on, and claim again when half of it is left."""
+        """Pass newly claimed positions to the loader, and plan a refill once half are read."""
         self.unread = ()
         self.dropped = ()
         self.held += claimed

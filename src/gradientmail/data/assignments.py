@@ -1,4 +1,4 @@
-"""The batches that a node is dealt, and how far each of its loaders has read them."""
+"""The batches assigned to a node, and how far each of its loaders has read them."""
 
 import itertools
 import math
@@ -15,16 +15,16 @@ from gradientmail.events.reporting import logger
 
 
 class Assignment(NamedTuple):
-    """One batch of a node."""
+    """One batch that is assigned to this node."""
 
     batch: Any
-    """The batch's number, counted over all passes, or the places of its examples."""
+    """The batch's number, counted over all passes, or the indices of its examples."""
     granted: int
-    """The granted positions that it uses up."""
+    """The number of granted positions that the batch consumes."""
 
 
 class Steps(NamedTuple):
-    """A node's training loop."""
+    """The step counter of a node's training loop, and the id of the thread that runs it."""
 
     count: Callable[[], int]
     thread: int
@@ -32,7 +32,7 @@ class Steps(NamedTuple):
 
 @dataclass(slots=True)
 class Rival:
-    """Another loader of the same order, which this one cannot follow."""
+    """Another loader with the same order, whose batches this loader cannot be kept in sync with."""
 
     assignments: "Assignments"
     error: str
@@ -44,7 +44,7 @@ class Rival:
 
 
 class Assignments:
-    """What one loader and its pairs read. They may do so far ahead of the steps."""
+    """The batches assigned to one loader and to those paired with it, which may prefetch them."""
 
     def __init__(
         self,
@@ -60,13 +60,13 @@ class Assignments:
         self.pairing = pairing
         self.bookmarks: list[Bookmark] = []
         self.first = Bookmark(self, number=0)
-        """The bookmark of the loader whose data the cursor describes."""
+        """The bookmark of the first loader, whose data the cursor describes."""
         self.asked = 0
-        """The loaders that have begun beside the first, and could be its pairs."""
+        """How many other loaders started in the first loader's step, and may pair with it."""
         self.apart = dict(cursor.apart)
-        """For the number of each loader that is no pair of the first: that of its group."""
+        """Maps the number of each loader that is unpaired from the first to its group's."""
         self.groups: dict[int, Assignments] = {}
-        """What each of those groups reads instead."""
+        """The separate assignments that each of those groups reads."""
         self._more = more
         self.steps = steps
         self._first_step = steps.count()
@@ -77,16 +77,16 @@ class Assignments:
 
     @property
     def age(self) -> int:
-        """The node's steps since the first loader began."""
+        """The number of steps that the node has taken since the first loader started."""
         return self.steps.count() - self._first_step
 
     @property
     def is_in_first_step(self) -> bool:
-        """Whether a loader that begins now serves the same first step."""
+        """Whether the first loader is still in its first step, so that others can pair with it."""
         return bool(self.bookmarks) and self.age == 0
 
     def at(self, index: int) -> Assignment:
-        """The node's batch number ``index``. It may wait for a grant."""
+        """Return the node's batch number ``index``, waiting for a grant if necessary."""
         while index >= self._first_kept + len(self._kept):
             self._kept.append(next(self._more))
             self._granted_ahead += self._kept[-1].granted
@@ -104,7 +104,7 @@ class Assignments:
             self._first_kept += 1
 
     def sort_out(self) -> None:
-        """Before the first draw of each step, close the bookmarks that have drifted away."""
+        """Unpair the loaders that no longer keep pace with the first. Runs once per step."""
         last_step = self._sorted_at
         self._sorted_at = self.age
         if last_step == self._sorted_at:
@@ -126,7 +126,7 @@ class Assignments:
 
 
 class Bookmark:
-    """One loader's place in the assignments."""
+    """One loader's read position in an ``Assignments``."""
 
     def __init__(self, assignments: Assignments, number: int) -> None:
         self.assignments = assignments
@@ -134,7 +134,7 @@ class Bookmark:
         """0 for the first loader. The others count from 1, in the order in which they began."""
         self.used = 0
         self.first_lead: int | None = None
-        """How many batches it was from the first loader after their first step."""
+        """How many batches it was ahead of or behind the first loader after their first step."""
         self.drawn_in_step: int | None = None
         """The ``age`` of the assignments at its last draw; None if another thread has drawn."""
         self.step_draws = (0, 0)
@@ -146,7 +146,7 @@ class Bookmark:
 
     @property
     def is_open(self) -> bool:
-        """False once it has left, or has drifted away from the first loader."""
+        """False once the loader is closed, or no longer paired with the first loader."""
         return self in self.assignments.bookmarks
 
     def count_draws(self) -> None:
@@ -156,16 +156,16 @@ class Bookmark:
         self.step_draws = self.used - own, self.assignments.first.used - first
 
     def upcoming(self) -> Iterator[Any]:
-        """The batches from the first unused one on. Only the newest such iterator may be used."""
+        """Yield the batches from the first unused one on. Only the latest iterator is valid."""
         for index in itertools.count(self.used):
             batch = self.assignments.at(index).batch
             self._drawn = index + 1
             yield batch
 
     def advance(self) -> None:
-        """Note that the next step trains on the next batch, if the loader has drawn one.
+        """Record that the next step trains on the next batch, if the loader has drawn one.
 
-        Raises ``ValueError`` if it turns out to be drawn one for one with a rival.
+        Raises ``ValueError`` if the loader turns out to be read in lockstep with a ``Rival``.
         """
         assignments = self.assignments
         if self.used < self._drawn:
@@ -186,7 +186,7 @@ class Bookmark:
                 rival.was_level = False
 
     def close(self) -> None:
-        """Leave. The last loader to do so gives the unused positions back."""
+        """Stop reading. When the last bookmark closes, the unused positions are returned."""
         assignments = self.assignments
         if self.is_open:
             assignments.bookmarks.remove(self)
@@ -200,10 +200,10 @@ def numbered(
     length: int | None = None,
     batches: int | None = None,
 ) -> Iterator[Assignment]:
-    """The numbers of the batches whose first position is in ``pieces``.
+    """Yield an assignment for each batch whose first position is in ``pieces``.
 
-    A batch has ``size`` positions. A pass has ``length``, so its last batch may be short. Only the
-    first ``batches`` of each pass are read and numbered.
+    A batch has ``size`` positions and a pass has ``length``, so a pass's last batch may be short.
+    Only the first ``batches`` batches of each pass are read and numbered.
     """
     length = length or size
     batches = batches or math.ceil(length / size)

@@ -1,4 +1,4 @@
-"""Tells data sets and examples apart by what they hold, for arrays of any framework."""
+"""Hashes examples and batches by their contents, for arrays of any framework."""
 
 import hashlib
 import itertools
@@ -9,11 +9,11 @@ from contextlib import suppress
 from typing import Any
 
 VALUES = 1024
-"""Only about so many values of an array are looked at."""
+"""At most about this many values of an array are hashed."""
 
 
 def digest(value: object) -> str:
-    """Names a batch or an example. If a part is unreadable, no other digest equals this one."""
+    """Hash a batch or an example. If any part is unreadable, the result is random and unique."""
     return hashlib.sha256(repr(list(_leaves(value))).encode()).hexdigest()[:32]
 
 
@@ -34,14 +34,14 @@ def _leaves(value: Any) -> Iterator[object]:
 
 
 def fields_of(value: object) -> Sequence[Any]:
-    """The members of a mapping by their keys, the items of a list, or else ``value`` alone."""
+    """Return a mapping's values sorted by key, a list's items, or else ``[value]``."""
     if isinstance(value, Mapping):
         return [value[key] for key in sorted(value, key=str)]
     return value if isinstance(value, (list, tuple)) else [value]
 
 
 def example_hashes(batch: object) -> list[int]:
-    """A hash of 32 bits for each row of a batch; none if it has no arrays with rows."""
+    """Return a 32-bit hash for each row of a batch; empty if it has no arrays with rows."""
     if isinstance(batch, list) and all(isinstance(row, (Mapping, str)) for row in batch):
         return [zlib.crc32(digest(row).encode()) for row in batch]
     columns = list[list[list[Any]]]()
@@ -54,5 +54,5 @@ def example_hashes(batch: object) -> list[int]:
 
 
 def _unpadded(row: list[Any]) -> list[Any]:
-    """Each run of equal values as one, since the length of the padding depends on the batch."""
+    """Collapse runs of equal values, because the amount of padding depends on the batch."""
     return [value for value, _ in itertools.groupby(row)]

@@ -1,4 +1,4 @@
-"""Claims positions for a node ahead of its need, and returns those that it has not trained on."""
+"""Claims data positions before a node needs them, and returns those that it did not train on."""
 
 import asyncio
 import itertools
@@ -27,13 +27,13 @@ from gradientmail.learner.handoff import Handoff
 from gradientmail.syncer.node import Node
 
 IDLE_SECONDS = 5.0
-"""Unless a loop wakes it, the dealer looks at its accounts this often. That takes no request."""
+"""The dealer checks its accounts this often unless it is woken. A check makes no request."""
 CATALOG_SECONDS = 15.0
-"""A loop waits this long for the catalog. Then it names its cursor as the first node would."""
+"""A loader waits this long for the catalog, and then names its cursor as the first node would."""
 
 
 class Dealer:
-    """Serves all loops of one node. The coroutines run on the loop's thread."""
+    """Claims and returns positions for all loaders of a node. Coroutines run in the background."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class Dealer:
         random: Random,
         notify: Callable[[Callable[[], None]], None],
     ) -> None:
-        """``notify`` has the loop's thread call a function."""
+        """``notify`` schedules a function on the background thread."""
         self._context = node.context
         self._token = node.token
         self._handoff = handoff
@@ -61,24 +61,24 @@ class Dealer:
         manifest = self._context.run.manifest
         ancestors = manifest.parent.lineage if manifest.parent else ()
         self.first_run_id = ancestors[-1] if ancestors else manifest.checkpoint_id
-        """The id of this run, or of the first that it descends from by forks."""
+        """The id of this run or, if it is a fork, of its oldest ancestor."""
 
     def find_cursor(self, query: CursorQuery) -> FoundCursor:
-        """Look the data up in the run's catalog. Call it on the training thread, which waits."""
+        """Look the data up in the run's catalog. Call it on the training thread; it blocks."""
         found = self._ask(partial(self._recognizer.find, query, self._chain))
         return found or FoundCursor(query.new_name(), query.data.batch_size)
 
     def data_of_parent(self) -> list[DataDescription]:
-        """What the runs before this fork have read. It waits as ``find_cursor`` does."""
+        """Return the data that this fork's ancestors have read. Blocks like ``find_cursor``."""
         is_fork = self._context.run.manifest.parent is not None
         return (self._ask(self._recognizer.data_of_parent) or []) if is_fork else []
 
     def goes_on_alike(self, place: str, batch: DataDescription) -> bool:
-        """Compare a stream's later batch with other nodes'. It waits as ``find_cursor`` does."""
+        """Whether a stream's later batch matches the other nodes'. Blocks like ``find_cursor``."""
         return self._ask(partial(self._recognizer.goes_on_alike, place, batch)) is not False
 
     def _ask[T](self, question: Callable[[], Awaitable[T]]) -> T | None:
-        """The answer from the loop's thread; None if the store fails or is silent."""
+        """Run ``question`` on the background thread; return None if it fails or times out."""
         answers = queue.SimpleQueue[T | None]()
         self._queries.append((question, answers))
         self._wake()
@@ -88,7 +88,7 @@ class Dealer:
             return None
 
     def open(self, source: Source) -> GrantQueue:
-        """Begin to deal ``source`` to a loop. Call it on the training thread."""
+        """Start claiming positions of ``source`` for a loader. Call it on the training thread."""
         grant_queue = GrantQueue(source, self._handoff.counts, self._random, self._wake)
         chain = self._chain(source.name)
         self._accounts.append(Account(grant_queue, chain, next(self._loops), self._now()))
@@ -106,7 +106,7 @@ class Dealer:
         return Moment(self._context.clock.now(), self._context.watch.next_round, progress)
 
     async def run(self) -> None:
-        """Work until the node ends."""
+        """Serve claims and catalog queries until the node ends."""
         while self._handoff.failure is None:  # otherwise the mailbox may hold another run
             woken = self._woken.next
             queries = len(self._queries)  # first, loops that have ended write their last records
@@ -128,7 +128,7 @@ class Dealer:
             return None
 
     async def close(self) -> None:
-        """Return all that the last commits lack. Without this call, other nodes do it."""
+        """Return all uncommitted positions. If this is never called, other nodes reclaim them."""
         async with self._turn:
             for account in self._accounts.copy():
                 account.grant_queue.is_released = True
@@ -136,7 +136,7 @@ class Dealer:
                 await self._serve(account)
 
     async def _serve(self, account: Account) -> None:
-        """Write the account's next record. After a lost race, pause for a random time."""
+        """Write the account's next cursor record, with a random backoff after each lost race."""
         context = self._context
         grant_queue = account.grant_queue
         try:
@@ -162,7 +162,10 @@ class Dealer:
             grant_queue.has_failed = False
 
     async def _comes_from_queue(self, source: Source) -> bool:
-        """A queue deals a stream already. What a node passed over would count as finished."""
+        """Whether ``source`` is a stream that a shared queue already shards.
+
+        Sharding it again would skip examples that the queue then counts as finished.
+        """
         return source.is_stream and bool(await self._context.exchange.keys(layout.QUEUE_OPEN))
 
     def _usual_seconds(self) -> float:
@@ -195,14 +198,20 @@ class Dealer:
         return is_written
 
     def _fork_rounds(self) -> list[int]:
-        """The rounds of the initial model, the kept ones and the best, and two periods ago."""
+        """Return the rounds for which a copy of the cursor is kept, so that forks can resume.
+
+        They are those of the initial, the kept and the best model, and the round two periods ago.
+        """
         last = self._context.watch.next_round - 1
         latest = self._context.watch.progress.latest
         best = [latest.best.round] if latest and latest.best else []
         return [-1, *self._context.run.kept_rounds(last), *best, last - 2 * self._fragments]
 
     def _changed(self, cursor: Cursor, account: Account, wanted: int) -> tuple[Spans, Cursor]:
-        """The claimed positions, and the next record. It claims before it returns anything."""
+        """Return the newly claimed positions and the next cursor record.
+
+        It claims before it returns positions, so the node does not get the same ones back.
+        """
         context = self._context
         grant_queue = account.grant_queue
         own = (self._token, account.loop)
@@ -225,7 +234,10 @@ class Dealer:
         )
 
     async def _abandoned(self, cursor: Cursor, *, is_ending: bool) -> list[Grant]:
-        """The grants of nodes that are gone. Near the run's end, no lease is waited for."""
+        """Return the grants of nodes that are gone.
+
+        Near the run's end, that includes silent nodes whose leases have not expired yet.
+        """
         context = self._context
         watch = context.watch
         others = [grant for grant in cursor.grants if grant.token != self._token]

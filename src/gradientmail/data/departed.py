@@ -1,4 +1,4 @@
-"""What becomes of the grants of nodes that are gone: the records show what they had committed."""
+"""Reclaims the grants of departed nodes, using the round records to see what they committed."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
@@ -12,11 +12,11 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 
 SILENT_PERIODS = 3
-"""A node that has been in no commit for so many periods has stopped training."""
+"""A node that is in no commit for this many periods is considered to have stopped training."""
 
 
 class CommittedSteps:
-    """Tells from the records before round ``end`` how far each node's steps are committed."""
+    """Finds how far each node's steps are committed, from the records before round ``end``."""
 
     def __init__(
         self, read: Callable[[int], Awaitable[RoundRecord | None]], fragments: int, end: int
@@ -27,14 +27,14 @@ class CommittedSteps:
         self._periods: dict[int, list[RoundRecord]] = {}
 
     async def revoke(self, cursor: Cursor, grants: Collection[Grant]) -> Cursor:
-        """``cursor`` without ``grants``. What has not reached all fragments is dealt again."""
+        """Remove ``grants`` from ``cursor``, and free their positions unless fully committed."""
         for grant in grants:
             _, rest = split(grant.spans, await self._done(grant))
             cursor = with_returned(cursor, rest)
         return replace(cursor, grants=tuple(kept for kept in cursor.grants if kept not in grants))
 
     async def _done(self, grant: Grant) -> int:
-        """How many of the grant's positions the commits hold."""
+        """Return how many of the grant's positions are committed in all fragments."""
         steps = [0] * self._fragments
         done = 0
         heard = grant.round // self._fragments
@@ -65,7 +65,7 @@ class CommittedSteps:
 async def cursors_at(
     exchange: Exchange, fragments: int, last: int, on_damage: Callable[[ProtocolError], None]
 ) -> dict[str, Cursor]:
-    """By data set, where a run goes on that begins from the commits up to round ``last``."""
+    """Return each data set's cursor for a fork that starts from round ``last``."""
     commits = CommittedSteps(exchange.readable_round, fragments, last + 1)
     found = dict[str, Cursor]()
     keys = filter(None, map(layout.parse_cursor_key, await exchange.keys(layout.CURSORS)))

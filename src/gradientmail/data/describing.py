@@ -1,7 +1,7 @@
-"""Turns some examples into a digest for each of their fields. Nothing here raises.
+"""Fingerprints examples, with one digest for each field. Nothing in this module raises.
 
-What cannot be read, such as a date or an open file, is left out. Of a path only the file's name
-counts, since folders differ between machines.
+Unreadable values, such as a date or an open file, are skipped. Of a path, only the file name
+counts, because folders differ between machines.
 """
 
 import itertools
@@ -20,7 +20,7 @@ from gradientmail.exchange.catalog import FieldDigest
 
 MOST_FIELDS = 32
 DEPTH = 4
-"""Fields are searched for in so many levels of mappings and objects."""
+"""Mappings and objects are searched for fields up to this depth."""
 _PATH = re.compile(r"(?:[/~][^\n]{0,999}|\S{0,999})/([^/\n]{1,255})")
 
 type Value = int | float | str
@@ -48,7 +48,7 @@ def _fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, object]]:
 
 
 def _members(value: Any, *, is_example: bool) -> Mapping[Any, object] | None:
-    """The named parts of a mapping, an object or an example's tuple; None for a field's value."""
+    """Return the named parts of a mapping, an object or an example's tuple; None for a leaf."""
     if isinstance(value, Mapping):
         return value
     if isinstance(value, (list, tuple)):

@@ -1,7 +1,7 @@
-"""Deals a loader with any sampler, by running that sampler.
+"""Shards a loader that has an arbitrary sampler, by running that sampler.
 
-Every node draws the sampler's own lists of indices, under the same global seeds and epochs, and
-keeps those that it is dealt. Passing over a list loads nothing.
+Every node draws all of the sampler's index lists, with the same global seeds and epochs, and keeps
+only those assigned to it. Skipping a list loads no data.
 """
 
 import copy
@@ -29,26 +29,30 @@ from gradientmail.data.samplers import Sampling
 from gradientmail.exchange.catalog import DataDescription
 
 FIRST_LISTS = 4
-"""Nodes compare so many lists, to see whether their samplers draw the same."""
+"""Nodes compare this many index lists to check that their samplers agree."""
 MOST_REPEATS = 1024
 REPLAYED_LISTS = 20_000
-"""A node that is further behind leaves out whole passes. Up to here it draws them all, which also
-brings a sampler with a generator of its own to the state that it has on the other nodes."""
+"""A node that is more than this many lists behind skips whole passes.
+
+Up to this limit it draws them all, which also brings a sampler's own generator to the same state as
+on the other nodes.
+"""
 KEPT_INDICES = 2**20
-"""The newest lists are kept up to about so many indices, for positions that other nodes return."""
+"""Recent lists are cached, up to about this many indices, in case other nodes return positions."""
 
 
 class DrawnOrder:
-    """A list counts as so many positions as the first list of all ranks has indices.
+    """The order of an arbitrary sampler, sharded in whole index lists.
 
-    Nodes with unequal batch sizes thus move through a pass together. If a sampler repeats each
-    list, so that a trainer can reuse what it has generated, the repeats go to one node.
+    Every list counts as the same number of positions: the size of the first list, summed over all
+    ranks. Nodes with different batch sizes therefore move through a pass together. If a sampler
+    repeats each list, so that a trainer can reuse its generations, all repeats go to one node.
     """
 
     bookmark: Bookmark
 
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
-        """Unless it ``has_joined`` another loader, call ``find_cursor`` and then ``open``."""
+        """Pair with another loader if possible; otherwise call ``find_cursor``, then ``open``."""
         self._loader = loader
         self._reader = reader
         self._options = options
@@ -73,11 +77,11 @@ class DrawnOrder:
         self._size, self._repeats = reader.ask_first_rank(lambda _: shape)
 
     def find_cursor(self, imitation: Sampling | None) -> FoundCursor:
-        """The data's cursor. It may be one of version 0.5.0, if that had an ``imitation``."""
+        """Return the data's cursor. Given an ``imitation``, it may be one of version 0.5.0."""
         return self._reader.find_cursor(lambda: self._query(imitation))
 
     def open(self, cursor: FoundCursor) -> None:
-        """Begin to claim lists."""
+        """Start claiming index lists from ``cursor``."""
         per_step = max(self._reader.accumulation // self._repeats, 1) * self._size
         start = self._options.done // self._repeats * self._size
         source = Source(cursor.name, length=None, per_batch=per_step, start=start)
@@ -86,11 +90,11 @@ class DrawnOrder:
         self._passes.tell(self.bookmark.assignments)
 
     def is_outdated(self) -> bool:
-        """Always False, since the sampler itself follows a change of its data."""
+        """Always False, because the sampler itself adapts to changes of its data."""
         return False
 
     def keys(self) -> Iterator[Any]:
-        """The lists for one pass of the loader: as many as it has, or up to the sampler's end."""
+        """Yield one pass's index lists: ``len(loader)`` of them, or until the sampler ends."""
         batches = self._batches()
         examples = length_of(self._loader.dataset)
         for count, number in enumerate(itertools.islice(self.bookmark.upcoming(), batches)):
@@ -115,11 +119,11 @@ class DrawnOrder:
         return itertools.islice(lists, self._options.limit)
 
     def _detached(self, key: Any) -> Any:
-        """A copy of ``key``, since a sampler may fill the same list again."""
+        """Copy ``key``, because a sampler may reuse the same list object."""
         return list(key) if isinstance(key, Iterator) else copy.copy(key)
 
     def _look_ahead(self) -> tuple[list[Any], int]:
-        """The first lists with all their repeats, and how often the first one comes in a row."""
+        """Peek at the first lists; return them and how often the first one is repeated."""
         lists = list[Any]()
         repeats = 0
         with self._scope.entered():
@@ -164,7 +168,7 @@ class DrawnOrder:
             yield Assignment(last, granted)
 
     def _indices_in(self, key: Any) -> list[Any]:
-        """The indices for which the loader asks its data set, to make one batch."""
+        """Return the indices that the loader requests from its data set for one batch."""
         return [key] if self._loader.batch_sampler is None else list(key)
 
     def _indices_in_all(self, keys: list[Any]) -> list[Any]:
@@ -193,7 +197,7 @@ class DrawnOrder:
 
 
 def _probed_keys(drawn: list[Any], length: int | None) -> list[Any]:
-    """Keys of the form that the sampler has ``drawn``. If possible, no seed changes them."""
+    """Return keys to probe, of the same form as ``drawn`` and if possible independent of seeds."""
     if length and drawn and isinstance(drawn[0], numbers.Integral):
         return spread(range(length))
     if length and drawn and isinstance(drawn[0], list):

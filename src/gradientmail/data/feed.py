@@ -1,4 +1,4 @@
-"""The interface of a loader as one node reads it, and the loaders that are not dealt."""
+"""``Feed``, the interface of a sharded loader, and the feed for loaders that are not sharded."""
 
 import itertools
 import sys
@@ -18,17 +18,17 @@ from gradientmail.data.reshuffling import set_stream_epoch
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FeedOptions:
-    """How a script or a trainer wants a loader to be read."""
+    """Options with which a script or a trainer reads a loader."""
 
     deal: bool | str = True
     reshuffle: bool | None = None
-    """Whether a stream gets ``set_epoch``. None does that where it is safe."""
+    """Whether to call a stream's ``set_epoch``. None calls it only where that is safe."""
     done: int = 0
-    """If no node has read this data yet, the run begins after so many batches."""
+    """If no node has read this data yet, the run starts after this many batches."""
     limit: int | None = None
-    """A pass ends after so many batches."""
+    """The maximum number of batches in a pass."""
     waiting: tuple[Pairing, ...] = ()
-    """The loaders with ``deal=False`` that are about to begin, and can only be read forwards."""
+    """The sequential loaders with ``deal=False`` that are about to start."""
 
     @property
     def name(self) -> str:
@@ -37,14 +37,14 @@ class FeedOptions:
 
 
 class Feed:
-    """A loader as one node reads it."""
+    """Wraps a loader so that it yields only the batches assigned to this node."""
 
     is_dealt = True
     advice = (
         "Nodes share a data set only if it has the same examples at the same indices, and the same "
         "kind of sampler. Prepare it with one seed on all nodes"
     )
-    """What to do if another node reads the same examples."""
+    """The advice in the warning that another node reads the same examples."""
 
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
         self.loader = loader
@@ -59,28 +59,28 @@ class Feed:
         return "" if self._bookmark is None else self._bookmark.assignments.cursor.name
 
     def epoch(self) -> Iterator[Any]:
-        """One pass over the loader. The node's next step trains on each batch."""
+        """Yield the batches of one pass, and count each as trained on by the node's next step."""
         raise NotImplementedError
 
     def deal_next_pass(self) -> None:
-        """Prepare a pass for a trainer that iterates the loader itself, in place of ``epoch``."""
+        """Prepare one pass for a trainer that iterates over the loader instead of ``epoch``."""
 
     def count_batch(self) -> None:
-        """Note that the next step trains on the next batch. ``epoch`` does that by itself."""
+        """Record that the next step trains on the next batch. ``epoch`` calls this itself."""
         if self._bookmark is not None:
             self._bookmark.advance()
 
     def close(self) -> None:
-        """Give the unread positions back, leave the loader as it was, and let go of it.
+        """Return the unread positions, restore the loader, and drop the references to it.
 
-        Otherwise the garbage collector would end a loader's persistent workers. That blocks its
-        thread for seconds, which may be the session's.
+        Otherwise the garbage collector would shut down the loader's persistent workers. That blocks
+        the collecting thread for seconds, and it may be the session's background thread.
         """
         self._close_bookmark()
         self._undo.close()
 
     def _has_drifted(self) -> bool:
-        """Call it before a draw. A loader that is no longer a pair needs a cursor of its own."""
+        """Whether this loader has lost its pair and needs its own cursor. Call before each draw."""
         bookmark = self._bookmark
         if bookmark is None:
             return False
@@ -99,7 +99,7 @@ class Feed:
 
 
 class UndealtFeed(Feed):
-    """Reads all of a loader as one machine would, but with the node's seed."""
+    """Reads a whole loader without sharding, but shuffles it with this node's seed."""
 
     is_dealt = False
     advice = (
@@ -112,7 +112,7 @@ class UndealtFeed(Feed):
         self._inner = samplers.indexed_loader(loader)
         self._passes = 0
         self._sampler: Any = None
-        """None for a stream, and where another seed would move examples between nodes' shards."""
+        """None for a stream, and if reseeding would move examples between the nodes' shards."""
         if self._inner is not None:
             sampler = samplers.index_sampler(self._inner)
             parts = parts_of(sampler, without=self._inner.dataset)
@@ -123,9 +123,10 @@ class UndealtFeed(Feed):
         self._bookmark = reader.join(pairing) or reader.open_undealt(itertools.count(), pairing)
 
     def _shift_seeds(self, parts: list[Any]) -> None:
-        """A node that resumes has its old seed again, but must not repeat its first epochs.
+        """Shift the sampler's seeds by the node's seed and the run's progress.
 
-        Only where its position is restored too does a seed by epochs have to stay the same.
+        A resumed node has its old seed again, so the progress keeps it from repeating its first
+        epochs. If the loader's position is restored too, a per-epoch seed must stay the same.
         """
         reader = self._reader
         shift = reader.seed + reader.samples_seen
@@ -140,7 +141,7 @@ class UndealtFeed(Feed):
                 setattr(part, attribute, (seed + shift) % 2**31)
 
     def epoch(self) -> Iterator[Any]:
-        """All batches of the loader. The first pass has the epoch that the script has left."""
+        """Yield all batches. The first pass keeps whatever epoch the script has set."""
         if self._passes and self._inner is None:
             set_stream_epoch(self.loader, self._passes, self._options.reshuffle)
         elif self._passes and self._inner is not None:
@@ -152,14 +153,14 @@ class UndealtFeed(Feed):
             self._has_drifted()
 
     def count_batch(self) -> None:
-        """Count the batch, for the loaders beside this one."""
+        """Count the batch, so that paired loaders stay in sync with this one."""
         if self._bookmark is not None:
             next(self._bookmark.upcoming())
         super().count_batch()
 
 
 def undealt_pairing(loader: Any, options: FeedOptions) -> Pairing:
-    """The pairing of a loader that an ``UndealtFeed`` reads."""
+    """Return the ``Pairing`` of a loader that an ``UndealtFeed`` reads."""
     inner = samplers.indexed_loader(loader)
     is_in_order = inner is None or samplers.is_sequential(inner)
     return Pairing(

@@ -1,7 +1,7 @@
-"""The random generators of Python, NumPy and PyTorch, as dealing needs them.
+"""Saves, restores and reseeds the random generators of Python, NumPy and PyTorch.
 
-Dropout should differ between nodes, so each node shifts the script's seeds. The order of the data
-should not, so samplers and streams run in a ``RandomScope`` that is seeded alike on all nodes.
+Dropout should differ between nodes, so each node shifts the script's seeds. The data order should
+not, so samplers and streams run in a ``RandomScope`` that has the same seed on all nodes.
 """
 
 import random
@@ -23,14 +23,14 @@ class Rng(NamedTuple):
     set_state: Callable[[Any], object]
     seed: Callable[[int], object]
     fingerprint: Callable[[], int]
-    """Returns a number that is equal for generators that were seeded alike."""
+    """Returns a number that is equal for generators with the same seed."""
 
     def shift(self, shift: int) -> None:
-        """Seed it anew, so that generators that were equal, or different, stay so."""
+        """Reseed with an offset. Equal generators stay equal, and different ones stay different."""
         self.seed((self.fingerprint() + shift) % SEEDS)
 
     def state_text(self) -> str:
-        """The state in a form that can be compared."""
+        """Return the state as text that can be compared."""
         state = self.get_state()
         return repr(state.tolist() if hasattr(state, "tolist") else state)
 
@@ -66,7 +66,7 @@ def _torch(generator: Any) -> Rng:
 
 
 def global_generators() -> list[Rng]:
-    """The CPU's global generators, of the libraries that are imported."""
+    """Return the global CPU generators of the libraries that are already imported."""
     found = [_python(random)]
     if numpy := sys.modules.get("numpy"):
         found.append(_numpy_legacy(numpy.random))
@@ -76,7 +76,7 @@ def global_generators() -> list[Rng]:
 
 
 def generators_of(parts: Sequence[Any]) -> list[Rng]:
-    """The generators among the parts of a sampler or a data set, each once."""
+    """Return the distinct generators among the parts of a sampler or a data set."""
     numpy = sys.modules.get("numpy")
     torch = sys.modules.get("torch")
     found = list[Rng]()
@@ -93,7 +93,7 @@ def generators_of(parts: Sequence[Any]) -> list[Rng]:
 
 
 class RandomScope:
-    """A second set of states for some generators. Code outside the scope sees no change."""
+    """A private set of states for some generators, invisible to code outside the scope."""
 
     def __init__(self, generators: Sequence[Rng]) -> None:
         self._generators = generators
@@ -101,7 +101,7 @@ class RandomScope:
 
     @contextmanager
     def entered(self) -> Generator[None]:
-        """Let the generators go on from where this scope has last left them."""
+        """Swap in this scope's generator states, and swap them out again on exit."""
         outside = self._read()
         try:
             self._write(self._states)

@@ -1,7 +1,7 @@
-"""The positions of one loop over data, as the training thread and the loop's thread share them.
+"""Passes data positions between the training thread and the background thread.
 
-Each field has one writer, and the queues change by atomic operations. A lock would not do: Ctrl-C
-or a signal handler could leave it held.
+Each field has one writer, and the queues change only by atomic operations. There is no lock,
+because Ctrl-C or a signal handler could leave it held.
 """
 
 import queue
@@ -17,27 +17,27 @@ from gradientmail.exchange.cursors import Span
 from gradientmail.learner.counts import Counts
 
 PATIENCE_SECONDS = 5.0
-"""A node without positions waits this long for a silent store, once in an outage."""
+"""A node that has run out of positions waits this long for the store, once per outage."""
 FEW_BATCHES = 4
-"""The size of the first grant, and of each piece that a node reads without a grant."""
+"""The number of batches in the first grant, and in each range read without a grant."""
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A data set, as one node reads it."""
+    """Describes a data set to the dealer: its cursor, and the units in which to claim it."""
 
     name: str
     """The name of its cursor, which is the same on all nodes that have this data."""
     length: int | None
-    """The positions in a pass of a keyed shuffle; None for an order that begins at 0."""
+    """The number of positions in one shuffled pass; None for an order that starts at 0."""
     per_batch: int
     """The positions in one batch of all ranks. A grant is a multiple of that."""
     start: int = 0
-    """How far into its first epoch a new cursor begins."""
+    """The offset into the first epoch at which a new cursor starts."""
     is_stream: bool = False
     """A stream cannot go back to positions that other nodes return."""
     reached: int = 0
-    """Where the stream is already."""
+    """The position that the stream has already reached."""
 
 
 class PositionRange(NamedTuple):
@@ -49,14 +49,14 @@ class PositionRange(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """The learner's steps up to ``step`` train on so many granted ``positions``."""
+    """Records that the steps up to ``step`` train on this many granted ``positions``."""
 
     step: int
     positions: int
 
 
 class GrantQueue:
-    """Passes grants to the training thread, and tells the dealer how far that has come."""
+    """Passes grants to the training thread, and reports its progress back to the dealer."""
 
     def __init__(
         self, source: Source, counts: Counts, random: Random, wake: Callable[[], None]
@@ -73,33 +73,33 @@ class GrantQueue:
         """The mark of the last step that is known to be complete."""
         self.is_forward_only = source.is_stream
         self.last_pass: tuple[int, Span] | None = None
-        """The number and the batches of the newest pass that was read to its end."""
+        """The number and batch range of the latest pass that was read to its end."""
         self.equal_passes = False
         self.apart: dict[int, int] = {}
-        """Like ``last_pass`` and ``equal_passes``, it goes into the cursor's next record."""
+        """The unpaired loaders. Stored in the next cursor record, like the two fields above."""
         self.marks = deque[Mark]()
-        """A mark for each batch. The dealer removes those whose fate is known."""
+        """One mark per batch. The dealer removes those that are committed or dropped."""
         self.drawn = 0
-        """The granted positions that the loader has asked for. It works ahead of the steps."""
+        """The number of granted positions that the loader has requested, including prefetch."""
         self.reached = source.reached
-        """The end of the last piece that the training thread has taken."""
+        """The end of the last range that the training thread has taken."""
         self.is_released = False
         self._taken = 0
         self._is_alone = False
 
         # From the dealer
         self.grants = queue.SimpleQueue[Span | None]()
-        """None says that the store answers, although it has granted nothing yet."""
+        """Granted spans. A None signals that the store responds, but has granted nothing yet."""
         self.refill_at = 0
-        """The dealer claims more once ``drawn`` has come this far."""
+        """The dealer claims more once ``drawn`` reaches this value."""
         self.readers = 1
-        """The loops, on all nodes, that read this data."""
+        """The number of loaders, on all nodes, that read this data."""
         self.has_failed = False
 
     def pieces(self, patience: float) -> Iterator[PositionRange]:
-        """The granted positions, without end.
+        """Yield ranges of granted positions forever.
 
-        If none come for ``patience`` seconds, the node chooses its own until they do.
+        If no grant arrives for ``patience`` seconds, yield randomly chosen ranges until one does.
         """
         spare: Iterator[PositionRange] | None = None
         while not self._is_alone:
@@ -116,7 +116,7 @@ class GrantQueue:
         yield PositionRange(self.reached, POSITIONS, is_granted=False)
 
     def go_alone(self) -> None:
-        """Claim no more. After the present piece, the node reads every position."""
+        """Stop claiming. After the current range, the node reads every position."""
         self._is_alone = True
         self.is_released = True
 
@@ -129,7 +129,7 @@ class GrantQueue:
         return None
 
     def _spare(self) -> Iterator[PositionRange]:
-        """Pieces that other nodes in the same outage are unlikely to choose."""
+        """Yield random ranges that other nodes in the same outage are unlikely to choose."""
         length = self.source.length
         size = FEW_BATCHES * self.source.per_batch
         start = self.reached
@@ -142,7 +142,10 @@ class GrantQueue:
             start += size
 
     def train_on(self, granted: int, ahead: int) -> None:
-        """The next step trains on so many more ``granted`` positions; the loader is ``ahead``."""
+        """Record that the next step trains on ``granted`` more positions.
+
+        ``ahead`` is the number of positions that the loader has prefetched beyond those.
+        """
         step = self._counts.step + 1
         positions = self._newest.positions + granted
         if step > self._newest.step:
@@ -160,5 +163,5 @@ class GrantQueue:
 
     @property
     def given_out(self) -> int:
-        """The granted positions in the batches that the loop has got."""
+        """The number of granted positions in the batches that the training loop has received."""
         return self._newest.positions

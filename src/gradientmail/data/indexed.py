@@ -1,4 +1,4 @@
-"""Feeds for data that can be read in any order."""
+"""Feeds for map-style data, which can be read in any order."""
 
 import itertools
 from collections.abc import Iterator
@@ -26,7 +26,7 @@ from gradientmail.exchange.catalog import DataDescription
 
 
 class ListFeed(Feed):
-    """A sequence of batches. It is shuffled, unless it is read beside a loader that is not."""
+    """Shards a sequence of batches. It is shuffled, unless it is paired with an ordered loader."""
 
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
         super().__init__(loader, reader, options)
@@ -36,7 +36,7 @@ class ListFeed(Feed):
             self.advice = UndealtFeed.advice
 
     def epoch(self) -> Iterator[Any]:
-        """As many of the node's batches as the sequence has."""
+        """Yield ``len(loader)`` of this node's batches."""
         if not len(self.loader):
             return
         if self._bookmark is None or len(self.loader) != self._length:
@@ -82,7 +82,7 @@ def _shuffled_numbers(length: int, pieces: Iterator[PositionRange]) -> Iterator[
 
 
 class SamplerFeed(Feed):
-    """A PyTorch loader over indexed data. A pass keeps its length, but has the node's batches."""
+    """Shards a map-style ``DataLoader``. A pass keeps its length, but has this node's batches."""
 
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
         super().__init__(loader, reader, options)
@@ -92,7 +92,7 @@ class SamplerFeed(Feed):
         self._undo.callback(self._stand_in.withdraw)
 
     def epoch(self) -> Iterator[Any]:
-        """As many of the node's batches as the loader has."""
+        """Yield ``len(loader)`` of this node's batches."""
         self.deal_next_pass()
         for batch in self.loader:
             self.count_batch()
@@ -111,7 +111,10 @@ class SamplerFeed(Feed):
         super().count_batch()
 
     def _keys(self) -> Iterator[Any]:
-        """The order is chosen only now, when a wrapper has made its ranks' generators equal."""
+        """Return the index lists for one pass.
+
+        The order is chosen this late because a wrapper may first synchronize its ranks' generators.
+        """
         if length_of(self._inner) == 0:
             return iter(())
         if self._order is None or self._order.is_outdated():

@@ -1,7 +1,7 @@
-"""The names and orders of version 0.5.0, so that its cursors go on and its nodes take part.
+"""Cursor names and data orders of version 0.5.0, for compatibility with its runs and nodes.
 
-That version had no catalog, and named a cursor by a digest of its data. It also imitated two
-samplers that are now run. All this is part of the wire format, so it never changes.
+That version had no catalog, and named a cursor by a digest of its data. It also reimplemented two
+samplers that later versions run directly. All this is part of the wire format, so it never changes.
 """
 
 import itertools
@@ -14,9 +14,9 @@ from gradientmail.data.order import shuffled
 from gradientmail.data.samplers import Sampling, class_of, plain_sampling
 
 STREAM_EXAMPLES = 8
-"""A stream is named by so many examples, if they can be seen before they are batched."""
+"""A stream's name is a digest of this many examples, if they are visible before batching."""
 LENGTH_GROUP = 1024
-"""Where a sampler groups by length, so many consecutive examples are sorted."""
+"""For a sampler that groups by length, this many consecutive examples are sorted together."""
 
 
 def digests_of(example: object) -> list[str]:
@@ -32,7 +32,7 @@ def name_of_indexed(first: Sequence[Sequence[str]], second: Sequence[Sequence[st
 
 
 def imitated_sampling(sampler: Any) -> Sampling | None:
-    """The order that version 0.5.0 put in the place of ``sampler``, if it imitated that class."""
+    """Return version 0.5.0's replacement for ``sampler``; None if it did not replace that class."""
     match class_of(sampler):
         case "transformers.LengthGroupedSampler":
             return Sampling("by length", range(len(sampler)), _by_length(sampler.lengths))
@@ -46,7 +46,7 @@ def imitated_sampling(sampler: Any) -> Sampling | None:
 
 
 def _by_length(lengths: Sequence[int]) -> Callable[[int, int], int]:
-    """The shuffled order, with the longest first in each group. An epoch has four at least."""
+    """Return a shuffled order, sorted longest first within each of an epoch's 4 or more groups."""
 
     @lru_cache(maxsize=2)
     def group(first: int, size: int) -> list[int]:

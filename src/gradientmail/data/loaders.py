@@ -24,7 +24,7 @@ def checked_deal(deal: object) -> bool | str:
 
 
 def feed_for(loader: Any, reader: Reader, options: FeedOptions) -> Feed:
-    """The feed for this kind of loader."""
+    """Return the ``Feed`` that suits this kind of loader."""
     if isinstance(loader, Sequence):
         return ListFeed(loader, reader, options)
     if not options.deal:
@@ -38,7 +38,7 @@ def feed_for(loader: Any, reader: Reader, options: FeedOptions) -> Feed:
 
 
 def until_stopping(feed: Feed, is_stopping: Callable[[], bool]) -> Iterator[Any]:
-    """The batches of ``feed``, epoch after epoch. Raises ``ValueError`` if one has none."""
+    """Yield the batches of ``feed``, epoch after epoch. Raises ``ValueError`` on an empty epoch."""
     reason = _USED_UP if isinstance(feed.loader, Iterator) else _EMPTY
     while not is_stopping():
         is_empty = True

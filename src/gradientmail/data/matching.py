@@ -1,7 +1,7 @@
-"""Decides which of a run's data is the same as a node's, and in what other data differs.
+"""Matches a node's data against the run's catalog, and describes any differences.
 
-In doubt, data counts as the same. Shards that share a cursor repeat some examples early, but the
-same data under two cursors may be read in the same order twice.
+In doubt, data counts as the same. If different shards share a cursor, some examples repeat early.
+That is better than giving identical data two cursors, which may read it twice in the same order.
 """
 
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ FLOAT_TOLERANCE = 0.1
 
 
 def partner_of(data: DataDescription, entries: Sequence[CatalogEntry]) -> CatalogEntry | None:
-    """The entry whose cursor deals ``data`` too; None if the data needs a cursor of its own."""
+    """Return the catalog entry whose cursor ``data`` can share; None if it needs its own."""
     alike = [
         entry
         for entry in entries
@@ -32,7 +32,7 @@ def partner_of(data: DataDescription, entries: Sequence[CatalogEntry]) -> Catalo
 
 
 def _draws_of(data: DataDescription) -> set[str]:
-    """How often a sampler repeats each list may depend on a node's accumulation."""
+    """Return the digests of the first draws with and without repeats, which vary by node."""
     return {data.draws, data.distinct_draws or data.draws}
 
 
@@ -44,7 +44,7 @@ def is_same_data(ours: DataDescription, theirs: DataDescription) -> bool:
 
 
 def _examples_agree(ours: DataDescription, theirs: DataDescription) -> bool:
-    """The largest field decides. Fields that only one side could read do not count."""
+    """Compare by the largest field, ignoring fields that only one side could read."""
     compared = _compared(ours, theirs)
     varied = [field for field in compared if field.size]
     if not varied:
@@ -76,7 +76,7 @@ def _compared(ours: DataDescription, theirs: DataDescription) -> dict[FieldDiges
 
 
 def difference_from_partner(data: DataDescription, partner: CatalogEntry) -> Difference | None:
-    """What the user should know about data that shares the cursor of ``partner``."""
+    """Return the difference to warn about, if any, for data that shares ``partner``'s cursor."""
     if not _examples_agree(data, partner.data):  # only the user's name has joined them
         return Difference("examples", partner.learner) if data.length else None
     differing = [field for field, agrees in _compared(data, partner.data).items() if not agrees]
@@ -91,7 +91,7 @@ def difference_from_partner(data: DataDescription, partner: CatalogEntry) -> Dif
 def difference_from_others(
     data: DataDescription, entries: Sequence[CatalogEntry]
 ) -> Difference | None:
-    """What the user should know about data that shares no cursor with ``entries``."""
+    """Return the difference to warn about, if any, for data that matches none of ``entries``."""
     others = [entry for entry in entries if entry.data.name == data.name]
     if not others:
         return None

@@ -11,7 +11,7 @@ _WORD = 2**64 - 1
 
 
 def shuffled(position: int, length: int) -> int:
-    """The index at ``position``. Each epoch of ``length`` positions is another permutation.
+    """Return the index at ``position``. Each epoch of ``length`` positions is a new permutation.
 
     That is a Feistel network of four rounds, keyed by the epoch. It permutes the numbers below a
     power of four, and is applied again until the result is below ``length`` (cycle walking).
@@ -31,7 +31,10 @@ def shuffled(position: int, length: int) -> int:
 
 
 def new_ones_first(position: int, length: int, known: int) -> int:
-    """Like ``shuffled``, but the positions from ``known`` on in epoch 0 have just those indices."""
+    """Like ``shuffled``, but epoch 0 shuffles the indices from ``known`` on among themselves.
+
+    A fork whose data has grown starts at position ``known``, and so reads the new examples first.
+    """
     if known <= position < length:
         return known + shuffled(position - known, length - known)
     return shuffled(position, length)
@@ -43,5 +46,5 @@ def _keys(epoch: int) -> tuple[int, ...]:
 
 
 def random_epoch(length: int, random: Random) -> int:
-    """The first position of a random epoch. Beginning there gives each run another order."""
+    """Return the first position of a random epoch, so that each run gets a different order."""
     return length * random.randrange(max(POSITIONS // length, 1))

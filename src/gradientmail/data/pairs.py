@@ -1,8 +1,9 @@
-"""Decides which loaders are pairs, such as those of inputs and of their targets.
+"""Decides which loaders are *pairs*, such as zipped loaders of inputs and targets.
 
-Loaders that have one order without us, and that begin in the same step, read the same assignments.
-So they stay pairs whatever the node is dealt. That lasts only while they are drawn one for one:
-a loader that falls behind the first, or outruns it, gets a cursor of its own for good.
+Loaders that would have the same order on one machine, and that start in the same step, read the
+same assignments, so their batches still match after sharding. That holds only while they are read
+in lockstep: a loader that falls behind the first, or runs ahead of it, permanently gets its own
+cursor.
 """
 
 from dataclasses import dataclass
@@ -10,9 +11,9 @@ from dataclasses import dataclass
 from gradientmail.events.spelling import as_user_writes
 
 BY_NUMBER = "by number"
-"""The order of loaders that make their own batches, and are only dealt the numbers of those."""
+"""The order of loaders that build their own batches, and are only assigned batch numbers."""
 READ_AHEAD = 256
-"""A thread, or a loop that draws in bursts, may be so many batches ahead of its pair."""
+"""A prefetching thread or a bursty loop may be this many batches ahead of its pair."""
 
 _CAUSES = {
     "shuffled": "the first is a list of batches, which is shuffled, but the other can only be "
@@ -27,24 +28,24 @@ _CAUSES = {
 
 @dataclass(frozen=True, slots=True)
 class Pairing:
-    """What decides whether two loaders have one order, and whether they can keep it."""
+    """The properties that decide whether two loaders have the same order, and can be paired."""
 
     order: object
     """None if no other loader can have this order."""
     batches: int | None
     """The length of a pass, if it is known."""
     generator: object = None
-    """Two loaders that shuffle with the very same generator get different orders from it."""
+    """Two loaders that shuffle with the same generator object get different orders from it."""
     is_dealt: bool = True
-    """False for a loader with ``deal=False``, which the user has set apart from the dealt ones."""
+    """False for a loader with ``deal=False``, which is never paired with a sharded one."""
     restores_itself: bool = False
     is_forward_only: bool = False
     is_shuffled: bool = False
-    """Whether the numbers of the batches come in any order, if this loader is the first."""
+    """Whether the batch numbers are shuffled when this loader is the first of its pair."""
     shape: object = None
     """An unshuffled loader's examples and batch size."""
     is_recut: bool = False
-    """Whether the assignments list examples, which only a loader of this ``shape`` can read."""
+    """Whether the loader is re-batched, so that only a loader of this ``shape`` can follow it."""
     name: str = ""
     """The user's name for a list or a stream."""
 
@@ -61,18 +62,18 @@ def have_one_order(first: Pairing, later: Pairing) -> bool:
 
 
 def have_one_length(first: Pairing, later: Pairing) -> bool:
-    """Whether both lengths are known and equal, which unrelated loaders' hardly ever are."""
+    """Whether both lengths are known and equal, which is rare for unrelated loaders."""
     return first.batches is not None and first.batches == later.batches
 
 
 def seem_unrelated(first: Pairing, later: Pairing) -> bool:
-    """Whether the user has set the loaders apart with ``deal=``, and no length says otherwise."""
+    """Whether ``deal=`` marks the loaders as separate, and their lengths are not equal."""
     has_two_names = bool(first.name and later.name) and first.name != later.name
     return (has_two_names or not first.is_dealt) and not have_one_length(first, later)
 
 
 def obstacle(first: Pairing, later: Pairing) -> str:
-    """The error for loaders of one order that cannot keep it; empty if they can."""
+    """Return why two loaders with the same order cannot be paired; empty if they can."""
     if first.restores_itself != later.restores_itself:
         cause = "restores"
     elif first.is_shuffled and (later.is_forward_only or later.batches is None):
@@ -94,10 +95,10 @@ def is_mixture(before: tuple[int, int], now: tuple[int, int]) -> bool:
 
 
 def has_drifted(lead: int, first_lead: int, *, is_in_step: bool) -> bool:
-    """Whether a loader that is ``lead`` batches from the first one is no longer its pair.
+    """Whether a loader that is ``lead`` batches away from the first is no longer its pair.
 
-    Pairs may keep the lead that they had after their first step, since one may be prefetched. The
-    counts say more only if they are ``is_in_step``: the training thread has drawn from both loaders
-    in the last step. Otherwise one may be between two bursts, or filling a queue.
+    Pairs may keep the lead that they had after their first step, because one may be prefetched. The
+    limit is tight only if ``is_in_step``: the training thread drew from both loaders in the last
+    step. Otherwise one of them may be between two bursts, or filling a queue.
     """
     return lead > first_lead + (1 if is_in_step else READ_AHEAD)

@@ -1,4 +1,4 @@
-"""Finds the objects that a sampler or a data set is made of, whatever they are called."""
+"""Finds the objects nested in a sampler or a data set, regardless of attribute names."""
 
 from types import ModuleType
 from typing import Any
@@ -6,11 +6,11 @@ from typing import Any
 DEPTH = 6
 MOST_PARTS = 2000
 MOST_ITEMS = 64
-"""A longer list or dict holds examples, and is not searched."""
+"""A longer list or dict is assumed to hold examples, and is not searched."""
 
 
 def parts_of(whole: object, without: object = None) -> list[Any]:
-    """``whole`` and the objects in its attributes, nearest first, and each once.
+    """Return ``whole`` and the distinct objects nested in its attributes, breadth first.
 
     The search does not enter ``without``, such as the data set that a sampler refers to.
     """
@@ -39,7 +39,7 @@ def _members(part: Any) -> list[object]:
 
 
 def has_method(part: object, name: str) -> bool:
-    """Whether the class of ``part`` has this method. A wrapper may name the class inside it."""
+    """Whether ``part.__class__``, which a wrapper may override, has this method."""
     return callable(getattr(part.__class__, name, None))
 
 

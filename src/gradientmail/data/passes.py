@@ -1,4 +1,4 @@
-"""A stream or a sampler, read pass after pass as one endless row of numbered batches."""
+"""Reads a stream or a sampler epoch after epoch, as one endless sequence of numbered batches."""
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -8,7 +8,7 @@ from gradientmail.data.assignments import Assignments
 from gradientmail.data.grant_queue import GrantQueue
 
 END = object()
-"""Stands between two passes."""
+"""The marker that is returned between two passes."""
 
 
 class Pass(NamedTuple):
@@ -21,32 +21,32 @@ class Pass(NamedTuple):
 
 
 class Passes:
-    """Reads forwards. Once it knows where one pass lies, it can leave out whole passes."""
+    """Reads batches in order. Once one pass's range is known, it can skip whole passes."""
 
     def __init__(self, begin: Callable[[int], Iterable[Any]]) -> None:
         """``begin`` gets the number of a pass, and returns its batches."""
         self._begin = begin
         self.number = 0
-        """The present pass."""
+        """The number of the current pass."""
         self.position = 0
         """The number of the next batch."""
         self.has_leapt = False
         self.is_used_up = False
         """Whether a pass was empty."""
         self.start = 0
-        """The number of the present pass's first batch."""
+        """The number of the current pass's first batch."""
         self._known: Pass | None = None
         self._batches: Iterator[Any] | None = None
         self._peeked = deque[Any]()
         self._grant_queue: GrantQueue | None = None
 
     def tell(self, assignments: Assignments) -> None:
-        """Tell other nodes of the passes that end from now on, if they number batches alike."""
+        """Publish future epoch boundaries in the cursor, if all nodes number batches the same."""
         if assignments.cursor.numbers_alike:
             self._grant_queue = assignments.grant_queue
 
     def follow(self, assignments: Assignments) -> None:
-        """Know the pass that the cursor knew when it was opened, so that pairs leap alike."""
+        """Load the cursor's last epoch boundary, so that zipped loaders skip the same epochs."""
         cursor = assignments.cursor
         if cursor.numbers_alike and cursor.last_pass is not None:
             number, (start, stop) = cursor.last_pass
@@ -58,7 +58,7 @@ class Passes:
         return self._peeked[-1]
 
     def read(self) -> Any:
-        """The next batch, or ``END``. Only the call after an ``END`` begins the next pass."""
+        """Return the next batch, or ``END``. The next pass starts only with the following call."""
         batch = self._peeked.popleft() if self._peeked else self._fetch()
         if batch is not END:
             self.position += 1
@@ -70,26 +70,29 @@ class Passes:
         return batch
 
     def can_leap(self, wanted: int, least: int = 0) -> bool:
-        """Whether batch ``wanted`` is in a later pass, and a pass and ``least`` batches away."""
+        """Whether batch ``wanted`` is far enough ahead to skip passes.
+
+        It must be in a later pass, and at least one pass and ``least`` batches away.
+        """
         known = self._known
         if known is None or wanted - self.position < max(known.batches, least):
             return False
         return known.number + (wanted - known.start) // known.batches > self.number
 
     def leap_towards(self, wanted: int) -> None:
-        """Go to the pass of batch ``wanted``, as if all were as long as the known one."""
+        """Skip to the pass of batch ``wanted``, assuming that all passes have the known length."""
         if (known := self._known) is not None:
             later = (wanted - known.start) // known.batches
             self._move_to(known.number + later, known.start + later * known.batches)
             self.has_leapt = True
 
     def close(self) -> None:
-        """Let go of the present pass, and so of a loader's workers."""
+        """Drop the current pass's iterator, which shuts down a loader's workers."""
         self._batches = None
         self._peeked.clear()
 
     def release(self) -> None:
-        """Close for good, and let go of whatever ``begin`` refers to."""
+        """Close permanently, and drop the references that ``begin`` holds."""
         self.close()
         self._begin = lambda _: ()
 

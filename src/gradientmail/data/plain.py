@@ -1,6 +1,6 @@
-"""Deals a loader whose sampler gives each example once. A position is one example.
+"""Shards a loader whose sampler yields each example once. One position is one example.
 
-So nodes with unequal batch sizes share a pass exactly, and a shuffle takes no memory.
+Nodes with different batch sizes therefore split a pass exactly, and shuffling needs no memory.
 """
 
 import itertools
@@ -26,10 +26,10 @@ from gradientmail.exchange.catalog import DataDescription
 
 
 class PlainOrder:
-    """The keyed shuffle, or the data's own order.
+    """The order of a plain sampler: a keyed shuffle, or the data's own order.
 
-    An unshuffled loader keeps its very batches, since its user may have sorted the data for them.
-    Only a node with another batch size than the cursor's first node cuts them anew.
+    An unshuffled loader keeps its original batches, because the user may have sorted the data for
+    them. It is re-batched only if its batch size differs from that of the cursor's first node.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class PlainOrder:
         return self._sizes != self._present_sizes()
 
     def keys(self) -> Iterator[list[Any]]:
-        """The lists of indices for one pass of the loader."""
+        """Yield the index lists for one pass of the loader."""
         examples = self._sampling.examples
         is_numbered = self._is_sequential and not self.bookmark.assignments.pairing.is_recut
         for batch in itertools.islice(self.bookmark.upcoming(), self._batches):
@@ -102,7 +102,7 @@ class PlainOrder:
         return probe_loader(self._loader, keys)
 
     def _known(self, data: DataDescription) -> int:
-        """In a fork, the length of the parent's data if ``data`` is that with more at its end."""
+        """In a fork, return the length of the parent's data if ``data`` extends it; else 0."""
         dealer = self._reader.dealer
         earlier = [] if dealer is None else dealer.data_of_parent()
         for theirs in sorted(earlier, key=lambda other: -other.length):
@@ -138,7 +138,7 @@ class PlainOrder:
         return numbered(pieces, self._batch_positions, self._length, self._batches)
 
     def _places_in(self, number: int) -> list[int]:
-        """The places that the sampler yields for the unshuffled loader's batch ``number``."""
+        """Return the sampler's indices for batch ``number`` of an unshuffled loader."""
         start = number % self._batches * self._batching.size
         stop = min(start + self._batching.size, self._pass_indices)
         [rank] = self._sampling.picks
@@ -147,7 +147,7 @@ class PlainOrder:
         ]
 
     def _recut(self, pieces: Iterator[PositionRange], block: int) -> Iterator[Assignment]:
-        """Batches of this loader's sizes. The cursor deals ``block`` examples at a time."""
+        """Re-batch to this loader's batch size. The cursor assigns ``block`` examples at a time."""
         picked = self._picked(self._examples(pieces, block))
         while True:
             one_pass = itertools.islice(picked, self._pass_indices)
@@ -156,7 +156,7 @@ class PlainOrder:
                 yield Assignment(places, sum(granted for _, granted in batch))
 
     def _examples(self, pieces: Iterator[PositionRange], block: int) -> Iterator[tuple[int, int]]:
-        """The position of each example, with the granted positions that it uses up."""
+        """Yield each example's position, and the number of granted positions that it consumes."""
         kept = self._length
         if self._batching.drop_last and kept > self._batch_positions:
             kept -= kept % self._batch_positions
@@ -170,7 +170,7 @@ class PlainOrder:
             yield stop - 1, granted
 
     def _picked(self, examples: Iterator[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-        """The places that this rank's sampler yields, each with its granted positions."""
+        """Yield the indices of this rank's sampler, each with the granted positions it consumes."""
         sampling = self._sampling
         for chunk in itertools.batched(examples, sampling.chunk):
             *places, last = (

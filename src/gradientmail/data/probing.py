@@ -1,4 +1,4 @@
-"""Reads some examples of indexed data. It never raises, and changes no generator."""
+"""Fingerprints a map-style data set from a sample, without raising or changing random state."""
 
 import sys
 from collections.abc import Sequence
@@ -12,11 +12,11 @@ from gradientmail.data.parts import parts_of
 from gradientmail.exchange.catalog import FieldDigest
 
 PROBES = 24
-"""Indexed data is known by its length and so many examples."""
+"""A map-style data set is identified by its length and this many examples."""
 
 
 class Probe(NamedTuple):
-    """What some examples show of their data set. It is empty if they could not be read."""
+    """The fingerprint of a sample of a data set. It is empty if the sample could not be read."""
 
     fields: tuple[FieldDigest, ...] = ()
     legacy_name: str = ""
@@ -30,9 +30,10 @@ def spread[T](keys: Sequence[T]) -> list[T]:
 
 
 def probe_loader(loader: Any, keys: Sequence[object]) -> Probe:
-    """Ask a ``DataLoader``'s data set for ``keys``, as the loader would.
+    """Fingerprint the examples at ``keys``, fetching them as the ``DataLoader`` would.
 
-    If the loader has workers, the data set may open its files only there.
+    If the loader has workers, this uses one too, because the data set may open its files only
+    there.
     """
     is_batched = loader.batch_sampler is not None
     if not loader.num_workers:
@@ -62,10 +63,10 @@ def _probe_in_worker(keys: Sequence[object], is_batched: bool, _batch: object) -
 
 
 def probe(dataset: Any, keys: Sequence[object], *, is_batched: bool = False) -> Probe:
-    """Read each key three times: twice under a fixed seed, and once without.
+    """Fingerprint ``keys``, reading each twice with a fixed seed and once without.
 
-    Every example gets the same seed, so that a field of pure noise is constant and tells nothing.
-    A field that differs even under that seed is left out.
+    Every example gets the same seed, so a field of pure noise is constant and carries no weight. A
+    field that varies even with that seed is ignored.
     """
     first = list[Example]()
     second = list[Example]()

@@ -1,7 +1,7 @@
-"""What a loop over data needs of its session, in the same way on all ranks of a node.
+"""Gives a feed access to its session's dealer, identically on all ranks of a node.
 
-Only the first rank has a dealer. It posts its answers on the board, which numbers them, so all
-ranks must ask the same things in the same order.
+Only the first rank has a dealer. It broadcasts its answers through the ``Board``, which numbers
+them, so all ranks must make the same calls in the same order.
 """
 
 import json
@@ -29,7 +29,7 @@ from gradientmail.runtime.open_sessions import Board
 
 @dataclass(slots=True)
 class Reader:
-    """One loop's way to the run's cursors, and to the session's other loops."""
+    """One feed's access to the run's cursors, and to the session's other feeds."""
 
     dealer: Dealer | None
     """None on any rank but the first."""
@@ -41,15 +41,15 @@ class Reader:
     neighbors: list[Assignments]
     """The assignments that the session's loops have opened."""
     is_trainer: bool = False
-    """A trainer restores its place in an epoch itself."""
+    """Whether a trainer reads the loader. A trainer restores its position in an epoch itself."""
     accumulation: int = 1
-    """The batches of a step. They may belong together, as the repeats of a prompt do."""
+    """The batches per optimizer step. They may belong together, like the repeats of a prompt."""
     is_too_late: bool = False
     """Whether the run was finished before this loop began."""
     number: int = 0
-    """How many loaders of this order had begun in the step of the first ``join``."""
+    """How many loaders with the same order had started in the step of the first ``join``."""
     _parted_from: tuple[Assignments, int] | None = None
-    """The assignments that this loader is apart from, and its group there."""
+    """The assignments from which this loader was unpaired, and its group number there."""
     _rivals: list[Rival] = field(default_factory=list)
 
     @property
@@ -58,9 +58,9 @@ class Reader:
         return 1 if self.board is None else self.board.ranks
 
     def find_cursor(self, query: Callable[[], CursorQuery]) -> FoundCursor:
-        """The cursor of the data that ``query`` describes. Only the first rank calls that.
+        """Return the cursor of the data that ``query`` describes. Only the first rank calls it.
 
-        Raises ``RunConfigMismatch`` if the run was finished already, and had other data.
+        Raises ``RunConfigMismatch`` if the run is already finished and used different data.
         """
 
         def find(dealer: Dealer) -> FoundCursor:
@@ -72,7 +72,7 @@ class Reader:
         return found
 
     def join(self, pairing: Pairing) -> Bookmark | None:
-        """A bookmark in the assignments of this loader's pair. If there is none, call ``open``."""
+        """Pair with an open loader and return a bookmark; if None is returned, call ``open``."""
         self._rivals.clear()
         candidates = self._of_own_group() if self._parted_from else self._alike(pairing)
         while candidates:
@@ -92,7 +92,7 @@ class Reader:
         return None
 
     def part_from(self, assignments: Assignments, number: int) -> None:
-        """From now on, join only the loaders that have left ``assignments`` with this one."""
+        """From now on, pair only with the loaders that left ``assignments`` along with this one."""
         self._parted_from = assignments, assignments.apart[number]
 
     def _of_own_group(self) -> list[Assignments]:
@@ -103,7 +103,7 @@ class Reader:
         return [own] if own is not None and own.is_in_first_step else []
 
     def _alike(self, pairing: Pairing) -> list[Assignments]:
-        """The assignments that have begun in this step with the same order, oldest first."""
+        """Return the assignments that started in this step with the same order, oldest first."""
         neighbors = self.neighbors
         neighbors[:] = [other for other in neighbors if other.is_in_first_step]
 
@@ -120,7 +120,7 @@ class Reader:
         cut: Callable[[Iterator[PositionRange]], Iterator[Assignment]],
         pairing: Pairing,
     ) -> Bookmark:
-        """Begin to claim positions of ``source``, which ``cut`` turns into batches."""
+        """Start claiming positions of ``source``, which ``cut`` turns into batches."""
         grant_queue = None if self.dealer is None else self.dealer.open(source)
         granted = () if grant_queue is None else grant_queue.pieces(PATIENCE_SECONDS)
         shared = self._of_first_rank(granted)
@@ -128,7 +128,7 @@ class Reader:
         return self._enter(cursor, grant_queue, cut(pieces), pairing)
 
     def open_undealt(self, numbers: Iterator[int], pairing: Pairing) -> Bookmark:
-        """Begin to read the batches of these ``numbers``, without a cursor."""
+        """Start reading the batches with these ``numbers``, without a cursor."""
         assignments = (Assignment(number, granted=0) for number in numbers)
         return self._enter(FoundCursor(name="", batch_size=1), None, assignments, pairing)
 
@@ -150,9 +150,9 @@ class Reader:
         return assignments.first
 
     def pass_seeder(self, salt: object) -> Callable[[int], None]:
-        """A function that seeds the global generators for a pass, alike on all nodes.
+        """Return a function that seeds the global generators for a pass, equally on all nodes.
 
-        Ranks whose generators were seeded differently keep their distance from the first rank.
+        Ranks that were seeded differently keep their offset from the first rank's seed.
         """
         generators = global_generators()
         own = [generator.fingerprint() for generator in generators]
@@ -166,7 +166,7 @@ class Reader:
         return seed_pass
 
     def ask_first_rank(self, question: Callable[[Dealer], object]) -> Any:
-        """The first rank's answer to ``question``. It must be a value of JSON."""
+        """Call ``question`` on the first rank, and broadcast its JSON-serializable result."""
         answers = () if self.dealer is None else map(question, [self.dealer])
         return next(self._of_first_rank(answers))
 

@@ -1,4 +1,4 @@
-"""Finds the cursor of a node's data in the run's catalog, or enters the data there."""
+"""Looks up the cursor of a node's data in the run's catalog, or adds the data to the catalog."""
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -19,11 +19,11 @@ from gradientmail.exchange.fields import canonical
 from gradientmail.mailbox.base import Mailbox
 
 OTHER_DATA = ("length", "examples", "fields")
-"""The kinds of difference that prove other data. Orders and streams may differ by chance."""
+"""The kinds of difference that prove different data. Orders and streams may differ by chance."""
 
 
 class CursorQuery(NamedTuple):
-    """The data for which a loop needs a cursor."""
+    """A request for the cursor of a loader's data."""
 
     data: DataDescription
     legacy_name: str = ""
@@ -36,22 +36,22 @@ class CursorQuery(NamedTuple):
     """Whether the run was finished before the loop began. Its catalog then stays as it is."""
 
     def new_name(self, taken: Sequence[str] = ()) -> str:
-        """The name for a new cursor. Where possible, nodes of version 0.5.0 find it too."""
+        """Return a name for a new cursor; if possible, one that version 0.5.0 also finds."""
         if self.legacy_name and self.has_legacy_order and self.legacy_name not in taken:
             return self.legacy_name
         return digest(canonical(self.data))
 
 
 class FoundCursor(NamedTuple):
-    """The cursor that deals a loop's data."""
+    """The result of a ``CursorQuery``: the cursor that shards a loader's data."""
 
     name: str
     batch_size: int
-    """The batch size of the node that has begun the cursor."""
+    """The batch size of the node that created the cursor."""
     is_inherited: bool = False
-    """Whether version 0.5.0 has begun it."""
+    """Whether version 0.5.0 created the cursor."""
     numbers_alike: bool = True
-    """Whether this node numbers the batches as that node did."""
+    """Whether this node numbers the batches in the same way as the cursor's creator."""
     last_pass: tuple[int, Span] | None = None
     """This field and those below are as in ``Cursor``."""
     equal_passes: bool = False
@@ -59,11 +59,11 @@ class FoundCursor(NamedTuple):
     known: int = 0
     """As in ``CatalogEntry``."""
     is_of_other_job: bool = False
-    """Whether the query is too late, and the run has read other data than this."""
+    """Whether the run is already finished, and used different data."""
 
 
 class Recognizer:
-    """Answers the queries of one node, on the loop's thread."""
+    """Answers one node's cursor queries. Used on the background thread."""
 
     def __init__(self, mailbox: Mailbox, learner: str, announce: Callable[[Event], None]) -> None:
         self._mailbox = mailbox
@@ -107,11 +107,11 @@ class Recognizer:
         )
 
     async def data_of_parent(self) -> list[DataDescription]:
-        """The data that the runs before this fork have read."""
+        """Return the data that this fork's ancestors have read."""
         return [entry.data for entry in await self._catalog.read() if entry.from_parent]
 
     async def goes_on_alike(self, place: str, batch: DataDescription) -> bool:
-        """Whether a stream has at ``place`` what the first node found there. If not, warn."""
+        """Whether a stream's batch at ``place`` matches the first node's. Warns if it does not."""
         first = await first_sample(self._mailbox, place, StreamSample(self._learner, batch))
         if matching.is_same_data(batch, first.data):
             return True
@@ -145,7 +145,7 @@ class Recognizer:
 
 
 def event_of(entry: CatalogEntry, learner: str) -> DataDiffers | None:
-    """The warning for a ``learner`` that has the data of ``entry``, if that data draws one."""
+    """Return the warning for a ``learner`` that has the data of ``entry``, if one applies."""
     found = entry.difference
     if found is None:
         return None

@@ -1,4 +1,4 @@
-"""Gives a stream its epoch, unless that may move examples between its splits."""
+"""Calls a stream's ``set_epoch``, unless that could move examples between its splits."""
 
 import sys
 from typing import Any
@@ -7,9 +7,9 @@ from gradientmail.data.parts import has_method, parts_of
 
 
 def set_stream_epoch(loader: Any, epoch: int, reshuffle: bool | None) -> bool:
-    """Call ``set_epoch`` as a script would. With ``reshuffle=None``, only where that is safe.
+    """Call ``set_epoch`` as a script would, and return whether the stream received the epoch.
 
-    Returns whether the stream has got the epoch.
+    With ``reshuffle=None``, it is called only where that is safe.
     """
     data = sys.modules.get("torch.utils.data")
     stream = loader
@@ -28,9 +28,9 @@ def set_stream_epoch(loader: Any, epoch: int, reshuffle: bool | None) -> bool:
 
 
 def _may_be_split(stream: object) -> bool:
-    """Whether a part of ``stream`` can be cut by position, after it was shuffled by epoch.
+    """Whether ``stream`` may have been split with ``take`` or ``skip`` after a per-epoch shuffle.
 
-    Its interface does not tell whether it was. If so, each epoch would cut off other examples.
+    Its interface does not reveal whether it was. If so, each epoch would split it differently.
     """
     methods = ("set_epoch", "take", "skip")
     return any(all(has_method(part, name) for name in methods) for part in parts_of(stream))

@@ -1,7 +1,7 @@
-"""Finds the sampler of a PyTorch loader, and tells a plain one from one that must be run.
+"""Finds the sampler of a PyTorch loader, and classifies it as plain or arbitrary.
 
-A plain sampler gives each example once, in order or shuffled. Only the classes named here count as
-plain. Any other may weigh, group or leave out examples.
+A plain sampler yields each example once, in order or shuffled. Only the classes named here count as
+plain. Any other may weight, group or omit examples, so it has to be run (``drawn.py``).
 """
 
 import itertools
@@ -15,15 +15,15 @@ from gradientmail.data.parts import has_method, length_of, parts_of
 
 
 def is_dataloader(loader: object) -> bool:
-    """Whether this is a ``DataLoader`` itself, and not a wrapper that only claims its class."""
+    """Whether ``loader`` really is a ``DataLoader``, not a wrapper that fakes ``__class__``."""
     data = sys.modules.get("torch.utils.data")
     return data is not None and issubclass(type(loader), data.DataLoader)
 
 
 def indexed_loader(loader: Any) -> Any | None:
-    """The ``DataLoader`` over indexed data that ``loader`` is, or wraps as a progress bar does.
+    """Return the map-style ``DataLoader`` that ``loader`` is or wraps, as a progress bar does.
 
-    None for a stream, and for a loader whose length shows that it does not follow its sampler.
+    Returns None for a stream, and for a loader whose length differs from its sampler's.
     """
     inner = _wrapped_loader(loader, depth=3)
     if inner is None or isinstance(inner.dataset, sys.modules["torch.utils.data"].IterableDataset):
@@ -76,25 +76,25 @@ def set_epoch(sampler: object, dataset: object, epoch: int) -> None:
 
 
 def class_of(sampler: object) -> str:
-    """The package and the class whose ``__iter__`` a sampler has."""
+    """Return ``package.Class`` for the class that defines the sampler's ``__iter__``."""
     owner = next((base for base in type(sampler).__mro__ if "__iter__" in vars(base)), object)
     return f"{owner.__module__.partition('.')[0]}.{owner.__name__}"
 
 
 @dataclass(frozen=True, slots=True)
 class Batching:
-    """How PyTorch's ``BatchSampler``, and Accelerate around it, cut a sampler's indices."""
+    """How PyTorch's ``BatchSampler``, and Accelerate around it, batch a sampler's indices."""
 
     sampler: Any
     size: int
-    """The indices that the sampler yields for one batch of the loader."""
+    """The number of indices that the sampler yields for one batch of the loader."""
     drop_last: bool
     shares: int = 1
     share: int = 0
-    """Accelerate cuts those indices into so many ``shares``, of which this rank gets this one."""
+    """Accelerate splits those indices into ``shares`` parts; this is the index of this rank's."""
 
     def own(self, indices: list[int]) -> list[int]:
-        """This rank's batch. If ranks share a short one, it is filled up from its beginning."""
+        """Return this rank's part of a batch. A short batch is padded by repeating its start."""
         if self.shares == 1:
             return indices
         size = self.size // self.shares
@@ -103,7 +103,7 @@ class Batching:
 
 
 def batching_of(batcher: Any, ranks: int) -> Batching | None:
-    """None unless ``batcher`` only cuts its sampler's indices, and divides them among the ranks."""
+    """Describe ``batcher``; None if it does more than batch indices and split them among ranks."""
     shard = None
     if class_of(batcher) == "accelerate.BatchSamplerShard" and batcher.num_processes <= ranks:
         shard = batcher
@@ -130,18 +130,18 @@ class Sampling:
     examples: Sequence[int]
     """The indices that the loader holds."""
     place: Callable[[int, int], int]
-    """Gets a position and the number of examples, and returns a place in ``examples``."""
+    """Maps a position and the number of examples to an index into ``examples``."""
     chunk: int = 1
     picks: Sequence[int] = (0,)
-    """Of each ``chunk`` positions, the sampler yields these."""
+    """The offsets that the sampler yields from every ``chunk`` consecutive positions."""
 
     def positions_in(self, indices: int) -> int:
-        """The number of positions from which the sampler makes so many indices."""
+        """Return the number of positions that the sampler consumes to yield ``indices`` indices."""
         return indices // len(self.picks) * self.chunk
 
 
 def sampling_of(sampler: Any, ranks: int) -> Sampling | None:
-    """What a plain sampler does; None for any other."""
+    """Describe a plain sampler; return None for any other."""
     match class_of(sampler):
         case "torch.SequentialSampler":
             return plain_sampling(range(len(sampler)), shuffle=False)
@@ -162,14 +162,14 @@ def sampling_of(sampler: Any, ranks: int) -> Sampling | None:
 def plain_sampling(
     examples: Sequence[int], chunk: int = 1, picks: Sequence[int] = (0,), *, shuffle: bool
 ) -> Sampling:
-    """The sampling that gives each of ``examples`` once in a pass."""
+    """Return the sampling that yields each of ``examples`` once per pass."""
     if shuffle:
         return Sampling("shuffled", examples, shuffled, chunk, picks)
     return Sampling("sequential", examples, lambda position, size: position % size, chunk, picks)
 
 
 def seed_attribute(sampler: object) -> str | None:
-    """Where a plain shuffle that goes by epochs has its seed; None for other samplers."""
+    """Return the name of the seed attribute of a per-epoch shuffling sampler; None for others."""
     if isinstance(sampler, sys.modules["torch.utils.data"].DistributedSampler):
         return "seed"
     return "initial_seed" if class_of(sampler) == "accelerate.SeedableRandomSampler" else None

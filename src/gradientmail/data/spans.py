@@ -5,7 +5,7 @@ from dataclasses import replace
 from gradientmail.exchange.cursors import Cursor, Span, Spans
 
 MOST_RETURNED = 256
-"""A cursor forgets the oldest returned spans beyond so many. Streams leave such spans behind."""
+"""A cursor keeps at most this many returned spans. Streams leave spans that nobody reclaims."""
 
 
 def size_of(spans: Spans) -> int:
@@ -14,7 +14,7 @@ def size_of(spans: Spans) -> int:
 
 
 def split(spans: Spans, count: int) -> tuple[Spans, Spans]:
-    """The first ``count`` positions, and the rest."""
+    """Split ``spans`` into the first ``count`` positions and the rest."""
     first = list[Span]()
     rest = list[Span]()
     for start, stop in spans:
@@ -28,7 +28,7 @@ def split(spans: Spans, count: int) -> tuple[Spans, Spans]:
 
 
 def with_returned(cursor: Cursor, spans: Spans) -> Cursor:
-    """``cursor`` with ``spans`` to be dealt again."""
+    """Return ``cursor`` with ``spans`` free to be claimed again."""
     joined = list[Span]()
     for start, stop in sorted(cursor.returned + spans):
         if joined and start <= joined[-1][1]:
@@ -39,7 +39,7 @@ def with_returned(cursor: Cursor, spans: Spans) -> Cursor:
 
 
 def claim(cursor: Cursor, count: int, least: int) -> tuple[Spans, Cursor]:
-    """The lowest ``count`` free positions from ``least`` on, and the cursor without them."""
+    """Claim the lowest ``count`` free positions from ``least`` on; return them and the cursor."""
     below = sum(max(min(stop, least) - start, 0) for start, stop in cursor.returned)
     behind, ahead = split(cursor.returned, below)
     claimed, ahead = split(ahead, count)

@@ -1,7 +1,7 @@
-"""Makes one pass of a ``DataLoader`` read our lists of indices, and leaves the loader as it was.
+"""Temporarily replaces a ``DataLoader``'s sampler, so that one pass reads our index lists.
 
-A ``DataLoader`` refuses a new sampler, since its running iterators would not follow. So a stand-in
-is written into its ``__dict__``, only until the pass has begun.
+A ``DataLoader`` refuses a new sampler, because its running iterators would not follow. So a
+stand-in is written into its ``__dict__``, and removed as soon as the pass has started.
 """
 
 from collections.abc import Callable, Iterator
@@ -26,7 +26,7 @@ class StandIn:
             self._overrides["persistent_workers"] = False
 
     def _reaches_workers(self, loader: Any) -> bool:
-        """Start the persistent workers. If they run already, they keep their own sampler."""
+        """Start the persistent workers; return False if they were already running their sampler."""
         self.install(lambda: iter(()))
         try:
             next(iter(loader), None)
@@ -64,11 +64,11 @@ class StandIn:
 
     @property
     def __class__(self) -> type:
-        """Wrappers ask ``isinstance`` which of a loader's samplers makes its batches."""
+        """The sampler's class, because wrappers find the batch sampler with ``isinstance``."""
         return type(self._sampler)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """A spawned worker gets the loader too, if its data set refers to the trainer."""
+        """Pickle as the original sampler, for a spawned worker whose data refers to the loader."""
         return next, (iter([self._sampler]),)
 
 
@@ -76,7 +76,7 @@ _by_loader = WeakValueDictionary[int, StandIn]()
 
 
 def stand_in_for(loader: Any) -> StandIn:
-    """The loader's one stand-in. Persistent workers keep theirs from one loop to the next."""
+    """Return the loader's stand-in. It is reused, because persistent workers keep theirs."""
     stand_in = _by_loader.get(id(loader))
     if stand_in is None or stand_in.loader() is not loader:  # a former loader had this id
         stand_in = StandIn(loader)

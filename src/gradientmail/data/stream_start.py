@@ -1,4 +1,4 @@
-"""Describes a stream by its beginning, which is read only once, and by single later batches."""
+"""Fingerprints a stream by its first examples, without rereading them, and by later batches."""
 
 import json
 import sys
@@ -16,16 +16,16 @@ from gradientmail.data.recognizing import CursorQuery
 from gradientmail.exchange.catalog import DataDescription
 
 FIRST_EXAMPLES = 16
-"""A stream is known by so many examples, if they can be seen before they are batched."""
+"""A stream is identified by this many examples, if they are visible before batching."""
 
 
 def describe_batch(batch: object) -> DataDescription:
-    """One batch, in a form that ``matching.is_same_data`` compares."""
+    """Fingerprint one batch, for comparison with ``matching.is_same_data``."""
     return DataDescription(order="batch", length=0, fields=field_digests([read_example(batch)]))
 
 
 class _NotingFirstBatch:
-    """A ``collate_fn`` that first writes down the examples of batch 0, in whichever process."""
+    """A ``collate_fn`` that also saves batch 0's examples to a file, even from a worker."""
 
     def __init__(self, collate: Callable[[Any], Any], file: Path) -> None:
         self._collate = collate
@@ -51,11 +51,13 @@ class StreamShape:
         workers = getattr(self._batcher, "num_workers", None)
         size = getattr(self._batcher, "batch_size", None)
         self.source = loader.dataset if is_dataloader else loader
-        """What gives the examples."""
+        """The object that yields the examples."""
         self.has_persistent_workers = is_dataloader and self._batcher.persistent_workers
         self.turns: list[object] | None = [workers, ranks, size]
-        """Workers and ranks take turns batch by batch, so the order depends on these numbers.
-        Without them it is None, and a position is one example instead of one batch."""
+        """The numbers of workers and ranks, and the batch size, which determine the batch order.
+
+        None for a single process without workers. A position is then one example, not one batch.
+        """
         self.batch_positions = 1
         if is_dataloader and not workers and ranks == 1 and size:
             self.turns = None
@@ -84,7 +86,7 @@ class StreamShape:
         return CursorQuery(data, legacy_name)
 
     def _first_batch(self, passes: Passes) -> tuple[Any, list[Example]]:
-        """The first batch, and its examples as they were before a collator could mask them."""
+        """Return the first batch, and its examples before a collator could mask them."""
         if not samplers.is_dataloader(self._batcher):
             return passes.peek(), []
         collate = self._batcher.collate_fn
@@ -100,7 +102,7 @@ class StreamShape:
         return batch, []
 
     def _first_examples(self, passes: Passes) -> tuple[list[Example], list[str]]:
-        """The first examples and their digests, as they are before the loader batches them."""
+        """Return the first examples before batching, and their digests."""
         examples = list[Example]()
         digests = list[str]()
         collate = self._batcher.collate_fn

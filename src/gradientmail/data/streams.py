@@ -1,4 +1,4 @@
-"""The feed for data that can only be read from its beginning: it passes over what others have."""
+"""Shards an iterable data set: each node reads it in order, and skips the others' batches."""
 
 import itertools
 import time
@@ -25,19 +25,19 @@ from gradientmail.exchange.catalog import DataDescription
 from gradientmail.exchange.fields import canonical
 
 COMPARED = (8, 64, 512)
-"""Nodes compare these batches too. A stream that the model makes begins alike on all of them."""
+"""Nodes also compare these batches, since a model-generated stream starts the same everywhere."""
 FAR_AHEAD = 64
-"""Nodes that begin together pass over fewer batches than this before their first steps."""
+"""Nodes that start together skip fewer batches than this before their first steps."""
 SLOW_SECONDS = 30.0
-"""A node says so if passing over takes this long, and again whenever that time has doubled."""
+"""A node warns if skipping takes this long, and again each time the duration doubles."""
 
 
 class StreamFeed(Feed):
-    """Any iterable. Its passes follow each other in one endless order.
+    """Shards any iterable, by treating its passes as one endless order.
 
-    It keeps the node's own seeds, and shares a cursor if it turns out to be the same as the run's.
-    Only a stream that the user has named gets the same global seeds on all nodes. Any other might
-    draw at random without end, and every node would then make the batches of all.
+    The stream keeps the node's own seeds, and shares a cursor if it turns out to match the run's
+    data. Only a stream that the user has named gets the same global seeds on all nodes. An unnamed
+    one might be an endless random stream, and every node would then generate all nodes' batches.
     """
 
     advice = (
@@ -50,7 +50,7 @@ class StreamFeed(Feed):
     def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
         super().__init__(loader, reader, options)
         self.has_ended = False
-        """Whether the run has ended, or the nodes have used the stream up between them."""
+        """Whether the run has ended, or the nodes together have exhausted the stream."""
         self._has_passed_over = False
         self._slow_seconds = SLOW_SECONDS
         self._shape = StreamShape(loader, reader.ranks)
@@ -73,7 +73,7 @@ class StreamFeed(Feed):
         self._undo.callback(self._batches.close)
 
     def epoch(self) -> Iterator[Any]:
-        """The node's batches, up to the end of the next pass that has any."""
+        """Yield this node's batches, up to the end of the next pass that has any."""
         for batch in self.uncounted_epoch():
             self.count_batch()
             yield batch
@@ -96,7 +96,7 @@ class StreamFeed(Feed):
         return itertools.islice(self.loader, self._options.limit if can_restart else None)
 
     def _own_batches(self) -> Generator[Any]:
-        """The node's batches, with ``END`` between two passes."""
+        """Yield this node's batches, with ``END`` between two passes."""
         joined = self._reader.join(self._pairing)
         if name := self._options.name:
             # Nodes that cannot share a cursor must not draw the same either.
@@ -111,7 +111,7 @@ class StreamFeed(Feed):
             joined = self._reader.join(self._pairing) if self._bookmark is None else None
 
     def _open(self, query: CursorQuery, joined: Bookmark | None) -> Bookmark:
-        """Follow the loader that this one has ``joined``, or begin to claim batches."""
+        """Follow the paired loader's bookmark ``joined``, or else start claiming batches."""
         reader = self._reader
         cursor = reader.find_cursor(lambda: query)  # for a pair too, since it warns of other data
         if joined is not None:
@@ -135,7 +135,7 @@ class StreamFeed(Feed):
         return bookmark
 
     def _batches_of(self, bookmark: Bookmark) -> Iterator[Any]:
-        """The batches of ``bookmark``, until the stream ends or drifts away from its pair."""
+        """Yield the batches of ``bookmark`` until the stream ends or loses its pair."""
         assignments = bookmark.assignments
         cursor = assignments.cursor
         if cursor.is_inherited and cursor.last_pass is None and self._reshuffle is None:
@@ -157,10 +157,10 @@ class StreamFeed(Feed):
                 return
 
     def _go_back(self, former: Bookmark) -> None:
-        """Begin again, if the stream has followed a loader far ahead that was not its pair.
+        """Restart the stream if it skipped far ahead to follow a loader that was not its pair.
 
-        That happens in a run of version 0.6.0, which has noted no loader as apart. A loader that
-        leaves with others stays where it is, since they may be unable to begin again.
+        That happens in runs of version 0.6.0, which did not record unpaired loaders. A loader that
+        was unpaired along with others keeps its position, because they may be unable to restart.
         """
         groups = former.assignments.apart
         is_single = list(groups.values()).count(groups[former.number]) == 1
@@ -171,7 +171,7 @@ class StreamFeed(Feed):
             self._undo.callback(self._passes.release)
 
     def _arrive(self, bookmark: Bookmark) -> None:
-        """The node has come to a batch of its own. What it finds from here on holds for the run."""
+        """Start publishing what is known of the passes, now that the node is at its own batch."""
         self._reshuffle = self._options.reshuffle
         assignments = bookmark.assignments
         if bookmark is assignments.first and assignments.grant_queue is not None:
@@ -179,7 +179,7 @@ class StreamFeed(Feed):
             self._passes.tell(assignments)
 
     def _read_on_to(self, wanted: int) -> Any:
-        """Batch number ``wanted``; ``END`` if a pass or the run ends before it."""
+        """Skip to batch ``wanted`` and return it; ``END`` if a pass or the run ends first."""
         passes = self._passes
         began = time.monotonic()
         while True:
@@ -198,10 +198,10 @@ class StreamFeed(Feed):
             self._tell_if_slow(time.monotonic() - began, wanted - passes.position)
 
     def _may_leap(self) -> bool:
-        """Whether a pass is the same if those before it are left out.
+        """Whether earlier passes can be skipped without changing the later ones.
 
-        A stream may count its own epochs, or go on in a generator or an iterator of its own. A
-        persistent worker may do so in its copy, where that cannot be seen.
+        They cannot if the stream counts its own epochs, or keeps state in a generator or an
+        iterator. A persistent worker may keep such state in its own copy, where it is invisible.
         """
         if self._has_equal_passes:
             return True
@@ -220,7 +220,7 @@ class StreamFeed(Feed):
             self._compare(describe_batch(batch))
 
     def _compare(self, batch: DataDescription) -> None:
-        """Leave the cursor if a node whose stream began exactly like this one had another batch."""
+        """Stop sharding if a node whose stream started identically had a different batch here."""
         dealer = self._reader.dealer
         bookmark = self._bookmark
         if dealer is None or bookmark is None or bookmark is not bookmark.assignments.first:

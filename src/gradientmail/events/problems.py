@@ -95,7 +95,7 @@ class UntrainedPartsDiffer(Event):
 
 @event_class(WARNING)
 class RanksDiffer(Event):
-    """No longer raised. The class stays for programs that name it."""
+    """No longer emitted. The class is kept for programs that refer to it."""
 
     parts: tuple[str, ...]
     """Names of frozen parameters, buffers and other attributes."""
@@ -122,7 +122,7 @@ class ParametersStayLocal(Event):
 
 @event_class(WARNING)
 class StatisticsStayLocal(Event):
-    """No longer raised. The class stays for programs that name it."""
+    """No longer emitted. The class is kept for programs that refer to it."""
 
     tensors: tuple[str, ...]
 
@@ -148,7 +148,7 @@ class MomentumLost(Event):
 
 @event_class(WARNING)
 class DeltasParallel(Event):
-    """No longer raised. The class stays for programs that name it."""
+    """No longer emitted. The class is kept for programs that refer to it."""
 
     rounds: tuple[int, ...]
     """The last few rounds with parallel deltas."""
@@ -165,7 +165,7 @@ class DeltasParallel(Event):
 
 @event_class(WARNING)
 class DeltasUnequal(Event):
-    """No longer raised. The class stays for programs that name it."""
+    """No longer emitted. The class is kept for programs that refer to it."""
 
     round: int
     tensors: tuple[str, ...]
@@ -179,7 +179,7 @@ class DeltasUnequal(Event):
 
 @event_class(WARNING)
 class ParametersStandStill(Event):
-    """This node counts steps, but its deltas repeat those of earlier rounds byte for byte."""
+    """This node takes steps, but its deltas are byte-identical to those of earlier rounds."""
 
     learner: str
     rounds: int
@@ -195,7 +195,7 @@ class ParametersStandStill(Event):
 
 @event_class(WARNING)
 class LearnerMissing(OfLearner):
-    """A live node was in none of the last rounds."""
+    """A live node missed the last few rounds, for example because it is a straggler."""
 
     rounds: tuple[int, ...]
     """The last few rounds that were committed without it."""
@@ -232,11 +232,11 @@ class TrainsAlone(Event):
 
 @event_class(WARNING)
 class TrainsWithout(Event):
-    """The run has gone on for several periods without a node that had a real share."""
+    """The run has trained for several sync intervals without a node that contributed much."""
 
     learner: str
     share: float
-    """The node's share of the run's samples in its last period."""
+    """The node's fraction of the run's samples in its last sync interval."""
     periods: int
 
     def __str__(self) -> str:
@@ -250,7 +250,7 @@ class TrainsWithout(Event):
 
 @event_class(WARNING)
 class DeltaTooLong(Event):
-    """A node's deltas are far longer than the others. The guard may clip or drop them."""
+    """A node's delta (pseudo-gradient) has an outlier norm. It may be clipped or dropped."""
 
     round: int
     learner: str
@@ -275,7 +275,7 @@ class DeltaTooLong(Event):
 
 @event_class(WARNING)
 class RoundWaits(Event):
-    """A round that this node closes is waiting for live nodes that send nothing usable."""
+    """This node is the aggregator, and is waiting for live nodes that send nothing usable."""
 
     round: int
     seconds: float
@@ -300,7 +300,7 @@ class RoundWaits(Event):
 
 @event_class(WARNING)
 class AdaptersMerged(Event):
-    """No longer raised. The class stays for programs that name it."""
+    """No longer emitted. The class is kept for programs that refer to it."""
 
     modules: tuple[str, ...]
 
@@ -310,7 +310,7 @@ class AdaptersMerged(Event):
 
 @event_class(WARNING)
 class BuffersQuantized(Event):
-    """The run rounds changes of buffers to 8 or 4 bits, because an older version created it."""
+    """The run quantizes buffer updates to 8 or 4 bits, because an older version created it."""
 
     buffers: tuple[str, ...]
 
@@ -323,7 +323,7 @@ class BuffersQuantized(Event):
 
 @event_class(WARNING)
 class LayersNotInitialized(Event):
-    """No longer raised. The class stays for programs that name it."""
+    """No longer emitted. The class is kept for programs that refer to it."""
 
     flags: tuple[str, ...]
 
@@ -336,7 +336,7 @@ _FLUSH = "If you construct DiLoCo yourself, set flush_on_close=True"
 
 @event_class(WARNING)
 class NothingShared(Event):
-    """A session ends, and no commit holds any of its steps."""
+    """A session ended, and none of its steps were merged."""
 
     learner: str
     steps: int
@@ -369,7 +369,7 @@ class NothingShared(Event):
 
 @event_class(WARNING)
 class StepsDropped(Event):
-    """A session ends, and many of its steps are in no round, or an exit has skipped its flush."""
+    """A session ended with many unmerged steps, or an exit skipped its flush."""
 
     learner: str
     steps: int
@@ -392,7 +392,7 @@ class StepsDropped(Event):
 
 @event_class(WARNING)
 class CheckpointOutdated(Event):
-    """``load_state_dict`` got a state from many periods ago, and the run's commits replace it."""
+    """``load_state_dict`` got a very old checkpoint, so the run's latest weights replace it."""
 
     round: int
     """The newest round that the state held."""

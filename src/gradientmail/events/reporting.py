@@ -46,9 +46,9 @@ SHOWN = (
     Downloading,
     Closing,
 )
-"""The events that a program without logging shows, beside the warnings."""
+"""The events that are printed, in addition to warnings, if the program has not set up logging."""
 STORY = logging.INFO + 5
-"""On the terminal, the events of ``SHOWN`` count as this level: above the other information."""
+"""The level of the ``SHOWN`` events on the terminal: above INFO and below WARNING."""
 
 
 @dataclass(slots=True)
@@ -85,11 +85,11 @@ def inform(line: str) -> None:
 
 
 def log_events(event: Event) -> None:
-    """Log the event as a sentence to the logger ``gradientmail``, at its class's level.
+    """Log the event's message to the logger ``gradientmail``, at the event's level.
 
     As a session's callback, it logs a repeated warning or error at growing intervals. If the
-    program has set up no logging, it also says on standard error when nodes come and leave, and
-    how far the run or a long wait has come.
+    program has not set up logging, it also prints the main events to standard error: nodes joining
+    and leaving, the run's progress, and long waits.
     """
     EventLog()(event)
 
@@ -205,7 +205,7 @@ class Announcer:
             self._running.discard(token)
 
     def unless_blocked(self, *events: Event) -> None:
-        """Announce, unless a callback stays in an earlier call: it would block this thread too."""
+        """Announce ``events``, unless a callback is stuck in an earlier call and would block."""
         earlier = set(self._running)
         deadline = time.monotonic() + BLOCKED_SECONDS
         while earlier & self._running and time.monotonic() < deadline:

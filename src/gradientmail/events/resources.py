@@ -40,7 +40,7 @@ class MemoryPlanned(Event):
 
 @event_class(WARNING)
 class MemoryShort(MemoryPlanned):
-    """This node will need more host memory than is available. It joins all the same."""
+    """This node will need more host memory than is available. It joins anyway."""
 
     def __str__(self) -> str:
         advice = "Use a larger machine"
@@ -106,7 +106,7 @@ def _under_way(doing: str, done: int, total: int, seconds: float) -> str:
 
 @event_class(WARNING)
 class StoreThrottled(Event):
-    """The store has asked for fewer requests, so the period grows. Reported once."""
+    """The store is rate-limiting requests, so the sync interval grows. Reported once."""
 
     error: str
 

@@ -1,4 +1,4 @@
-"""What the user calls: ``Session`` and ``align``."""
+"""The public entry points, ``Session`` and ``align``, and the code that sets up a node."""
 
 from gradientmail.session.session import Session
 

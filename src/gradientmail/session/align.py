@@ -43,7 +43,7 @@ def align(
     buffers: Literal["local", "average"] | None = None,
     group: object = None,
 ) -> int:
-    """Load the newest committed parameters of the run under ``mailbox`` into ``model``.
+    """Load the latest global weights of the run in ``mailbox`` into ``model``, without joining.
 
     Writes nothing to the mailbox. Returns the number of the newest committed round. Before the
     first commit, it loads the run's initial parameters and returns −1. If the mailbox holds no run,
@@ -55,7 +55,7 @@ def align(
     With ``group`` or a sharded model, all ranks must call it. Only the first reads the mailbox.
 
     Raises:
-        RuntimeError: the model is in an open session, which keeps it aligned by itself.
+        RuntimeError: the model is in an open session, which loads the run's weights itself.
         SchemaMismatch: the run there trains a model with other parameters.
         PayloadCorrupt: its parameters cannot be read.
         ProtocolError: another object of the run cannot be read.

@@ -33,7 +33,7 @@ MOST_SAMPLES = 2**40
 
 
 def refusing_run_options[**P](init: Callable[P, None]) -> Callable[P, None]:
-    """Wrap ``init`` so that a ``DiLoCo`` option raises ``TypeError``, which says where it belongs.
+    """Wrap ``init`` so that passing a ``DiLoCo`` option raises a ``TypeError`` with advice.
 
     The wrapper has the same type signature as ``init``.
     """
@@ -101,7 +101,7 @@ def is_free(store: Mailbox) -> bool:
 
 
 def for_store(settings: Settings, store: Mailbox) -> Settings:
-    """Return ``settings`` with the polls that suit this store."""
+    """Return ``settings`` with the polling rate that suits this kind of store."""
     return replace(settings, is_remote=not is_free(store))
 
 
@@ -118,7 +118,7 @@ def store_at(
 ) -> Mailbox:
     """Return ``mailbox`` if it is a store, or open it if it is an address; else ``TypeError``.
 
-    If opening hangs, as on a mount whose server is away, ``announce`` gets ``StoreOverdue``.
+    If opening hangs, as on a mount whose server is down, ``announce`` gets ``StoreOverdue``.
     """
     if isinstance(mailbox, str | Path):
         with reported_if_overdue(
@@ -136,9 +136,9 @@ def store_at(
 
 
 def reopened(store: Mailbox, *, create: bool = True, announce: Callback = log_events) -> Mailbox:
-    """Return ``store``, or a new mailbox at its path if it is a folder that has been deleted.
+    """Return ``store``, or reopen it if it is a folder that has been deleted.
 
-    The old one would take that for an outage, and wait for ever.
+    The old mailbox would mistake the deletion for an outage, and wait forever.
     """
     if type(store) is not FilesystemMailbox:
         return store
@@ -149,10 +149,10 @@ def reopened(store: Mailbox, *, create: bool = True, announce: Callback = log_ev
 
 
 def store_in_use(address: object) -> Mailbox | None:
-    """The mailbox of an open session that has this ``address`` or mailbox; else None.
+    """Return the mailbox of an open session that uses ``address``, or None.
 
-    That mailbox knows the store. During an outage, a new one would take a bucket's address for
-    wrong, or make a second folder in place of the one that is not mounted.
+    That mailbox has already reached the store. During an outage, a new one would report a bucket's
+    address as wrong, or create a second folder in place of the unmounted one.
     """
     if not isinstance(address, str | Path):
         return (
@@ -181,7 +181,7 @@ def check_formats(backend: Backend, schema: Schema, algorithm: DiLoCo) -> None:
 
 
 def arithmetic_for(backend: Backend, schema: Schema, algorithm: DiLoCo) -> Backend:
-    """The backend that computes beside a model of ``backend``."""
+    """Return the backend for background arithmetic, falling back to the model's ``backend``."""
     with suppress(MissingExtra):
         background = backend.background()
         check_formats(background, schema, algorithm)

@@ -1,7 +1,7 @@
-"""The parts that work beside a node's rounds: the dealer, a queue's units, the first batches.
+"""Optional features that run alongside the rounds: data sharding, queues and batch checks.
 
-The rounds know none of them. A host starts them once it has joined, and lets them settle once its
-last commits have come.
+The round protocol does not depend on any of them. A ``Host`` starts them after joining, and lets
+them write their final state once its last commits have arrived.
 """
 
 from collections.abc import Callable
@@ -21,26 +21,26 @@ from gradientmail.session.queue_units import PendingUnits
 
 
 class Companion(Protocol):
-    """A task on the loop's thread that notes in the mailbox what the commits hold."""
+    """A background task that records in the mailbox which data has been committed."""
 
     async def run(self) -> None:
-        """Work until the node ends."""
+        """Run until the node ends."""
         ...
 
     async def close(self) -> None:
-        """Write the last notes. No more commits will come."""
+        """Write the final state. No more commits will arrive."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Companions:
-    """The companions of one process. One that does not use the mailbox has only the first."""
+    """The companions of one process. Ranks other than the first have only ``first_batches``."""
 
     first_batches: FirstBatches
     dealer: Dealer | None = None
     """Claims the node's share of the data."""
     peers: Peers | None = None
-    """What shared queues and barriers may ask of the node, and tell it."""
+    """The interface through which shared queues and barriers talk to the node."""
     tasks: tuple[Companion, ...] = ()
 
     @classmethod
@@ -54,7 +54,7 @@ class Companions:
         has_resumed: Callable[[], bool],
         has_ranks: bool,
     ) -> Self:
-        """``own`` is this process's part of the model."""
+        """Create and start the companions. ``own`` is this process's part of the model."""
         units = PendingUnits(life, thread.notify)
         dealer = Dealer(life.node, life.handoff, Random(), thread.notify)
         tasks = (units, dealer)
@@ -66,6 +66,6 @@ class Companions:
         return cls(comparison.first_batches, dealer, peers, tasks)
 
     async def settle(self) -> None:
-        """Let each task write its last notes."""
+        """Let each task write its final state."""
         for task in self.tasks:
             await task.close()

@@ -1,4 +1,4 @@
-"""Compares a node's first batches with those of other nodes, and warns once if they are alike."""
+"""Compares a node's first batches with those of other nodes, and warns once if they match."""
 
 import math
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from gradientmail.syncer.node import Node
 
 
 class StartComparison:
-    """Carries each description of ``first_batches`` from the training thread to the mailbox."""
+    """Uploads each fingerprint of ``first_batches``, and compares it with the other nodes'."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""A node that trains nothing and only closes rounds: the syncer without a learner."""
+"""The dedicated aggregator of ``gradientmail merge``: a node that merges but does not train."""
 
 from gradientmail.backend.base import Backend
 from gradientmail.errors import GradientMailError
@@ -15,14 +15,14 @@ from gradientmail.syncer.node import Node
 from gradientmail.syncer.settings import QUICK_POLL, Settings
 
 BEAT_SECONDS = 10.0
-"""A closer hands its role to a merger at a new beat, so these come often."""
+"""The heartbeat interval. It is short because a closer hands over only at a new heartbeat."""
 LEAVE_SECONDS = 50.0
 TURNS = 4
-"""A merger ends once it has missed so many turns in a row, since each may have stalled the run."""
+"""A merger exits after missing this many turns in a row, since each may have stalled the run."""
 
 
 class Merger:
-    """Closes the rounds of the run in ``store``, once there is one."""
+    """Waits for a run to appear in ``store``, and then merges its rounds."""
 
     def __init__(
         self,
@@ -39,12 +39,13 @@ class Merger:
         self._joiner = Joiner(store, settings, backend, self._handoff, machine, self._note)
         self._node: Node | None = None
         self._missed = list[float]()
-        """When others have closed rounds since this node's turn came.
+        """The times at which other nodes closed rounds that this node should have closed.
 
-        Two beats apart at least, so that the closer had reason to hand over in between.
+        They are at least two heartbeats apart, so that the closer had a chance to hand over in
+        between.
         """
         self._has_turn = False
-        """Whether this node should close rounds: not as a spare, nor after it has handed over."""
+        """Whether this node should be closing rounds; False while another merger does."""
 
     def _note(self, event: Event) -> None:
         """Count the turns that this node misses, and pass the event on."""
@@ -60,7 +61,7 @@ class Merger:
         self._announce(event)
 
     async def run(self) -> None:
-        """Work until cancelled or taken out. The caller then calls ``leave`` or ``abandon``."""
+        """Run until cancelled or removed. The caller then calls ``leave`` or ``abandon``."""
         while (manifest := await find_manifest(self._joiner.presence.exchange)) is None:
             await self._clock.sleep(self._settings.poll_interval)
         self._node = await self._joiner.join_without_model(read_run(manifest))
@@ -96,7 +97,7 @@ async def merge(
     billed: bool | None = None,
     max_requests_per_minute: int | None = None,
 ) -> None:
-    """Be the merger of the run in ``store`` until cancelled."""
+    """Merge the rounds of the run in ``store`` until cancelled."""
     name = layout.merger_id()
     settings = Settings(
         name,

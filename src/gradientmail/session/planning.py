@@ -12,7 +12,7 @@ from gradientmail.session.member import Member, Request
 
 
 def with_plan(request: Request, plan: Plan | None) -> Request:
-    """Give a run that ``request`` creates the plan's length, and the position of its checkpoint.
+    """Return ``request`` with the plan's length and start position, for a run that it creates.
 
     With ``DiLoCo.auto`` the length stays an automatic option, so an existing run keeps its own.
     """

@@ -1,8 +1,8 @@
-"""Marks the units of shared queues as finished, once their steps have reached commits.
+"""Marks the units of shared queues as finished once their steps are committed.
 
-A queue's reader knows only when it has read a unit to its end, and may be gone before the commits
-come. So it tells the session: by a call on the training thread, and elsewhere by a note in the
-mailbox. ``patterns/ledger.py`` has the rest of the protocol.
+A queue's reader knows only when it has finished reading a unit, and may exit before the commits
+arrive. So it notifies the session: by a call if it runs on the training thread, and otherwise by a
+note in the mailbox. ``patterns/ledger.py`` has the rest of the protocol.
 """
 
 import asyncio
@@ -15,23 +15,24 @@ from gradientmail.exchange.layout import Marker, Note
 from gradientmail.session.lifecycle import Lifecycle
 
 LOOKAHEAD_STEPS = 2
-"""A trainer fetches batches early, so it trains on a unit's last one up to so many steps later."""
+"""A trainer prefetches, so it trains on a unit's last batch up to this many steps later."""
 WORKER_STEPS = 4
-"""Each worker adds so many steps to that. A ``DataLoader`` holds two batches for each."""
+"""Each worker adds this many steps to that, as a ``DataLoader`` prefetches two batches each."""
 LISTING_SHARE = 1 / 16
-"""With a queue, the notes are listed after this share of the training time, or ``lease_every``."""
+"""Notes are listed at intervals of this fraction of the training time, up to ``lease_every``."""
 DROPPED_SHARE = 0.25
-"""A unit is given out again, whole, if the commits lack more than this share of its steps."""
+"""A whole unit is reassigned if more than this fraction of its steps is never committed."""
 
 
 class PendingUnits:
-    """The units that a node has read, and whose steps no commits hold yet.
+    """Tracks the units that a node has read, until their steps are committed.
 
-    Only the loop's thread touches the units. ``add`` and ``idle`` pass their news to it.
+    Only the background thread accesses the units. ``add`` and ``idle`` schedule their updates
+    there.
     """
 
     def __init__(self, life: Lifecycle, notify: Callable[[Callable[[], None]], None]) -> None:
-        """``notify`` has the loop's thread call a function."""
+        """``notify`` schedules a function on the background thread."""
         node = life.node
         self._life = life
         self._mailbox = node.exchange.mailbox
@@ -45,24 +46,24 @@ class PendingUnits:
         self._last_steps: dict[Marker, int] = {}
         """For each unit, the last step that may train on it."""
         self._steps: dict[Marker, tuple[int, int]] = {}
-        """The steps at which each unit was begun, and read to its end."""
+        """For each unit, the steps at which reading it started and finished."""
         self._newest: dict[str, tuple[int, int]] = {}
-        """By reader, the steps at which its last unit was begun, and read to its end."""
+        """For each reader, the steps at which reading its last unit started and finished."""
         self._notes: list[Note] = []
         self._lock = asyncio.Lock()
 
     def _note_queue(self) -> None:
-        """A queue feeds this node. Its units stay unfinished unless commits hold their steps."""
+        """Record that a queue feeds this node, so that all its steps must be committed."""
         self._handoff.needs_all_steps = True
         self._handoff.shares_data = True
 
     def add(self, marker: Marker) -> None:
-        """The training thread has read a unit to its end."""
+        """Record that the training thread has finished reading a unit."""
         self._note_queue()
         self._notify(partial(self._note_read, marker, self._counts.step, LOOKAHEAD_STEPS))
 
     def _note_read(self, marker: Marker, step: int, ahead: int) -> None:
-        """Units that are reported at one step share the steps since the report before."""
+        """Record a unit's step range. Units reported at the same step share one range."""
         first_step = self._counts.resumed_at
         begun, ended = self._newest.get(marker.holder, (first_step, first_step))
         if step > ended:
@@ -90,7 +91,7 @@ class PendingUnits:
                 self._last_steps[marker] = min(last_step, step)
 
     async def run(self) -> None:
-        """Work until the node ends. Without a queue, the time between listings doubles."""
+        """Poll for notes until the node ends. Without a queue, the interval keeps doubling."""
         clock = self._clock
         counts = self._counts
         settings = self._settings
@@ -114,7 +115,7 @@ class PendingUnits:
                 await self._settle()
 
     async def close(self) -> None:
-        """Mark what the last commits hold. The other units become free with the lease."""
+        """Mark the committed units as finished. The others are freed when the lease is deleted."""
         await self._list()
         noted = {note.marker for note in self._notes}
         # If no step has followed the request for the next unit, nothing was fetched early.
@@ -143,10 +144,10 @@ class PendingUnits:
                     self._note_read(marker, self._counts.step, ahead)
 
     def _round_counting(self, step: int) -> int:
-        """The first round whose ``samples`` count this node's ``step``.
+        """Return the first round whose ``samples`` include this node's ``step``.
 
-        A fork counts on from its round's samples. If it read that step's unit again, it would reach
-        its length before the last units.
+        A fork continues counting from its round's samples. If it reread that step's unit, it would
+        reach its length before the last units.
         """
         for record in self._handoff.records:
             part = record.part_of(self._settings.learner)
@@ -155,7 +156,7 @@ class PendingUnits:
         return self._handoff.rounds_seen
 
     async def _settle(self) -> None:
-        """Mark units as finished or free, then delete the markers and notes that have served."""
+        """Mark units as finished or free, then delete their obsolete markers and notes."""
         async with self._lock:
             committed_step = self._counts.committed()
             read = self._last_steps

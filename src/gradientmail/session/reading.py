@@ -40,7 +40,7 @@ def open_feed(
 
 
 def _has_run_ended(member: Member) -> bool:
-    """A single process learns of the end without making a step. Ranks agree only in a step."""
+    """Whether the run has ended. Several ranks can agree on that only during a step."""
     peers = member.companions.peers
     if member.board is None and peers is not None and peers.is_ending():
         return True
@@ -48,7 +48,7 @@ def _has_run_ended(member: Member) -> bool:
 
 
 def note_batch(member: Member, batch: object, feed: Feed | None) -> None:
-    """Have the node's first examples compared with those of other nodes."""
+    """Record a batch, so that the node's first examples are compared with other nodes'."""
     first = member.companions.first_batches
     if first.wants_examples and member.companions.dealer is not None:
         if feed is not None:
@@ -58,11 +58,11 @@ def note_batch(member: Member, batch: object, feed: Feed | None) -> None:
 
 
 class Readings:
-    """The calls of one session's ``batches``."""
+    """Implements ``Session.batches``, and tracks what its calls on one session share."""
 
     def __init__(self) -> None:
         self._waiting: dict[object, Pairing] = {}
-        """The loaders with ``deal=False`` that have not begun, and can only be read forwards."""
+        """The sequential loaders with ``deal=False`` that have not started yet."""
         self._has_read_to_end = False
         self._has_warned = False
 
@@ -73,7 +73,7 @@ class Readings:
         options: FeedOptions,
         is_stopping: Callable[[], bool],
     ) -> Iterator[T]:
-        """The node's batches, epoch after epoch, until ``is_stopping``."""
+        """Yield the node's batches, epoch after epoch, until ``is_stopping``."""
         key = object()
         if not options.deal and not isinstance(loader, Sequence):
             self._waiting[key] = undealt_pairing(loader, options)

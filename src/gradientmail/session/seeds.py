@@ -1,4 +1,4 @@
-"""Decides whether a node may take the seed of a checkpoint: a seed belongs to one live node.
+"""Decides whether a node may reuse a checkpoint's seed, which only one live node may have.
 
 Two nodes with one seed would read the same batches. That happens if both resume from one folder, or
 if a checkpoint is copied to another machine.
@@ -15,9 +15,10 @@ from gradientmail.syncer.watch.watch import Watch
 async def claim_seed(
     exchange: Exchange, watch: Watch, learner: str, seed: int, saved_by: str
 ) -> bool:
-    """Whether no other live learner has saved or claimed ``seed``.
+    """Claim ``seed``; return False if another live learner has saved or claimed it.
 
-    Each node writes before it lists, so of two that claim at once, at least one gives way.
+    Each node writes its claim before it lists the others, so if two claim at once, at least one
+    backs off.
     """
     own_key = layout.seed_key(seed, learner)
     if saved_by in watch.roster.others:

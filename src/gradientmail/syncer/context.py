@@ -24,7 +24,12 @@ from gradientmail.timing.period import Capacity
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Context:
-    """A node's run, its access to the mailbox, its clock and its worker threads."""
+    """The services that every background task of a node needs, passed as one argument.
+
+    It holds the run's definition (``run``), this node's options (``settings``), access to the
+    mailbox (``exchange``, ``payloads``), the polled view of the run (``watch``), the clock and the
+    worker threads (``offload``). It is created once, when the node joins.
+    """
 
     settings: Settings
     run: Run
@@ -36,10 +41,10 @@ class Context:
     backend: Backend
     """The backend of the model, and of all arrays that go into it or come from it."""
     arithmetic: Backend
-    """Computes in the background; for the closer, it is the one passed to ``Session``."""
+    """The backend for background arithmetic. The closer uses the one passed to ``Session``."""
     clock: Clock
     offload: Offload
-    """Runs work on tensors away from the event loop."""
+    """Runs tensor computations on a worker thread, off the event loop."""
     announce: Callable[[Event], None]
     observe: Observe
     failures: Failures
@@ -54,7 +59,7 @@ class Context:
         return self.settings.learner
 
     def capacity(self) -> Capacity:
-        """What this node has measured of its own link, polls and arithmetic."""
+        """Return this node's measured bandwidth, poll interval and compute time per round."""
         return Capacity(
             uplink=self.measurements.uplink.rate or math.inf,
             downlink=self.measurements.downlink.rate or math.inf,
@@ -63,7 +68,7 @@ class Context:
         )
 
     def deltas_in_memory(self, fragment: Fragment) -> tuple[int, int]:
-        """How many deltas of the fragment this node holds in RAM, and downloads at once."""
+        """Return how many of the fragment's deltas fit in RAM, and how many to download at once."""
         scale = self.settings.byte_scale
         fp32_bytes = 4 * sum(spec.count for spec in fragment.specs)
         return deltas_in_memory(scale * fragment.delta.nbytes, scale * fp32_bytes)
@@ -74,7 +79,7 @@ class Context:
         return recent or await self.exchange.readable_round(round_number)
 
     async def store(self, sealed: Sealed) -> Payload:
-        """Upload a payload, and time the link."""
+        """Upload a payload, and measure the upload bandwidth."""
         return await self.measurements.uplink.timed(
             self.payloads.store(sealed), sealed.buffer.nbytes
         )
@@ -97,7 +102,7 @@ class Context:
         return False
 
     async def back_off(self, task: str, round_number: int, *flags: Flag) -> None:
-        """Pause after a failure in a round, since another attempt moves whole payloads again.
+        """Pause after a failure in a round, because a retry transfers whole payloads again.
 
         The pause grows with each failure in a row. The round's commit or one of ``flags`` ends it.
         """

@@ -1,4 +1,4 @@
-"""A snapshot's delta: how far a fragment moved from its anchor, at the run's precision."""
+"""Computes a snapshot's delta (pseudo-gradient): last commit minus current parameters."""
 
 import math
 from collections.abc import Mapping

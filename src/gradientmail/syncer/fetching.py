@@ -1,4 +1,4 @@
-"""Fetches commits, and hands them to the learner."""
+"""Downloads commits, and passes them to the learner."""
 
 from collections import Counter
 from contextlib import suppress
@@ -15,11 +15,11 @@ from gradientmail.syncer.origins import Origins
 from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
 
 TRIES = 3
-"""A node tries this many times to read the newest commit, and then goes on without it."""
+"""A node tries this many times to read the latest commit, and then skips it."""
 
 
 class Fetcher:
-    """Moves commits from the mailbox to the handoff. Used on the loop's thread."""
+    """Moves commits from the mailbox to the handoff. Used on the background thread."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Fetcher:
         """By fragment, the error that made this node skip the fragment's newest commit."""
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Download each new commit and post it to the learner, until cancelled."""
         context = self._context
         while True:
             changed = context.watch.changed.next
@@ -53,7 +53,7 @@ class Fetcher:
                 await changed.wait()
 
     async def _fetch_or_tell(self) -> None:
-        """Fetch new commits. While that fails, the handoff says so to a leaving learner."""
+        """Fetch new commits. While that fails, set ``Handoff.unreadable`` for a leaving learner."""
         try:
             await self._fetch_new()
         except Exception:
@@ -140,9 +140,10 @@ class Fetcher:
             version.arrays.update(await context.offload(payload_arrays, context.backend, payload))
 
     def _stage(self, record: RoundRecord, payload: Payload) -> tuple[Version, Arrival]:
-        """Put a commit's arrays on the model's devices. Runs on a worker thread.
+        """Copy a commit's arrays to the model's devices. Runs on a worker thread.
 
-        Behind another arrival they stay on the host, or a pause would fill the devices.
+        If another arrival is queued, they stay on the host, so that a pause in training cannot fill
+        the devices' memory.
         """
         arrays = payload_arrays(self._context.backend, payload)
         parameters = self._parameters

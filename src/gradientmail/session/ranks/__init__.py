@@ -3,8 +3,8 @@
 The first rank, the *leader*, runs the node as a single process would. Its parameters (``whole.py``)
 stand for the whole model. Each read or write of them becomes an *order*, a method call that every
 rank carries out on its own part (``part.py``). The other ranks, the *followers*, do not use the
-mailbox. The node reads or writes the model only in a *meeting*, while all ranks are inside the same
-call of the session.
+mailbox. The node reads or writes the model only in a *meeting*: a collective operation, during
+which all ranks are inside the same call of the session.
 
     membership.py  which processes form one node
     rank.py        meetings: the calls that all ranks make together

@@ -1,6 +1,7 @@
-"""Gives all ranks of a node what the leader has claimed: a queue's units, or positions of data.
+"""Broadcasts what the leader has claimed, queue units or data positions, to the other ranks.
 
-The queue's threads run beside the training, so they use the group's store and not the meetings.
+A queue's threads run concurrently with training, so they use the process group's key-value store
+instead of collective calls.
 """
 
 import hashlib
@@ -29,7 +30,7 @@ class StoreBoard:
     def share(
         self, ids: Iterable[str], claimed: Iterator[str], has_ended: Callable[[], bool]
     ) -> Generator[str]:
-        """The leader's ``claimed`` units of the queue of ``ids``. Followers claim nothing."""
+        """Yield on every rank the units that the leader has ``claimed`` from the queue ``ids``."""
         digest = hashlib.sha256(END.join(sorted(ids)).encode()).hexdigest()[:16]
         self._opened[digest] += 1
         prefix = f"queue/{digest}/{self._opened[digest]}"

@@ -1,4 +1,4 @@
-"""The first rank of a node: opens meetings, and decides at which step the next one is."""
+"""The first rank of a node: starts and schedules the meetings at which the ranks synchronize."""
 
 import math
 from collections.abc import Callable
@@ -20,11 +20,11 @@ That is hundreds of times the duration of a meeting that has nothing to do.
 MEETINGS_IN_GAP = 4
 """At least this many meetings are scheduled per round, because only a meeting applies a commit."""
 PING_SECONDS = 1.0
-"""Seconds between the leader's checks that all followers are alive, and have got no signal."""
+"""Seconds between the leader's checks that all followers are alive and have no stop signal."""
 
 
 class Leader(Rank):
-    """Runs the node's learner, and lets it act only while all ranks meet."""
+    """Runs the node's learner, and lets it access the model only while all ranks are in sync."""
 
     _learner: Learner
 

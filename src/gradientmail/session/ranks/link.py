@@ -56,7 +56,7 @@ UNUSED_TAG = 2**30
 CONNECT_SECONDS = 60.0
 """gloo's timeout for connecting. All ranks have arrived by then, and Ctrl-C cannot end the wait."""
 HEAD_START_SECONDS = 3.0
-"""After a rank has left, the other ranks of ``multiprocessing`` live for at least this long."""
+"""After one rank has failed, other ``multiprocessing`` ranks delay their exit by this long."""
 
 _TURN = timedelta(seconds=TURN_SECONDS)
 _DIED = "another rank of this node has ended or was killed; see that rank's output"
@@ -208,7 +208,7 @@ class Channel:
         self._group: Any = _connected(members, name)
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._group))
         self._pinned = [self._group]
-        """Holds the group while it has an extra reference, which outlasts even the exit."""
+        """Holds the group while it has an extra reference, so that it is not freed at exit."""
         self._link = link
         self._mover = Lanes(1, f"gradientmail-rank-{name}", lasting=True)
         self._order = _Frame()

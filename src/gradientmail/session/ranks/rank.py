@@ -1,4 +1,4 @@
-"""The common part of the leader and the followers: meetings, and leaving."""
+"""The base class of the leader and the followers: collective calls (meetings), and leaving."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Part
 
 type JointCall = Literal["Session", "step", "state_dict", "load_state_dict", "close", "align"]
-"""A call that all ranks make together."""
+"""A collective call, which all ranks must make together."""
 
 type Skip = tuple[int, tuple[Any, ...]]
 """The message that cancels a step's meeting. Followers do not answer it.
@@ -21,13 +21,13 @@ most frequent message, and a plain tuple is the quickest to pickle.
 
 
 class Opening(NamedTuple):
-    """Begins a meeting. Each follower answers with its count of samples since the last meeting."""
+    """The message that starts a meeting. Each follower answers with its new sample count."""
 
     call: JointCall
 
 
 class Ending(NamedTuple):
-    """Ends a meeting."""
+    """The message that ends a meeting, with its result and the schedule of the next one."""
 
     call: JointCall
     outlook: Outlook

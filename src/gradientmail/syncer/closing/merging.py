@@ -13,7 +13,10 @@ from gradientmail.syncer.context import Context
 
 
 def takes_mean(context: Context, collector: Collector) -> bool:
-    """Apply ``rules.takes_mean`` to a complete round. If half its learners leave, the run ends."""
+    """Whether this round uses the plain weighted mean, as the end of a run does.
+
+    That is decided by ``rules.takes_mean``, or because at least half of the learners are leaving.
+    """
     snapshots = collector.accepted.values()
     total = context.run.algorithm.total_samples
     if not context.run.rules.ends_with_mean or len(snapshots) < 2:
@@ -29,7 +32,10 @@ def takes_mean(context: Context, collector: Collector) -> bool:
 def compute(
     context: Context, collector: Collector, state: CommittedState, mean: bool
 ) -> ComputedStep:
-    """Merge each tensor and take its outer step, straight into the new payloads. On a worker."""
+    """Merge each tensor's deltas and apply the outer step. Runs on a worker thread.
+
+    The results are written directly into the buffers of the new payloads.
+    """
     run = context.run
     backend = context.arithmetic
     take = context.memory.take
@@ -74,7 +80,7 @@ def compute(
 def _buffers(
     context: Context, collector: Collector, state: CommittedState
 ) -> dict[str, PayloadBuffer]:
-    """The new payloads. The outer state overwrites the old one, if nothing else reads that."""
+    """Allocate the new payloads. The outer state reuses its old buffer if that is not shared."""
     fragment = collector.fragment
     old = state.outer
     reused = {"outer": state.spare}

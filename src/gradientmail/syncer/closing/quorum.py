@@ -1,4 +1,4 @@
-"""Waits for a round's snapshots: until it has its quorum, and then for the grace.
+"""Waits for a round's snapshots: first for a quorum, then a grace period for stragglers.
 
 ``PeriodController`` says which learners are worth waiting for, and ``timing.waits`` for how long.
 """
@@ -17,23 +17,23 @@ from gradientmail.timing.controller import PeriodController, mean_step
 
 
 class Facts(NamedTuple):
-    """What the closer knows of a round at one moment."""
+    """The inputs of ``decide``: what the closer knows about a round's snapshots."""
 
     accepted: int
-    """The snapshots that can be merged."""
+    """The number of snapshots that can be merged."""
     quorum_size: int
     have_all_reported: bool
     """Whether each live learner's snapshot was accepted or rejected."""
     needs_last_commit: bool
-    """Whether a learner that counts may be waiting for the commit that is still under way."""
+    """Whether an expected learner may still be waiting for the previous round's commit."""
     is_sending_finals: bool
-    """Whether this node's own final deltas are going up."""
+    """Whether this node is still uploading its own final deltas."""
     grace_left: float | None
     """The seconds until the grace ends; None if it has not begun."""
 
 
 class State(Enum):
-    """Where a round stands. In all states but ``CLOSE``, the closer goes on collecting."""
+    """The state of a round. The closer keeps collecting in every state except ``CLOSE``."""
 
     AWAIT_COMMIT = auto()
     LACK_QUORUM = auto()
@@ -44,7 +44,7 @@ class State(Enum):
 
 
 def decide(facts: Facts) -> State:
-    """A round has its quorum with ``quorum_size`` snapshots, or with one if no more can come."""
+    """Return the round's state. A quorum is ``quorum_size``, or 1 once all have reported."""
     has_quorum = facts.accepted >= (1 if facts.have_all_reported else facts.quorum_size)
     if facts.needs_last_commit:
         return State.AWAIT_COMMIT
@@ -65,7 +65,7 @@ class Waited(NamedTuple):
 
 
 class SnapshotWaiter:
-    """Gathers the facts for ``decide``, and acts on its answer. Used on the loop's thread."""
+    """Gathers the facts for ``decide``, and acts on the result. Used on the background thread."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class SnapshotWaiter:
         stopping: Flag,
         first_round: int,
     ) -> None:
-        """``first_round`` was open when this node joined."""
+        """``first_round`` is the round that was open when this node joined."""
         self._context = context
         self._watch = context.watch
         self._controller = controller
@@ -88,7 +88,7 @@ class SnapshotWaiter:
         self._quorum_size = context.run.algorithm.quorum_size
 
     async def collect(self, collector: Collector) -> Waited | None:
-        """Collect until the round may close; None if it is committed, or this node stops."""
+        """Collect until the round can close; None if it is already committed or this node stops."""
         watch = self._watch
         clock = self._context.clock
         began = clock.now()
@@ -143,7 +143,7 @@ class SnapshotWaiter:
         )
 
     async def _finish(self, collector: Collector, *, everyone: bool) -> None:
-        """Take the last snapshots in, unless ``everyone`` has reported, and end the collection."""
+        """Fetch remaining snapshots, unless ``everyone`` has reported, and end the collection."""
         if not everyone:  # a poll requests only some of the snapshots
             await self._watch.snapshots.ask_for_all(collector.round)
             await collector.take_new()
@@ -182,7 +182,7 @@ class SnapshotWaiter:
         return round_number - self._first_round < waits.FIRST_ROUNDS
 
     def _missing(self, collector: Collector) -> set[str]:
-        """The learners that count, and have not reported."""
+        """Return the learners that are worth waiting for and have not reported."""
         return self._controller.expected(self._watch.roster.live - collector.reported)
 
     def _grace(self, collector: Collector) -> float:

@@ -28,7 +28,7 @@ class CollectedRound(NamedTuple):
 
 
 def plan_next(context: Context, controller: PeriodController, collector: Collector) -> RoundPlan:
-    """The period, and the learners to wait for, after the collected round."""
+    """Choose the period, and the learners to wait for, for the rounds after this one."""
     run = context.run
     watch = context.watch
     previous = watch.progress.history.get(collector.round - 1)
@@ -47,7 +47,7 @@ def plan_next(context: Context, controller: PeriodController, collector: Collect
 def record_of(
     context: Context, collected: CollectedRound, step: ComputedStep, stored: StoredStep
 ) -> RoundRecord:
-    """The record that commits a stored step. Warns if the step has clamped a tensor."""
+    """Build the record that commits a stored outer step. Warns if a tensor was clamped."""
     collector = collected.collector
     round_number = collector.round
     schedule = context.run.schedule
