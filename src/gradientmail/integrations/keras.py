@@ -1,11 +1,12 @@
-"""A callback for ``fit`` of Keras 3, on JAX, TensorFlow and PyTorch.
+"""A callback for Keras 3's ``fit``, on JAX, TensorFlow and PyTorch.
 
-On JAX, each access to ``Callback.model`` takes milliseconds, since it puts all values back into
-their variables. So most batches do without it.
+On JAX, each access to ``Callback.model`` takes milliseconds, because it copies all values back into
+their variables. So the hooks avoid it for most batches.
 
-Unless another callback prevents it, Keras calls ``on_train_batch_end`` on other threads, once the
-device has computed the loss, while ``fit`` runs ahead. The session is used only on the thread of
-``fit``: a batch is then counted by the next hook there, and its loss goes with a later step.
+Unless another callback prevents it, Keras calls ``on_train_batch_end`` asynchronously on other
+threads, once the device has computed the loss. The session is used only on the thread that runs
+``fit``. In that case the next hook on that thread counts the batch, and its loss is reported with a
+later step.
 """
 
 import inspect
@@ -37,26 +38,26 @@ from gradientmail.session.session import Session, member_of
 __all__ = ["GradientMailCallback"]
 
 COUNT_EVERY = 100
-"""The samples are read after an epoch's first and last batch, and after this many between."""
+"""The sample count is read after an epoch's first and last batch, and at this interval between."""
 RATE_EVERY = 1e-3
 """The learning rate is set whenever the run's progress has grown by this much."""
 
 
 @dataclass(slots=True)
 class _Epoch:
-    """The sums of one epoch so far. Between two counts, ``samples`` is an estimate."""
+    """Running totals of one epoch. Between two readings, ``samples`` is an estimate."""
 
     number: int = -1
     is_last: bool = False
     begun: int = 0
-    """The batches that are done when the call of the training function that began last returns."""
+    """The number of batches that will be done when the current training call returns."""
     batches: int = 0
     samples: int = 0
     batch_size: float = 0.0
     count_at: int = 1
     """The number of batches after which the samples are read next."""
     mean_losses: dict[int, float | None] = field(default_factory=dict)
-    """What Keras has logged after so many batches, until it is used. Other threads add to it."""
+    """Keras's running mean loss by batch count, until it is used. Other threads add to it."""
     loss: float = 0.0
     """The loss summed over the samples, up to the last mean that was used."""
     checksum: int | None = None
@@ -64,28 +65,28 @@ class _Epoch:
 
 
 class _Reading(NamedTuple):
-    """The batches and samples that an epoch had when they were counted."""
+    """An epoch's batch and sample counts at one moment."""
 
     epoch: _Epoch
     batches: int
     samples: int
     added: int
-    """The samples since the reading before."""
+    """The number of samples since the previous reading."""
 
 
 @dataclass(slots=True)
 class _Fit:
-    """What one call of ``fit`` has planned and done."""
+    """The state of one ``fit`` call."""
 
     thread: int | None = None
     steps_per_execution: int = 1
     accumulation: int = 1
     steps: float = -1
-    """The optimizer's steps if this node were alone; −1 if that is unknown."""
+    """The optimizer steps that this node would take alone; −1 if unknown."""
     steps_done: int = 0
     """The planned steps that lie before ``initial_epoch``."""
     session: length.TrainerSession | None = None
-    """The session that gets the validations, of which the last comes after its ``close``."""
+    """The session that receives validation results, the last of them after ``close``."""
     step_samples: int = 0
     """The samples in a full step; 0 before the first batch."""
     has_joined: bool = False
@@ -98,19 +99,20 @@ class _Fit:
     samples: int = 0
     """The samples that are counted, and not yet passed to the session."""
     without_loss: deque[_Reading] = field(default_factory=deque)
-    """The readings whose loss the session has yet to get, oldest first."""
+    """The readings whose loss has not been passed to the session yet, oldest first."""
     commit_checksum: int | None = None
     """A hash of the last layer's weights, once the model holds the commit."""
     validated: list[int] = field(default_factory=lambda: [-1, -1])
     """The numbers of the epochs with a validation."""
     final_weights: list[Any] = field(default_factory=list)
-    """The weights of a run that is over. They undo the one step that each further epoch makes."""
+    """The weights of a finished run, restored after the one step that each later epoch takes."""
 
 
 class GradientMailCallback(keras.callbacks.Callback):
-    """Makes ``model.fit`` a node of the run in ``mailbox``.
+    """Makes ``model.fit`` train as one node of the run in ``mailbox``.
 
-    It leaves the run after the last batch, so the last validation and checkpoint see the commit.
+    It leaves the run after the last batch, so the last validation and checkpoint use the final
+    merged model.
 
     Args:
         mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
@@ -144,15 +146,15 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
         self.session: length.TrainerSession | None = None
-        """The open session; None before and after the training."""
+        """The open session; None before and after training."""
         self.stop_signal: int | None = None
-        """The signal of ``stop_on`` that has ended the last training, if any."""
+        """The ``stop_on`` signal that ended the last ``fit`` call, if any."""
         self._state: Mapping[str, Any] = {}
         self._fit = _Fit()
         self._epoch = _Epoch()
 
     def state_dict(self) -> dict[str, Any]:
-        """The session's state, for a checkpoint. It is empty once the model holds the commit."""
+        """Return the session's state for a checkpoint; empty after the node has left the run."""
         return {} if self.session is None else self.session.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -175,7 +177,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._epoch = _Epoch()
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
-        """Join the run. Other callbacks have loaded their checkpoints by now."""
+        """Join the run, now that other callbacks have loaded their checkpoints."""
         fit = self._fit
         epochs = self.params["epochs"]
         self._epoch = _Epoch(epoch, is_last=epoch + 1 == epochs)
@@ -235,7 +237,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             self.model.stop_training = True
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
-        """Note the loss. On the thread of ``fit``, count the batch; after the last one, leave."""
+        """Record the loss. On the thread of ``fit``, also count the batch, and leave if done."""
         batches = self._capped(batch + 1)
         self._epoch.mean_losses[batches] = logs.get("loss")
         if threading.get_ident() == self._fit.thread:
@@ -284,9 +286,9 @@ class GradientMailCallback(keras.callbacks.Callback):
         epoch.samples = samples
 
     def _next_loss(self) -> float | None:
-        """The loss of the oldest reading that lacks one, if Keras has logged it.
+        """Return the loss of the oldest pending reading, or None if Keras has not logged it yet.
 
-        No loss is left out, since ``SameBatches`` compares the nodes' losses by their position.
+        No loss is skipped, because ``SameBatches`` compares the nodes' losses by position.
         """
         epoch, batches, samples, added = self._fit.without_loss[0]
         if batches not in epoch.mean_losses:
@@ -325,7 +327,7 @@ class GradientMailCallback(keras.callbacks.Callback):
     # Leaving
 
     def on_test_begin(self, logs: Any = None) -> None:
-        """Leave the run if the training ends here, so that the commit is validated."""
+        """Leave the run if training ends here, so that the merged model is validated."""
         epoch = self._epoch
         if self._fit.thread is not None:  # within ``fit``
             if self.model.stop_training or epoch.begun == self.params["steps"]:
@@ -335,7 +337,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             self._finish_if(is_last=epoch.is_last or self.model.stop_training)
 
     def on_test_batch_begin(self, batch: int, logs: Any = None) -> None:
-        """Note whose weights are validated. After a signal, stop: the checkpoint needs the time."""
+        """Record which weights are validated. After a signal, stop validating to save time."""
         fit = self._fit
         if batch == 0 and fit.session is not None and fit.commit_checksum is not None:
             fit.session.note_weights(are_commit=self._checksum() == fit.commit_checksum)
@@ -343,12 +345,12 @@ class GradientMailCallback(keras.callbacks.Callback):
             self.model.stop_evaluating = True
 
     def on_test_end(self, logs: Any = None) -> None:
-        """Pass a validation on to the run, under the names that ``fit`` gives its results."""
+        """Store the validation results in the run, with the ``val_`` prefix that ``fit`` uses."""
         results = {f"val_{name}": value for name, value in (logs or {}).items()}
         pass_evaluation(self._fit.session, results)
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        """Leave the run if the training ends here. Then skip to a validation that is due."""
+        """Leave the run if training ends here, but keep ``fit`` going until its next validation."""
         self._advance(max(self._epoch.mean_losses, default=0))  # all batches are logged by now
         self._finish_if(is_last=self._epoch.is_last or self.model.stop_training)
         fit = self._fit
@@ -369,7 +371,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         return hash(tuple(weight.numpy().tobytes() for weight in last_layer))
 
     def _finish_if(self, *, is_last: bool) -> None:
-        """End the training if the run is over, or if the batch before ``is_last``."""
+        """Stop training and leave the run if it is over, or if this was the last batch."""
         session = self.session
         fit = self._fit
         epoch = self._epoch

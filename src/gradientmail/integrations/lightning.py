@@ -13,7 +13,7 @@ __all__ = ["GradientMailCallback"]
 
 
 class GradientMailCallback(LightningHooks, Callback):
-    """Makes a ``Trainer``, with all its processes, a node of the run in ``mailbox``.
+    """Makes a ``Trainer``, with all its processes, one node of the run in ``mailbox``.
 
-    After ``fit`` the model and the last checkpoint hold the newest commit.
+    After ``fit``, the model and the last checkpoint hold the latest merged weights.
     """

@@ -1,1 +1,1 @@
-"""What the callbacks of all trainers share. No module here imports a trainer."""
+"""Code shared by the callbacks of all trainers. No module here imports a trainer."""

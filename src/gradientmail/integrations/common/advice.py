@@ -1,4 +1,4 @@
-"""Warns if a trainer's batches or its schedule do not fit the run."""
+"""Warns if nodes read the same batches, or if a trainer's schedule lags behind the run."""
 
 from gradientmail.data.contents import digest
 from gradientmail.data.feed import Feed
@@ -7,16 +7,16 @@ from gradientmail.session.reading import note_batch
 from gradientmail.session.session import Session, member_of
 
 BATCHES = 4
-"""Nodes compare a digest of so many first batches."""
+"""Nodes compare a digest of their first this many batches."""
 NO_LENGTH = (
     'To shard the data, start the run with GradientMailCallback(mailbox, total_samples="trainer")'
 )
 ADVANCED = 0.1
-"""A trainer's place in its schedule may differ from the run's by this share."""
+"""Warn once the run is ahead of a trainer's schedule by more than this fraction of it."""
 
 
 class Advice:
-    """Watches the first batches and the learning rate of one training."""
+    """Watches the first batches and the learning rate of one ``fit`` call."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -28,7 +28,7 @@ class Advice:
         self._has_warned = False
 
     def see_batch(self, batch: object, feed: Feed | None) -> None:
-        """Have the first batches compared with those of other nodes, unless they are all equal."""
+        """Record a batch for comparison with other nodes, unless the first ones are identical."""
         note_batch(self._member, batch, feed)
         if len(self._digests) < BATCHES:
             self._digests.append(digest(batch))
@@ -36,7 +36,7 @@ class Advice:
                 self._member.companions.first_batches.add_digest(digest(self._digests))
 
     def see_rate(self, rate: float, planned_samples: float) -> None:
-        """Note a step of a schedule that began at 0, and that goes by this node's own steps."""
+        """Record a step's learning rate, for a schedule that counts this node's steps from 0."""
         if self._first_rate is None:
             self._first_rate = rate
         is_run_ahead = self._samples_per_node > ADVANCED * planned_samples > 0

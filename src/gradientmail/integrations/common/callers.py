@@ -1,4 +1,4 @@
-"""Finds out from the call stack whether a signal handler is running. No trainer tells that."""
+"""Detects from the call stack whether a signal handler is running, which no trainer reports."""
 
 import inspect
 import signal

@@ -1,4 +1,4 @@
-"""How many tokens or samples a batch holds, which decides a learner's weight in a round."""
+"""Counts the tokens or samples in a batch, which determine a node's weight in a round."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
@@ -9,15 +9,17 @@ from gradientmail.loops.batch_size import samples_in
 
 type Counter = Callable[[Any], int | Tensor]
 type Count = Literal["auto", "samples"] | Callable[[Any], Any]
-"""A callback's argument ``count``. If it named ``Counter``, LightningCLI would refuse most
-functions."""
+"""The type of a callback's ``count`` argument.
+
+It does not use ``Counter``, because LightningCLI would then reject most functions.
+"""
 
 IGNORED_LABEL = -100
 """The label that PyTorch's cross entropy leaves out by default: padding and prompts."""
 
 
 def counter_for(count: Count) -> Counter:
-    """The function that a callback's argument ``count`` names."""
+    """Return the counting function that a callback's ``count`` argument selects."""
     if callable(count):
         return count
     if count not in ("auto", "samples"):

@@ -1,13 +1,13 @@
-"""Gives each node a folder of its own for its checkpoints, also if all nodes name the same one.
+"""Gives each node its own checkpoint folder, even if all nodes are configured with the same one.
 
-The first node of a run keeps the folder that its script names, the *root*. Any other node gets a
-folder inside it. A small file in each folder, the *claim*, names the run and the node. A node
-without a name takes the first folder of such a node that no living process has locked.
+The first node of a run keeps the folder that its script names, the *root*. Every other node gets a
+subfolder. A small file in each folder, the *claim*, names the run and the node. A node without a
+``learner_id`` reuses the first folder of an unnamed node that no live process has locked.
 
-A node claims a folder only when it saves there, since many scripts refuse an output folder that
-holds files but no checkpoint.
+A node claims a folder only when it first saves there, because many scripts refuse an output folder
+that contains files but no checkpoint.
 
-All these names begin with an underscore, since transformers leaves those out of its uploads.
+All these names start with an underscore, which excludes them from transformers' uploads.
 """
 
 import fcntl
@@ -23,7 +23,7 @@ from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions, run_id_in
 
 CLAIM = "_gradientmail-"
-"""A claim's name is this, and the run's id."""
+"""The prefix of a claim's file name. The run's id follows it."""
 INNER = "_node-"
 
 type AskFirstRank = Callable[[Callable[[], Any]], Any]
@@ -31,7 +31,7 @@ type AskFirstRank = Callable[[Callable[[], Any]], Any]
 
 
 class NodeFolders:
-    """The folders of one node during one training. All its ranks make the same calls."""
+    """One node's checkpoint folders during one ``fit`` call. Most methods are collective."""
 
     def __init__(self, arguments: CallbackOptions, ask: AskFirstRank) -> None:
         self._arguments = arguments
@@ -54,13 +54,14 @@ class NodeFolders:
         return self._run or ""
 
     def is_run(self, run: str) -> bool:
-        """Whether this is the id that ``run`` has returned. Not a collective call."""
+        """Whether ``run`` is the id that the property ``run`` returned. Not a collective call."""
         return run == self._run
 
     def claim_before_joining(self, root: Path, earlier: Sequence[Path] = ()) -> Path | None:
-        """The node's folder; None if no node of the run has used ``root`` yet.
+        """Return the node's folder, or None if no node of the run has used ``root`` yet.
 
-        A script that names a new root at each start gets its folder in an ``earlier`` one back.
+        If the script uses a new root at each start, the node reuses its folder in an ``earlier``
+        root.
         """
         is_used = self._ask(lambda: any(any(place.glob(f"{CLAIM}*")) for place in (root, *earlier)))
         if root not in self._own and is_used and self.run:
@@ -72,17 +73,17 @@ class NodeFolders:
         return self._own.get(root)
 
     def claim(self, root: Path) -> Path:
-        """The node's folder. The run must exist."""
+        """Claim a folder in ``root`` for this node, and return it. The run must exist."""
         if root not in self._own and self.run:
             self._own[root] = self._ask(lambda: next(filter(self._take, self._candidates(root))))
         return self._own.get(root, root)
 
     def claimed_at(self, folder: Path) -> float:
-        """When the node has first claimed ``folder``, by the clock of that file system."""
+        """Return when the node first claimed ``folder``, by that file system's clock."""
         return self._claim_in(folder).stat().st_mtime
 
     def notes_in(self, folder: Path) -> Path:
-        """A file for what the node must know after a restart, and its checkpoints lack."""
+        """Return the path of a file for restart state that the checkpoints do not hold."""
         return folder / f"{CLAIM}{self._run}.notes"
 
     def of_all_nodes(self, root: Path) -> list[Path]:
@@ -91,7 +92,7 @@ class NodeFolders:
         return [folder for folder in folders if self._claim_in(folder).exists()]
 
     def release(self) -> None:
-        """Let the next node without a name have the folders of this one, if it has none."""
+        """Unlock an unnamed node's folders, so that the next unnamed node can reuse them."""
         self._locks.close()
 
     def _claim_in(self, folder: Path) -> Path:
@@ -109,7 +110,7 @@ class NodeFolders:
             yield root / f"{INNER}{number}"
 
     def _take(self, folder: Path) -> bool:
-        """Claim ``folder`` if it is free. True if it is this node's."""
+        """Claim ``folder`` if it is free; return whether it belongs to this node."""
         claim = self._claim_in(folder)
         line = f"{self._arguments.name}\n"  # without its end, another node is still writing it
         folder.mkdir(parents=True, exist_ok=True)
@@ -118,7 +119,7 @@ class NodeFolders:
         return claim.read_text() == line and (bool(self._arguments.name) or self._lock(claim))
 
     def _lock(self, claim: Path) -> bool:
-        """False if another process has the lock. A file system without locks refuses nobody."""
+        """Lock ``claim``; False if another process holds it, True if locks are unsupported."""
         with suppress(OSError):
             try:
                 file = self._locks.enter_context(claim.open("r+"))
@@ -129,5 +130,5 @@ class NodeFolders:
 
 
 def inner_name(folder: Path) -> str:
-    """What tells a node's ``folder`` from those of the other nodes; empty for a root."""
+    """Return the name of a node's subfolder, or an empty string for a root."""
     return folder.name if folder.name.startswith(INNER) else ""

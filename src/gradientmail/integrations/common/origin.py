@@ -9,32 +9,32 @@ from gradientmail.integrations.common.jobs import Settings
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Origin:
-    """The ``fit`` call that saved a checkpoint. Only runs with a length record it."""
+    """Describes the ``fit`` call that saved a checkpoint. Only runs with a length record it."""
 
     run: str
-    """The run's id. A fork has another."""
+    """The run's id. A fork has a different one."""
     folder: str
     """The ``inner_name`` of the node's folder."""
     optimizer: str
-    """The result of ``state_digest``, which stands for the ``settings`` in version 0.7.0."""
+    """The result of ``state_digest``. Version 0.7.0 compares it instead of ``settings``."""
     ranks: int
     step_samples: int
-    """The examples in one step of all ranks."""
+    """The number of examples in one step, summed over all ranks."""
     planned_steps: float
     round: int | None = None
     """The newest round that the model held; None if the node had left without waiting."""
     is_commit: bool = False
-    """Whether the node had left the run, so that the model was just that round's commit."""
+    """Whether the node had left the run, so that the model was exactly that round's commit."""
     is_completed: bool = False
-    """Whether this was one stage of a longer run, and has made all its steps."""
+    """Whether this ``fit`` call was one stage of a longer run, and finished all its steps."""
     settings: Settings = field(default_factory=dict)
     """The script's settings when training began."""
     trained: list[str] | None = None
-    """The tensors that training has changed but the run lacks; None in version 0.7.0."""
+    """The tensors that training changed but the run does not hold; None in version 0.7.0."""
 
     @classmethod
     def read(cls, stored: object) -> Self | None:
-        """Return None unless ``stored`` has the required fields. A later version may store more."""
+        """Parse ``stored``; return None if required fields are missing. Ignores unknown ones."""
         if not isinstance(stored, Mapping):
             return None
         names = stored.keys() & {member.name for member in fields(cls)}

@@ -21,9 +21,9 @@ IGNORED = (
     *("runtime_config", "use_cache", "_checkpointing", "inference_mode", "_token_id"),
     *("architectures", "auto_map", "auto_mapping", "id2label", "label2id", "param_names"),
 )
-"""Endings of names that say where and how a model runs, or that trainers set by themselves."""
+"""Suffixes of settings to ignore: they only say how a model runs, or trainers set them."""
 LONGEST = 64
-"""A longer list holds data and not settings."""
+"""A longer list is assumed to hold data, not settings."""
 
 
 def flattened(name: str, value: object) -> Settings:
@@ -104,6 +104,6 @@ def optimizer_digest(optimizers: list[Any]) -> str:
 
 
 def state_digest(optimizers: list[Any]) -> str:
-    """Like ``optimizer_digest``, but also equal only if a saved state has the right size."""
+    """Like ``optimizer_digest``, but also covers the number of parameters in each group."""
     sizes = [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
     return digest([optimizer_digest(optimizers), sizes])

@@ -13,9 +13,9 @@ from gradientmail.session.session import Session
 
 
 def pass_evaluation(session: Session | None, metrics: Mapping[str, Any]) -> None:
-    """Log those of a trainer's metrics that a run can store, losses first.
+    """Store a trainer's scalar metrics in the run, losses first.
 
-    After a signal there is no time for that, and the evaluation may have been broken off.
+    Does nothing after a stop signal: time is short, and the evaluation may have been interrupted.
     """
     if session is None or session.stop_signal:
         return

@@ -1,4 +1,4 @@
-"""Compares a PyTorch model's tensors over time and between jobs, by samples of their elements."""
+"""Detects changes in a PyTorch model's tensors by comparing samples of their elements."""
 
 import math
 from collections.abc import Mapping
@@ -27,10 +27,10 @@ class WeightSample:
 
 
 class LocalTensors:
-    """The tensors of ``model`` other than the trainable parameters of ``exchanged``.
+    """Tracks the tensors of ``model`` that are not trainable parameters of ``exchanged``.
 
-    Training changes some of them, such as running statistics, and only a checkpoint has those. The
-    rest, such as frozen layers and the weights of a loss, come from the script.
+    Training changes some of them, such as running statistics, and only a checkpoint has their
+    values. The rest, such as frozen layers and the weights of a loss, come from the script.
     """
 
     def __init__(self, model: nn.Module, exchanged: nn.Module) -> None:
@@ -71,7 +71,7 @@ class LocalTensors:
         return [name for name in names if not _are_close(_sample(saved[name]), self._initial[name])]
 
     def restore(self, saved: Mapping[str, Tensor]) -> None:
-        """Copy the trained tensors from ``saved``; ``ValueError`` if it has none that fits."""
+        """Copy the trained tensors from ``saved``. Raises ``ValueError`` if none of them match."""
         fitting = [
             (tensor, saved[name])
             for name, tensor in self._tensors().items()
@@ -119,5 +119,5 @@ def _sample(tensor: Tensor) -> Tensor:
 
 
 def _are_close(first: Tensor, second: Tensor) -> bool:
-    """Allow for another dtype, and for the rounding of a moving average."""
+    """Compare with a tolerance for a different dtype, or a moving average's rounding errors."""
     return first.shape == second.shape and torch.allclose(first, second, rtol=0.01, atol=1e-6)

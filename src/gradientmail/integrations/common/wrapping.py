@@ -10,7 +10,7 @@ type Method = Callable[..., Any]
 
 class _Wrapped(partial[Any]):
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy of the object, as for a spawned worker, gets the plain method."""
+        """Pickle as the unwrapped method, for example for a spawned worker."""
         return partial, self.args
 
 

@@ -1,4 +1,4 @@
-"""Deals a Lightning trainer's data. The trainer iterates its loaders itself."""
+"""Shards the data of a Lightning trainer, which iterates over its loaders itself."""
 
 import itertools
 import math
@@ -16,13 +16,13 @@ from gradientmail.session.session import Session, member_of
 
 
 class Stream:
-    """A loader of which a node reads only its part, once it has joined."""
+    """Wraps an iterable loader, so that a node reads only its shard once it has joined."""
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
         self.feed: StreamFeed | None = None
         self.is_held_back = False
-        """Whether the next iterator is the one that the trainer fetches from before the joining."""
+        """Whether the next iterator is a dummy, for the trainer's prefetch before joining."""
 
     def __iter__(self) -> Iterator[Any]:
         if self.is_held_back:  # the loader stays untouched, and the trainer begins again
@@ -38,18 +38,18 @@ class Stream:
         return len(self.loader)
 
     def __getattr__(self, name: str) -> Any:
-        """Until the node has joined, a script may find this in ``trainer.train_dataloader``."""
+        """Forward to the loader, because a script may use this as ``trainer.train_dataloader``."""
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self.loader, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A spawned worker gets the loader too, if its data set refers to the trainer."""
+        """Pickle without the feed, for a spawned worker whose data set refers to the trainer."""
         return type(self), (self.loader,)
 
 
 class _StatefulStream(Stream):
-    """The trainer looks for these methods in the class."""
+    """A ``Stream`` with ``state_dict`` methods, which the trainer looks up on the class."""
 
     def state_dict(self) -> Any:
         return self.loader.state_dict()
@@ -59,7 +59,7 @@ class _StatefulStream(Stream):
 
 
 class WrappingStreams:
-    """Stands in for the strategy's hook ``process_dataloader``, and wraps training streams."""
+    """Replaces the strategy's ``process_dataloader`` hook, to wrap iterable training loaders."""
 
     def __init__(self, trainer: Any, callback: object) -> None:
         self._trainer = trainer
@@ -71,7 +71,7 @@ class WrappingStreams:
         trainer.strategy.process_dataloader = self
 
     def __call__(self, loader: Any) -> Any:
-        """A tuner trains without the callback, and nothing would begin its streams again."""
+        """Wrap ``loader`` if it is a training stream, unless a tuner runs without the callback."""
         loader = self._process(loader)
         if not (self._trainer.training and self._callback in self._trainer.callbacks):
             return loader
@@ -82,7 +82,7 @@ class WrappingStreams:
         return loader
 
     def withdraw(self) -> None:
-        """Give the strategy its own hook back."""
+        """Restore the strategy's original hook."""
         attributes = vars(self._trainer.strategy)
         if attributes.get("process_dataloader") is self:
             del attributes["process_dataloader"]
@@ -104,14 +104,14 @@ def _unwrapped(loaders: list[Any]) -> list[Any]:
 
 
 def _keep_places(trainer: Any) -> None:
-    """Let a resumed loader with a state of its own keep its place in its next iterator."""
+    """Make resumed stateful loaders keep their position when their iterators are recreated."""
     for loader in internals.train_loaders(trainer):
         if trainer.global_step and has_state(loader) and not isinstance(loader, Stream):
             loader.load_state_dict(loader.state_dict())
 
 
 def release_streams(trainer: Any) -> None:
-    """Let the trainer read its streams whole, in a run that deals nothing."""
+    """Unwrap the trainer's streams, for a run that does not shard its data."""
     if _has_streams(trainer):
         own = _unwrapped(internals.train_loaders(trainer))
         _keep_places(trainer)
@@ -120,7 +120,7 @@ def release_streams(trainer: Any) -> None:
 
 
 class Loaders:
-    """The feeds of one training."""
+    """The feeds for the training loaders of one ``fit`` call."""
 
     def __init__(self, trainer: Any, session: Session, deal: bool | str) -> None:
         self._trainer = trainer
@@ -132,7 +132,7 @@ class Loaders:
         self.begin_epoch()
 
     def begin_epoch(self) -> None:
-        """Deal the next pass of each loader. The trainer may have made new ones."""
+        """Shard the next pass of each loader, reopening the feeds if the loaders have changed."""
         loaders = internals.train_loaders(self._trainer)
         if list(map(id, loaders)) != list(map(id, self._loaders)):
             self.close()
@@ -150,9 +150,10 @@ class Loaders:
         self._deal_next_pass()
 
     def _must_restart(self) -> bool:
-        """The trainer has fetched its first batches already, so the loaders begin again.
+        """Whether to restart the loaders, to discard the batches prefetched before joining.
 
-        Unless a stream was held back, loaders that could lose a batch or their place are spared.
+        Loaders that could lose a batch or their position are not restarted, unless a stream was
+        held back.
         """
         is_restored = self._trainer.global_step and any(map(has_state, self._loaders))
         is_spared = is_restored or any(map(_is_bare, self._loaders))
@@ -179,13 +180,13 @@ class Loaders:
         return feed
 
     def count_batch(self) -> None:
-        """Note that the node's next step trains on one more batch of each loader."""
+        """Record that the node's next step trains on one more batch of each loader."""
         self._has_begun = True
         for feed in self.feeds:
             feed.count_batch()
 
     def close(self) -> None:
-        """Leave the loaders as they were."""
+        """Close the feeds, and restore the loaders."""
         for loader, feed in zip(self._loaders, self.feeds, strict=True):
             feed.close()
             if isinstance(loader, Stream):

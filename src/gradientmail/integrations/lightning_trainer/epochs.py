@@ -1,4 +1,4 @@
-"""Ends an epoch of Lightning's ``Trainer`` whenever the run has made a pass over the data."""
+"""Ends an epoch of Lightning's ``Trainer`` whenever all nodes together have read the data once."""
 
 import math
 import sys
@@ -10,24 +10,25 @@ from gradientmail.loops.position import RunPosition
 
 
 class LightningEpochs:
-    """Keeps ``current_epoch``, and the validations within an epoch, in step with the run."""
+    """Keeps ``current_epoch``, and the validations within an epoch, in sync with the run."""
 
     def __init__(self, trainer: Any, position: RunPosition) -> None:
         self._trainer = trainer
         self._position = position
         self._accumulation = trainer.accumulate_grad_batches
-        """The batches in a step of the plan. A callback may change the trainer's number later."""
+        """The planned batches per step. A callback may change the trainer's value later."""
         self._first_step = trainer.current_epoch * self._epoch_steps()
-        """The position at which the present epoch begins."""
+        """The run's step at which the current epoch starts."""
         self._run_batches = 0
-        """The batches of the present epoch that the run has trained on."""
+        """The number of batches of the current epoch that all nodes have trained on."""
         self._undo = ExitStack()
 
     def skip_missed_epochs(self, callback: object) -> None:
-        """Go on to the run's epoch. Call it from the ``on_train_epoch_start`` of ``callback``.
+        """Advance to the run's epoch. Call it from the ``on_train_epoch_start`` of ``callback``.
 
-        That hook is called for every missed epoch, since it may unfreeze a part in just that one.
-        The hooks of an epoch's end are not: they expect its batches, and would use up patience.
+        The epoch-start hooks run for every skipped epoch, because one of them may unfreeze layers
+        in a specific epoch. The epoch-end hooks do not run: they expect the epoch's batches, and
+        would use up early stopping's patience.
         """
         trainer = self._trainer
         if trainer.fit_loop.restarting:
@@ -64,26 +65,26 @@ class LightningEpochs:
         self._validate_if_due(before, after)
 
     def end_epoch(self) -> None:
-        """Count on from the end of the present epoch. The next one may have another length."""
+        """Advance to the start of the next epoch, which may have a different length."""
         self.restore_interval()
         self._first_step += self._epoch_steps()
         self._run_batches = 0
 
     def restore_interval(self) -> None:
-        """Give the trainer its own interval between validations back."""
+        """Restore the trainer's own validation interval."""
         self._undo.close()
 
     def _epoch_steps(self) -> int:
         return math.ceil(self._trainer.num_training_batches / self._accumulation)
 
     def _ends_by(self, step: float) -> bool:
-        """Whether the present epoch is over at ``step``. The last ends only with the training."""
+        """Whether the current epoch is over at ``step``. The last one ends only with training."""
         end = self._first_step + self._epoch_steps()
         is_last = self._trainer.current_epoch + 1 == self._trainer.max_epochs
         return end <= step and end < self._position.last_step and not is_last
 
     def _validate_if_due(self, batches_before: int, batches_after: int) -> None:
-        """Have the trainer validate if it would do so alone between these places in an epoch."""
+        """Trigger a validation if one machine would validate between these two batch counts."""
         self.restore_interval()
         trainer = self._trainer
         interval = trainer.val_check_batch

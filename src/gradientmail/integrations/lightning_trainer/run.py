@@ -1,4 +1,4 @@
-"""Fits a Lightning trainer's schedules and its end to a run with ``total_samples``."""
+"""Adapts a Lightning trainer's schedulers and stopping to a run with ``total_samples``."""
 
 import math
 import sys
@@ -27,7 +27,7 @@ def validate_now(trainer: Any, undo: ExitStack) -> None:
 
 
 def tell_of_epochs(trainer: Any, session: Session) -> None:
-    """At the run's end, warn if this node has not come to the trainer's last epoch."""
+    """At the run's end, warn if this node has not reached the trainer's last epoch."""
     if session.progress != 1 or not has_end(session, planned(trainer)):
         return
     own_epochs = trainer.current_epoch + 1
@@ -45,7 +45,7 @@ def tell_of_epochs(trainer: Any, session: Session) -> None:
 def take_schedules(
     trainer: Any, session: Session, position: RunPosition, undo: ExitStack
 ) -> Iterator[RunSchedule]:
-    """The schedules that follow the run from now on. Lightning no longer steps them."""
+    """Take over the schedulers that can follow the run, so that Lightning no longer steps them."""
     module = trainer.lightning_module
     if not module.automatic_optimization:
         return
@@ -59,7 +59,7 @@ def take_schedules(
 
 
 def plan_of(trainer: Any) -> Plan:
-    """Read the trainer's plan. If its first loader names no batch size, a batch is one sample."""
+    """Read the trainer's plan. If its first loader has no batch size, assume 1."""
     loader = internals.train_loaders(trainer)[0]
     parts = loader, getattr(loader, "batch_sampler", None)
     sizes = (getattr(part, "batch_size", None) for part in parts)
@@ -72,7 +72,7 @@ def plan_of(trainer: Any) -> Plan:
 
 
 def planned(trainer: Any, interval: str = "step") -> float:
-    """The steps or epochs that the trainer would make alone; −1 or infinity if that is unknown."""
+    """Return the steps or epochs that the trainer would run alone; −1 or infinity if unknown."""
     steps = float(trainer.estimated_stepping_batches)
     batches = trainer.num_training_batches
     if interval == "step":

@@ -19,7 +19,7 @@ from gradientmail.session.align import align_to
 
 
 def load_best(trainer: Any, checkpoints: Checkpoints, member: Membership) -> None:
-    """Replace the trainer's best model if a better one exists, unless that is another stage's."""
+    """Replace the trainer's best model with a better one from the same stage, if there is one."""
     if checkpoints.is_later_stage:
         return
     _load_best_in_folder(trainer, checkpoints)
@@ -51,7 +51,7 @@ def _beats_own(trainer: Any, value: float) -> bool:
 
 
 def _load_best_in_folder(trainer: Any, checkpoints: Checkpoints) -> None:
-    """Nodes that share a folder save their model to the same place, so all need the best."""
+    """Load the best checkpoint of all nodes in a shared folder, since all save to one place."""
     for best in ask(partial(_better_ones, trainer, checkpoints)):
         vars(trainer.state).update(best)
         try:
@@ -63,7 +63,7 @@ def _load_best_in_folder(trainer: Any, checkpoints: Checkpoints) -> None:
 
 
 def _better_ones(trainer: Any, checkpoints: Checkpoints) -> list[dict[str, Any]]:
-    """The fields ``BEST`` of all nodes, best first; none if this node has the best."""
+    """Return the ``BEST`` fields of all nodes, best first; empty if this node has the best."""
     own = vars(trainer.state)
     sign = -1 if trainer.args.greater_is_better else 1
     states = [own, *(saved.state for saved in checkpoints.of_other_nodes())]
@@ -87,9 +87,10 @@ def _earlier_best(member: Membership) -> Best | None:
 
 
 def _try_state(trainer: Any, member: Membership, best: Best) -> bool:
-    """Load the run's best state, and keep it if it is better. Return False if that fails.
+    """Load the run's best model and keep it if it is better. Return False if that fails.
 
-    It is evaluated here, since the run's figure is of a node's own model, and of that node's data.
+    It is evaluated again here, because the recorded metric is for another node's local model and
+    data.
     """
     arguments = member.arguments
     own = trainer.state.best_metric
@@ -119,7 +120,7 @@ def _try_state(trainer: Any, member: Membership, best: Best) -> bool:
 
 
 def _evaluate_quietly(trainer: Any) -> dict[str, float]:
-    """Evaluate without the callbacks and the log: for them, the training has ended."""
+    """Evaluate without calling the callbacks or logging, because training has already ended."""
     callbacks = trainer.callback_handler.callbacks
     logged = len(trainer.state.log_history)
     trainer.callback_handler.callbacks = list[Any]()

@@ -1,4 +1,4 @@
-"""Ends an epoch of transformers' ``Trainer`` whenever the run has made a pass over the data."""
+"""Ends an epoch of transformers' ``Trainer`` whenever the nodes have read the data once."""
 
 import math
 from typing import Any
@@ -7,18 +7,18 @@ from gradientmail.loops.position import RunPosition
 
 
 class TransformersEpochs:
-    """Keeps ``state.epoch`` at the run's epoch during one training."""
+    """Keeps ``state.epoch`` equal to the run's epoch during one ``train`` call."""
 
     def __init__(self, position: RunPosition, epoch_steps: int, state: Any) -> None:
-        """``epoch_steps`` are the optimizer steps in an epoch of the trainer alone."""
+        """``epoch_steps`` is the number of optimizer steps per epoch on one machine."""
         self._position = position
         self._epoch_steps = epoch_steps
         state.epoch = max(state.epoch or 0, position.step / epoch_steps)
         self._completed = math.floor(state.epoch)
-        """The epochs that had ended before the present step."""
+        """The number of epochs that had ended before the current step."""
 
     def end_step(self, state: Any, control: Any) -> None:
-        """Correct ``state.epoch``, and end the epoch if the run has come to the next one."""
+        """Correct ``state.epoch``, and end the epoch if the run has reached the next one."""
         # The trainer has just set it from its own loop, which may be ahead after a checkpoint.
         epoch = max(state.epoch, self._position.step / self._epoch_steps)
         # The last epoch ends only with the training, so that its evaluation is of the commit.

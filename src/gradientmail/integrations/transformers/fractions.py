@@ -1,4 +1,4 @@
-"""Lets the intervals that transformers' ``Trainer`` has as fractions, like 0.1, follow the run."""
+"""Makes fractional intervals, such as ``eval_steps=0.1``, follow the whole run's progress."""
 
 import math
 from typing import Any
@@ -6,11 +6,11 @@ from typing import Any
 from gradientmail.loops.position import DIGITS, RunPosition
 
 FLAGS = {"logging": "should_log", "eval": "should_evaluate", "save": "should_save"}
-"""For each kind of interval, the field of ``TrainerControl`` that says that it is over."""
+"""For each kind of interval, the ``TrainerControl`` flag that triggers its action."""
 
 
 class TransformersFractions:
-    """Ends such an interval where one machine would, if it had done all the run's work."""
+    """Triggers logging, evaluation and saving at the same fractions of the run as one machine."""
 
     def __init__(self, position: RunPosition, planned_steps: int, args: Any) -> None:
         self._position = position
@@ -24,7 +24,7 @@ class TransformersFractions:
         self._step = self._run_step()
 
     def end_step(self, args: Any, state: Any, control: Any) -> None:
-        """Correct what the trainer has decided by its own steps, unless the training ends."""
+        """Override the flags that the trainer set from its own steps, unless training is ending."""
         before = self._step
         self._step = self._run_step()
         if control.should_training_stop:
@@ -37,6 +37,6 @@ class TransformersFractions:
                 setattr(control, FLAGS[kind], False)
 
     def _run_step(self) -> int:
-        """The last interval ends only with the training, so that it evaluates the commit."""
+        """Return the run's step, capped so that the final evaluation uses the merged model."""
         step = int(round(self._position.progress * self._planned_steps, DIGITS))
         return min(step, self._planned_steps - 1)

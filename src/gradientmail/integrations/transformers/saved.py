@@ -35,7 +35,7 @@ class Saved:
 
 
 def saved_in(path: Path) -> Saved | None:
-    """None if the checkpoint has no origin, or is incomplete. The trainer's state comes last."""
+    """Read a checkpoint; None if it lacks our metadata or the trainer state, saved last."""
     with suppress(OSError, ValueError, TypeError):
         origin = Origin.read(json.loads((path / ORIGIN_FILE).read_bytes()))
         state = json.loads((path / TRAINER_STATE_NAME).read_bytes())
@@ -45,7 +45,7 @@ def saved_in(path: Path) -> Saved | None:
 
 
 def newest_in(folder: Path, is_run: Callable[[str], bool]) -> Saved | None:
-    """Return the run's newest checkpoint. Steps begin again if a restart does not resume."""
+    """Return the run's latest checkpoint, by round first, because a restart may reset the step."""
     complete = filter(None, map(saved_in, folder.glob("checkpoint-*")))
     found = (saved for saved in complete if is_run(saved.origin.run))
     return max(found, key=lambda saved: (saved.origin.round or 0, saved.step), default=None)
