@@ -8,7 +8,7 @@ import pytest
 import torch
 from tests.loops.scripts import ROWS, Script, commit, run_at, values
 from tests.session.ranks.launch import on_ranks
-from torch.optim.lr_scheduler import ExponentialLR
+from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
 from torch.utils.data import DataLoader, DistributedSampler
 
 import gradientmail as gm
@@ -68,6 +68,34 @@ def test_a_scheduler_by_epochs_is_left_to_the_script():
                 script.step(rows)
             scheduler.step()
     assert script.rates == [0] * 3 + [0.02] * 6 + [0.01] * 12
+
+
+def test_missed_epochs_are_no_plateau():
+    script = Script()
+    script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.08)
+    scheduler = ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0)
+    with script.session(run_at(48, 72), scheduler=scheduler) as session:
+        loader = session.shard(script.loader, epochs=6)
+        for _ in range(6):
+            for rows in loader:
+                script.step(rows)
+            scheduler.step(1.0)
+    assert script.rates == [0] * 4 + [0.08] * 12 + [0.04] * 12
+
+
+@pytest.mark.parametrize(("first_epoch", "run_step"), [(2, 30), (2, 28), (0, 30)])
+def test_a_schedule_that_is_ahead_of_the_run_waits_for_it(first_epoch, run_step):
+    script = Script()
+    for _ in range(30):  # the checkpoint is from the middle of an epoch
+        script.step()
+        script.scheduler.step()
+    script.rates.clear()
+    with script.session(run_at(run_step, 48), scheduler=script.scheduler) as session:
+        loader = session.shard(script.loader, epochs=range(first_epoch, 4))
+        for _ in range(first_epoch, 4):
+            script.epoch(loader)
+    rates = plain().rates
+    assert script.rates == [0] * (3 - first_epoch) + [rates[30]] * (30 - run_step) + rates[30:]
 
 
 @pytest.mark.parametrize("run_step", [None, 23, 24])

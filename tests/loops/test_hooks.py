@@ -6,7 +6,7 @@ import math
 import pytest
 import torch
 from safetensors.torch import load_file
-from tests.loops.scripts import ROWS, Script, run_at
+from tests.loops.scripts import ROWS, Script, run_at, values
 from tests.session.ranks.launch import until
 
 import gradientmail as gm
@@ -39,6 +39,38 @@ def test_two_optimizers_with_accumulation_make_one_step(loop, tokens, samples):
             if tokens:
                 session.step(samples=tokens, loss=loss)
     assert (steps_in(events), session.samples_seen) == (6, samples)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_another_optimizer_counts_if_it_trains_the_model(is_replaced, caplog):
+    script = Script()
+    unrelated = Script()
+    events = []
+    with script.session(gm.MemoryMailbox(), callbacks=[events.append]) as session:
+        loader = session.shard(script.loader, epochs=3)
+        for _ in range(3):
+            for index, rows in enumerate(loader):
+                unrelated.step()
+                if index % 2:
+                    script.step(rows)
+            if is_replaced:
+                script.optimizer = torch.optim.Adam(script.model.parameters())
+    assert (steps_in(events), session.progress) == (18, 1)
+    assert caplog.text.count("optimizer=") == is_replaced
+
+
+@pytest.mark.parametrize("has_commits", [False, True])
+def test_a_step_that_joins_applies_no_gradient_of_the_replaced_weights(has_commits):
+    store = run_at(1, 48) if has_commits else gm.MemoryMailbox()
+    script = Script()
+    expected = Script()
+    if has_commits:
+        gm.align(expected.model, store)
+    else:
+        expected.step()
+    with script.session(store):
+        script.step()
+        assert torch.equal(values(script.model), values(expected.model))
 
 
 def test_a_step_that_the_scaler_skips_is_not_counted():

@@ -96,7 +96,7 @@ class PlanFollower:
             has_stale_rate = self._has_skipped and bool(loop.schedulers) and not self.steps
             loop.is_idle = is_late or has_stale_rate or self.run.done >= self.plan.stop
         for scheduler in loop.schedulers:
-            scheduler.begin_iteration()
+            scheduler.begin_iteration(is_idle=loop.is_idle)
         self._is_in_iteration = True
         self._has_stepped = False
         self._open_iterations += 1
@@ -120,9 +120,8 @@ class PlanFollower:
     def count_step(self) -> None:
         """If an optimizer has stepped, pass that on to the session, which exchanges what is due."""
         loop = self.loop
-        if not loop.hooks.stepped or loop.is_released or self.has_finished:
+        if loop.is_released or self.has_finished or not loop.hooks.take_step():
             return
-        loop.hooks.stepped.clear()
         self.steps += 1
         self._has_stepped = True
         reported = loop.take_reported()

@@ -2,19 +2,27 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import cache
 from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from gradientmail.events.reporting import logger
 from gradientmail.loops.rates import innermost, scale_rates
 
 
 class OptimizerHooks:
-    """Records which optimizers have stepped, and scales their learning rates."""
+    """Records which optimizers have stepped, and scales their learning rates.
+
+    A step of any other optimizer that trains the model is recorded too. Otherwise a script that
+    replaces its optimizer, or steps the one inside it, would lose all that it trains.
+    """
 
     def __init__(
         self,
+        model: torch.nn.Module,
         optimizers: Sequence[Any],
         *,
         before_step: Callable[[bool], None],
@@ -26,7 +34,10 @@ class OptimizerHooks:
         Raises ``TypeError`` if one of the ``optimizers`` does not support hooks.
         """
         self.stepped = set[int]()
-        """The ``id`` of each optimizer that has stepped since the caller cleared this set."""
+        """The ``id`` of each optimizer that has stepped since the last ``take_step``."""
+        self._given = {id(innermost(optimizer)) for optimizer in optimizers}
+        self._parameters = set(map(id, model.parameters()))
+        self._has_warned = False
         self._before_step = before_step
         self._after_step = after_step
         with ExitStack() as undo:
@@ -34,6 +45,7 @@ class OptimizerHooks:
                 self._register(optimizer, undo)
                 scale_rates(optimizer, torch.compiler.disable(factor), undo)
             self._undo = undo.pop_all()
+        _hook_all_optimizers()
 
     def _register(self, optimizer: Any, undo: ExitStack) -> None:
         earlier = _by_optimizer.get(id(optimizer))
@@ -62,9 +74,42 @@ class OptimizerHooks:
         self.stepped.add(id(optimizer))
         self._after_step()
 
+    def note_any_step(self, optimizer: Any) -> None:
+        """Record the step that ``optimizer`` has made, if it trains the model."""
+        trained = (id(tensor) for group in optimizer.param_groups for tensor in group["params"])
+        if not self.stepped and not self._parameters.isdisjoint(trained):
+            self.stepped.add(id(optimizer))
+
+    def take_step(self) -> bool:
+        """Return whether an optimizer has stepped since the last call."""
+        if not self.stepped:
+            return False
+        if self._given.isdisjoint(self.stepped) and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "the model is trained by an optimizer that the session was not given. Its steps "
+                "count, but the session cannot adjust its learning rate. Add it to optimizer="
+            )
+        self.stepped.clear()
+        return True
+
     def remove(self) -> None:
         """Leave the optimizers as they were."""
         self._undo.close()
 
 
 _by_optimizer = WeakValueDictionary[int, OptimizerHooks]()
+
+
+@cache
+def _hook_all_optimizers() -> None:
+    """The hook stays, since removing it could break the iteration of another thread's step."""
+    register_optimizer_step_post_hook(_after_any_step)
+
+
+def _after_any_step(optimizer: Any, *_: object) -> None:
+    if torch.compiler.is_compiling() or id(optimizer) in _by_optimizer:
+        return
+    for reference in _by_optimizer.valuerefs():
+        if hooks := reference():
+            hooks.note_any_step(optimizer)

@@ -6,8 +6,8 @@ clamped or averaged its weights and reported its loss.
 """
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any, Protocol
 
 from torch import Tensor, nn
@@ -94,6 +94,7 @@ class TrainingLoop:
         self._has_warned = False
         self._thread = threading.get_ident()
         self.hooks = OptimizerHooks(
+            model,
             _listed(optimizer),
             before_step=self._before_step,
             after_step=self._restore_buffers,
@@ -108,9 +109,13 @@ class TrainingLoop:
                 return group if group.size() > 1 else None
         return None
 
-    def joining(self) -> AbstractContextManager[None]:
-        """The context in which the session loads the run's weights."""
-        return nullcontext() if self.ema is None else self.ema.following_join()
+    @contextmanager
+    def joining(self) -> Generator[None]:
+        """The context in which the session loads the run's weights, maybe after a backward pass."""
+        with nullcontext() if self.ema is None else self.ema.following_join():
+            yield
+        if self.session.outlook().rounds_seen >= 0:  # the gradients are those of other weights
+            self._model.zero_grad(set_to_none=False)
 
     def report(self, samples: int | None) -> None:
         """Take the ``samples`` of the script's own call of ``Session.step``."""
@@ -177,7 +182,8 @@ class TrainingLoop:
             if not self._has_warned:
                 logger.warning(
                     "the script trains on after the length that it gave session.shard or "
-                    "session.steps, so its model is no longer the run's result"
+                    "session.steps, so its model is no longer the run's result. If the loop ends "
+                    "by a step counter of its own, loop over session.steps(total) instead"
                 )
             self._has_warned = True
         elif self.plan is not None:
@@ -200,9 +206,8 @@ class TrainingLoop:
             buffer.data.copy_(kept)
 
     def _count_unplanned_step(self) -> None:
-        if not self.hooks.stepped:
+        if not self.hooks.take_step():
             return
-        self.hooks.stepped.clear()
         reported = self.take_reported()
         drawn = self._drawn_samples
         self._drawn_samples = 0

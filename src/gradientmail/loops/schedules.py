@@ -1,5 +1,6 @@
 """Lets a learning-rate schedule follow the run's progress, not the node's steps."""
 
+import copy
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -84,27 +85,56 @@ class ScriptScheduler:
         self._moved = 0
         self._moves = Counter[int]()
         """How many optimizer steps have moved the scheduler by each distance."""
+        self._saved: tuple[dict[str, Any], list[Any]] | None = None
+        """The scheduler's state and the learning rates before the last optimizer step."""
 
-    def begin_iteration(self) -> None:
+    @property
+    def _position(self) -> int:
+        return _position_of(self._scheduler) or 0
+
+    def begin_iteration(self, *, is_idle: bool) -> None:
         """Note the position before the body of the script's loop."""
-        self._before = _position_of(self._scheduler)
+        scheduler = self._scheduler
+        self._before = self._position
+        if isinstance(scheduler, ReduceLROnPlateau):
+            if is_idle:  # the metric cannot improve, which must not lower the rate
+                scheduler.cooldown_counter = max(scheduler.cooldown_counter, 1)
+        elif not self._moved:
+            rates = [copy.deepcopy(group["lr"]) for group in scheduler.optimizer.param_groups]
+            self._saved = scheduler.state_dict(), rates
 
     def end_iteration(self, *, has_stepped: bool) -> None:
         """Note how far the body has moved the scheduler."""
-        self._moved += _position_of(self._scheduler) - self._before
+        self._moved += self._position - self._before
         if has_stepped:
             self._moves[self._moved] += 1
             self._moved = 0
 
     def follow(self, steps: int) -> None:
-        """Go to where this many optimizer steps would have moved the scheduler."""
+        """Go to where this many optimizer steps would have moved the scheduler.
+
+        One whose checkpoint is ahead of the run waits for it: some raise beyond their last step.
+        """
         usual = max(self._moves, key=self._moves.__getitem__, default=0)
-        if usual > 0 and steps * usual != _position_of(self._scheduler):
-            _move(self._scheduler, steps * usual, self._scheduler.step)
+        target = steps * usual
+        if usual <= 0 or target == self._position:
+            return
+        if target < self._position:
+            self._undo_step()
+        _move(self._scheduler, target, self._scheduler.step)
+
+    def _undo_step(self) -> None:
+        if self._saved is None:
+            return
+        state, rates = self._saved
+        self._saved = None
+        self._scheduler.load_state_dict(state)
+        for group, rate in zip(self._scheduler.optimizer.param_groups, rates, strict=False):
+            group["lr"] = rate
 
 
 def script_schedulers(schedulers: Iterable[Any]) -> list[ScriptScheduler]:
-    """Unwrap the user's schedulers, and leave out those that follow a metric.
+    """Unwrap the user's schedulers.
 
     Raises ``TypeError`` for an object that is no scheduler of PyTorch or DeepSpeed.
     """
@@ -113,11 +143,11 @@ def script_schedulers(schedulers: Iterable[Any]) -> list[ScriptScheduler]:
         scheduler = given
         if _position_of(given) is None:
             scheduler = getattr(given, "scheduler", given)  # Accelerate wraps it
-        if _position_of(scheduler) is not None:
-            found.append(ScriptScheduler(scheduler))
-        elif not isinstance(scheduler, ReduceLROnPlateau):
+        if _position_of(scheduler) is None and not isinstance(scheduler, ReduceLROnPlateau):
             raise TypeError(
-                f"scheduler must be a torch LRScheduler, not a {type(given).__name__}. Leave out "
-                "a schedule that the script computes from its epoch or its step number"
+                "scheduler must be a torch LRScheduler that counts its steps, not a "
+                f"{type(given).__name__}. If it chains other schedulers, pass a list of those. "
+                "Leave out a schedule that the script computes from its epoch or its step number"
             )
+        found.append(ScriptScheduler(scheduler))
     return found
