@@ -388,6 +388,10 @@ class SnapshotRecord(_Record):
     """Whether the payload may be unstored, because its learner expects to close the round."""
     best: _Best = None
     """The learner's best evaluation, while that beats the run's."""
+    remote: Annotated[bool, boolean] = False
+    """Whether the learner reaches the mailbox through a server, rather than as a folder."""
+    billed: Annotated[bool, boolean] = False
+    """Whether the learner's traffic costs money."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""

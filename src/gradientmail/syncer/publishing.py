@@ -231,6 +231,8 @@ class Publisher:
             poll_seconds=self._context.watch.shortest_poll if weighs_costs else None,
             copy_seconds=overhead if weighs_costs else None,
             work_seconds=self._context.measurements.worker.per_round if weighs_costs else None,
+            remote=self._context.settings.is_remote,
+            billed=bool(self._context.settings.is_billed),
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:

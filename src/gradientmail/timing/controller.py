@@ -50,7 +50,10 @@ class PeriodController:
     def __init__(
         self, policy: TimingPolicy, closer: str, last: RoundRecord | None, *, is_billed: bool
     ) -> None:
-        """``last`` is the newest record before this closer's term."""
+        """``last`` is the newest record before this closer's term.
+
+        ``is_billed`` is for the closer's own traffic. Each learner reports whether its traffic is.
+        """
         self._policy = policy
         self._closer = closer
         self._is_billed = is_billed
@@ -93,7 +96,7 @@ class PeriodController:
             stretch=policy.stretch,
             steps=steps_before,
             samples_left=samples_left,
-            is_billed=self._is_billed,
+            is_billed=self._is_billed or any(report.billed for report in self._reports.values()),
             out=self._too_slow,
         )
         self._too_slow = self._reports.keys() - choice.counted

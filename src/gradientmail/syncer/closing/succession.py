@@ -1,7 +1,9 @@
 """Decides when the closer hands its role to another node.
 
 A merger, the node of ``gradientmail merge``, gets the role as soon as it shows a new sign of life.
-A learner gets it if the closer's link holds up the rounds, and its own would close clearly quicker.
+A learner gets it if its link would close rounds clearly quicker, and either the closer's link holds
+up the rounds, or the learner has the mailbox as a folder and the closer does not. In that case, as
+on an ssh host, the deltas no longer have to be downloaded at all.
 """
 
 from collections import Counter
@@ -26,8 +28,11 @@ NOISE_SECONDS = 1.0
 class Succession:
     """The choice of the next closer, during one term of this node. It does no I/O."""
 
-    def __init__(self, run: Run, own: str, roster: Roster, predecessor: str = "") -> None:
-        """``predecessor`` has handed the role to this node."""
+    def __init__(
+        self, run: Run, own: str, roster: Roster, predecessor: str = "", *, is_remote: bool = False
+    ) -> None:
+        """``predecessor`` has handed the role to this node. ``is_remote`` is as in ``Settings``."""
+        self._is_remote = is_remote
         self._run = run
         self._own = own
         self._roster = roster
@@ -57,7 +62,7 @@ class Succession:
     def _quicker_learner(
         self, record: RoundRecord, snapshots: Mapping[str, SnapshotRecord], own: period.Capacity
     ) -> str | None:
-        """The learner with the quickest link, if this node's link holds up the rounds."""
+        """The learner with the quickest link, if a change of closer is worthwhile."""
 
         def period_as_closer(node: str, link: period.Capacity) -> float:
             link = period.Capacity(link.uplink, link.downlink)
@@ -72,10 +77,15 @@ class Succession:
         holds_up = own_period > period.STEADY * max(
             wanted, record.period.even if record.period else 0
         )
+        candidates = {
+            learner: snapshot
+            for learner, snapshot in snapshots.items()
+            if holds_up or (self._is_remote and not snapshot.remote)
+        }
         periods = {
             learner: period_as_closer(learner, capacity_of(snapshot))
-            for learner, snapshot in snapshots.items()
-            if holds_up and snapshot.uplink and not snapshot.final and learner != self._own
+            for learner, snapshot in candidates.items()
+            if snapshot.uplink and not snapshot.final and learner != self._own
         }
         quicker = (learner for learner in periods if QUICKER * periods[learner] <= own_period)
         self._streaks = Counter({learner: self._streaks[learner] + 1 for learner in quicker})

@@ -47,7 +47,11 @@ class Term:
         latest = context.watch.progress.latest
         predecessor = latest.merger if latest and claim.attempt == 1 else ""
         self._succession = Succession(
-            context.run, context.learner, context.watch.roster, predecessor
+            context.run,
+            context.learner,
+            context.watch.roster,
+            predecessor,
+            is_remote=context.settings.is_remote,
         )
         controller = PeriodController(
             context.run.timing, context.learner, latest, is_billed=bool(context.settings.is_billed)
