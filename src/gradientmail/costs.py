@@ -89,8 +89,13 @@ class Costs:
         in_flight = self.options.in_flight
         return Traffic(deltas, read, stored, fragments, largest_share, self.is_thin, in_flight)
 
-    def limit(self, node: Capacity, nodes: int, *, has_merger: bool = False) -> Limit:
-        """The period with which so many nodes begin, given the links, polls and steps of one."""
+    def limit(
+        self, node: Capacity, nodes: int, *, has_merger: bool = False, over_ssh: bool = False
+    ) -> Limit:
+        """The period with which so many nodes begin, given the links, polls and steps of one.
+
+        With ``over_ssh``, the closer has the mailbox on its disk, and the others share its link.
+        """
         options = self.options
         traffic = self.traffic
         of_deltas = _nanoseconds(options.delta_dtype)
@@ -107,6 +112,12 @@ class Costs:
             node, arithmetic=learning * scale / THREAD_SPEEDUP, overhead=copying * scale
         )
         closer = Capacity() if has_merger else learner
+        if over_ssh:
+            closer = replace(closer, uplink=math.inf, downlink=math.inf)
+            followers = max(nodes - 1, 1)
+            uplink = min(node.uplink, node.downlink / followers)
+            downlink = min(node.downlink, node.uplink / followers)
+            learner = replace(learner, uplink=uplink, downlink=downlink)
         closer = replace(closer, arithmetic=closer.arithmetic + merging * scale / THREAD_SPEEDUP)
         closing = period.limits(traffic, closer, "closer", trains=not has_merger, merges=nodes)
         shortest = shortest_period(options)

@@ -466,3 +466,21 @@ def test_uploads_have_a_price_and_a_line(cli):
     dollars = cli(f"{flags} --price-uploads 0.09 --json").json["monthly_dollars"]["uploads"]
     assert dollars == pytest.approx(0.09 * gigabytes * 730 * 3600 / 200, rel=0.001)
     assert f"${dollars:,.0f} for uploads" in cli(flags).out
+
+
+def test_over_ssh_the_hosts_link_carries_the_commits_of_all_other_nodes(cli):
+    flags = "doctor --params 1B --nodes 4 --uplink 20 --downlink 100"
+    bucket = cli(f"{flags} --json").json
+    ssh = cli(f"{flags} --ssh --json").json
+    periods = {choice["name"]: choice["sync_every"] for choice in ssh["choices"]}
+    # Three copies of 4.25 bits a parameter at 20 Mbit/s, and one of 24 rounds to spare.
+    assert periods["defaults"] == pytest.approx(3 * 4250 / 20 * 25 / 24, rel=0.01)
+    assert periods["thin with a bucket"] == bucket["choices"][1]["sync_every"]
+    assert periods["thin with merge"] == bucket["choices"][2]["sync_every"]
+    assert ssh["link_megabits"]["closer"] == pytest.approx(3 * ssh["link_megabits"]["follower"])
+    assert ssh["round"]["received_bytes"] == pytest.approx(
+        bucket["round"]["received_bytes"] / 2, 0.01
+    )
+    shown = cli(f"{flags} --ssh").out
+    assert "host's link" in shown
+    assert f"bucket makes it {periods['thin with a bucket']} steps" in shown

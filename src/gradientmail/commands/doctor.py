@@ -155,6 +155,8 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
     add("--uplink", type=_positive, metavar="MBIT/S", help=up)
     down = "a node's download bandwidth (default: --uplink)"
     add("--downlink", type=_positive, metavar="MBIT/S", help=down)
+    ssh = "the mailbox is on one node's disk, and that node's link carries all traffic"
+    group.add_argument("--ssh", action="store_true", help=f"{ssh} (default for an ssh:// address)")
     scratch = "as in Session: a folder, auto or none (default: auto)"
     add("--scratch", default="auto", metavar="FOLDER", help=scratch)
 
@@ -333,8 +335,9 @@ def _lines_of_store(found: Examination) -> Iterator[str]:
 
 def _plan(arguments: argparse.Namespace, stored: Workload | None = None) -> Workload:
     """The run that ``DiLoCo.auto`` makes of the flags, or the ``stored`` one changed by them."""
+    over_ssh = arguments.ssh or (arguments.url or "").lower().startswith("ssh://")
     if stored and not arguments.given:
-        return stored
+        return replace(stored, over_ssh=over_ssh)
     options: dict[str, Any] = {}
     given: dict[str, Any] = {}
     for flag in arguments.given:
@@ -346,7 +349,7 @@ def _plan(arguments: argparse.Namespace, stored: Workload | None = None) -> Work
             given[name] = value
     if "poll" in given:
         given["quick_poll"] = None
-    plan = replace(stored or Workload(), **given)
+    plan = replace(stored or Workload(), over_ssh=over_ssh, **given)
     if arguments.model and "parameters" in given:
         raise ValueError("pass either --model or --params")
     schema = _schema_in(arguments.model) if arguments.model else plan.schema

@@ -60,6 +60,8 @@ class Workload:
     """The other options. If they are adaptive, they have the run's own ``sync_every``."""
     quick_poll: float | None = field(default=REMOTE_POLL, compare=False)
     """The time between polls in quick rounds, unless the sessions have a ``poll_interval``."""
+    over_ssh: bool = field(default=False, compare=False)
+    """Whether the mailbox is a folder of the closer's machine, which the others reach by ssh."""
 
     @property
     def shortest_poll(self) -> float:
@@ -186,6 +188,8 @@ def _requests(plan: Workload, part: Sizes) -> Requests:
     """The requests and bytes of a round whose fragment has the sizes ``part``."""
     beats = plan.nodes * plan.round_seconds / plan.lease_every
     _, received_bytes = plan.costs.moved(part, plan.nodes)
+    if plan.over_ssh:  # the closer reads the deltas from its own disk
+        received_bytes = (plan.nodes - 1) * part.read
     return Requests(
         puts=_round_puts(plan, part) + beats,
         lists=_round_lists(plan) + beats,
@@ -246,6 +250,8 @@ def link_megabits(plan: Workload) -> tuple[float, float]:
     traffic = plan.costs.traffic
     follower = max(traffic.deltas, traffic.read)
     closer_up = traffic.stored if traffic.keeps_delta else traffic.stored + traffic.deltas
+    if plan.over_ssh:
+        closer_up = (plan.nodes - 1) * traffic.read
     closer_down = (plan.nodes - 1) * traffic.deltas
     to_megabits = 8e-6 / (plan.sync_every * plan.step_seconds)  # from bytes per period
     return to_megabits * follower, to_megabits * max(closer_up, closer_down)

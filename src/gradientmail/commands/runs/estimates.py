@@ -13,7 +13,7 @@ from gradientmail.events.base import counted, shown_bytes
 
 def as_fields(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> dict[str, object]:
     """The estimates as keys of ``doctor --json``. ``costs`` are a month's dollars by item."""
-    internal = ("schema", "options", "quick_poll")
+    internal = ("schema", "options", "quick_poll", "over_ssh")
     described = {name: value for name, value in asdict(plan).items() if name not in internal}
     per_round = asdict(bill.requests_of(plan))
     stored_bytes = per_round.pop("stored_bytes")

@@ -27,7 +27,7 @@ def limit_of(plan: Workload, up: float, down: float, *, merger: bool = False) ->
     node = period.Capacity(
         MEGABIT_BYTES * up, MEGABIT_BYTES * down, plan.shortest_poll, plan.step_seconds
     )
-    return plan.costs.limit(node, plan.nodes, has_merger=merger)
+    return plan.costs.limit(node, plan.nodes, has_merger=merger, over_ssh=plan.over_ssh)
 
 
 def adapted(plan: Workload, up: float = math.inf, down: float = math.inf) -> Workload:
@@ -37,13 +37,16 @@ def adapted(plan: Workload, up: float = math.inf, down: float = math.inf) -> Wor
 
 
 def choices(plan: Workload, up: float, down: float) -> list[Alternative]:
-    """Three ways to run, from simplest to quickest. The first two are equal for a thin run."""
+    """Three ways to run, and a fourth over ssh. The first two are equal for a thin run."""
     thin = replace(plan, **THIN)
+    in_bucket = replace(thin, over_ssh=False)
     found = {
         "defaults": limit_of(plan, up, down),
         "thin": limit_of(thin, up, down),
-        "thin with merge": limit_of(thin, up, down, merger=True),
+        "thin with merge": limit_of(in_bucket, up, down, merger=True),
     }
+    if plan.over_ssh:
+        found["thin with a bucket"] = limit_of(in_bucket, up, down)
     return [
         Alternative(name, limit.seconds, round(limit.seconds / plan.step_seconds), limit.cause)
         for name, limit in found.items()
@@ -52,8 +55,10 @@ def choices(plan: Workload, up: float, down: float) -> list[Alternative]:
 
 def lines_of_advice(found: list[Alternative]) -> Iterator[str]:
     """The period, and what would shorten it."""
-    usual, thin, merged = found
-    limit = f", limited by {usual.limit}" if usual.limit else ""
+    usual, thin, merged, *in_bucket = found
+    is_hosts_link = in_bucket and usual.limit in ("uplink", "downlink")
+    cause = "the ssh host's link" if is_hosts_link else usual.limit
+    limit = f", limited by {cause}" if cause else ""
     yield (
         "\n"
         f"With these options, the period on this link is {usual.sync_every:,} steps between syncs "
@@ -62,5 +67,9 @@ def lines_of_advice(found: list[Alternative]) -> Iterator[str]:
     if thin.sync_every < usual.sync_every:
         options = ", ".join(f"{name}={value!r}" for name, value in THIN.items())
         yield f"It is {thin.sync_every:,} steps with {options}."
+    for bucket in in_bucket:
+        if bucket.sync_every < thin.sync_every:
+            yield f"Moving from ssh to a bucket makes it {bucket.sync_every:,} steps."
     if merged.sync_every < thin.sync_every:
-        yield f"Adding `gradientmail merge` near the store makes it {merged.sync_every:,} steps."
+        store = "a bucket" if in_bucket else "the store"
+        yield f"Adding `gradientmail merge` near {store} makes it {merged.sync_every:,} steps."
