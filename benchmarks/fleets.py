@@ -4,6 +4,7 @@
     uv run benchmarks/fleets.py home rented --options "" "sync_every=32" "DiLoCo(100, 8)"
     uv run benchmarks/fleets.py --fleet 4 124e6 1 20 100 2000 --json
     uv run benchmarks/fleets.py home --task adamw --seed 0 1
+    uv run benchmarks/fleets.py home --ssh       in one node's folder, rather than in a bucket
 
 The library runs in virtual time, and a small model really trains: a network of 28,000 parameters,
 or a transformer of 0.8 M with AdamW or Muon, which takes some minutes a run. Its bytes and the
@@ -13,6 +14,10 @@ are assumed to compute 3.6 times as quickly as one; two were measured, at 1.9 to
 The speedup is the time that one machine needs for the fleet's last loss, over the time from joining
 to the last close. With the network, that machine gets the best of three learning rates, and the
 fleet the middle one; with the transformer, all have one rate. Data parallelism has a free link.
+
+Over ssh, the host's link is as quick as any other node's, and carries the payloads of all of them.
+Its own node uses the folder at 1 GB/s. The others' requests take 180 ms, against 60 in a bucket.
+Neither ssh's window nor its encryption is simulated.
 """
 
 import os
@@ -38,18 +43,21 @@ from gradientmail.algorithm.auto import for_size
 
 RENTED = Fleet(8, 1e9, 1, 500, 500, 2000)
 CROWD = Fleet(32, 124e6, 1, 200, 200, 1000)
+ADAPTERS = Fleet(4, 20e6, 4, 500, 500, 1000)
 FLEETS = {
     "two-homes": Fleet(2, 350e6, 1, 20, 100, 4000),
     "home": Fleet(4, 124e6, 1, 20, 100, 2000),
     "rented": RENTED,
     "crowd": CROWD,
-    "adapters": Fleet(4, 20e6, 4, 500, 500, 1000),
+    "adapters": ADAPTERS,
     "cluster": Fleet(8, 124e6, 2, 10_000, 10_000, 2000),
     "rented-long": replace(RENTED, steps=8000),
     "unequal": Fleet(6, 124e6, 1, 100, 200, 2000, links=(1, 5, 0.2), speeds=(1, 0.5)),
     "preempted": Fleet(8, 350e6, 1, 500, 500, 2000, preempted_every=2000),
     "rented-merge": replace(RENTED, has_merger=True),
     "crowd-merge": replace(CROWD, has_merger=True),
+    **{f"ssh-adapters-{n}": replace(ADAPTERS, nodes=n, over_ssh=True) for n in (2, 4, 8)},
+    **{f"ssh-rented-{n}": replace(RENTED, nodes=n, over_ssh=True) for n in (2, 4, 8)},
 }
 
 
@@ -81,6 +89,7 @@ def main() -> None:
     fields = ("NODES", "PARAMETERS", "STEP_SECONDS", "UP", "DOWN", "STEPS")
     parser.add_argument("--fleet", type=positive, nargs=6, metavar=fields, help="links in Mbit/s")
     parser.add_argument("--merger", action="store_true", help="--fleet has `gradientmail merge`")
+    parser.add_argument("--ssh", action="store_true", help="one node's folder, not a bucket")
     parser.add_argument(
         "--options", nargs="+", default=[""], help="Python: keywords of DiLoCo.auto, or DiLoCo(...)"
     )
@@ -95,8 +104,13 @@ def main() -> None:
     if args.fleet:
         nodes, *others, steps = args.fleet
         fleets["given"] = Fleet(math.ceil(nodes), *others, math.ceil(steps), has_merger=args.merger)
+    fleets = fleets or FLEETS
+    if args.ssh:
+        fleets = {name: replace(fleet, over_ssh=True) for name, fleet in fleets.items()}
+    if any(fleet.over_ssh and fleet.has_merger for fleet in fleets.values()):
+        parser.error("a merger is simulated only beside a bucket")
     listen = partial(show_event, args.events)
-    for row, ((name, fleet), text) in enumerate(product((fleets or FLEETS).items(), args.options)):
+    for row, ((name, fleet), text) in enumerate(product(fleets.items(), args.options)):
         case = replace(fleet, task=args.task), options_of(text, fleet)
         runs = [Simulation(*case, seed, listen).run() for seed in args.seed]
         figures = {key: fmean(run[key] for run in runs) for key in runs[0]}

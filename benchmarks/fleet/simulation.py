@@ -10,6 +10,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from fleet.alone import TASKS, data_parallel_speedup, rate, steps_alone
+from fleet.host import DISK_MBIT, ROUND_TRIPS, HostLink
 from fleet.scaling import SlowHost, ignore, timed_spectra
 from fleet.shapes import as_deep_model, largest_share
 from gradientmail import DiLoCo, GradientMailError
@@ -37,7 +38,7 @@ AWAY_SECONDS = 120.0
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """Machines around a bucket. Parameters are float32, and links in Mbit/s of payload."""
+    """Machines around a mailbox. Parameters are float32, and links in Mbit/s of payload."""
 
     nodes: int
     parameters: float
@@ -52,9 +53,16 @@ class Fleet:
     preempted_every: float = math.inf
     """The mean seconds of training between a node's preemptions."""
     has_merger: bool = False
+    over_ssh: bool = False
+    """Whether the mailbox is a folder of the last node's machine, rather than a bucket."""
     task: str = "small"
     slowdown: float = 1.0
     """The hosts' arithmetic takes this many times as long as that of ``scaling.SlowHost``."""
+
+    @property
+    def host(self) -> int | None:
+        """The index of the node that has the mailbox on its own disk."""
+        return self.nodes - 1 if self.over_ssh else None
 
     @property
     def machines(self) -> int:
@@ -99,6 +107,7 @@ class Simulation:
         self._store = SimulatedStore(seed=seed)
         self._clock = VirtualClock()
         self._links: list[SimulatedMailbox] = []
+        self._host_link = HostLink(fleet.up * MBIT, fleet.down * MBIT)
         self._traffic: list[Traffic] = []
         """The traffic of each node that has closed, while it trained."""
         self._join_seconds: list[float] = []
@@ -142,7 +151,14 @@ class Simulation:
         }
 
     def _bill(self) -> dict[str, float]:
-        """The run's bill at AWS, with learners outside the bucket's region and a merger inside."""
+        """The run's bill at AWS, with learners outside the bucket's region and a merger inside.
+
+        Over ssh, requests are free, and AWS bills what the host sends.
+        """
+        if self.fleet.over_ssh:
+            down = self._host_link.up.carried / GB
+            up = self._host_link.down.carried / GB
+            return {"GB up": up, "GB down": down, "requests $": 0, "egress $": down * EGRESS["AWS"]}
         views = self._store.views
         prices = Prices()
         calls = sum((view.calls for view in views), Counter[str]())
@@ -166,9 +182,21 @@ class Simulation:
         newest = max(processes, key=lambda process: process.node.learner.rounds_seen)
         return newest.trainer.held_out_loss(), self._clock.now()
 
-    def _link(self, up: float, down: float) -> SimulatedMailbox:
-        link = Connection(LATENCY_SECONDS, up=up * MBIT, down=down * MBIT, scale=self.scale)
+    def _link(self, up: float, down: float, latency: float = LATENCY_SECONDS) -> SimulatedMailbox:
+        link = Connection(latency, up=up * MBIT, down=down * MBIT, scale=self.scale)
         return self._store.view(link)
+
+    def link_of_node(self, index: int) -> SimulatedMailbox:
+        """Connect a new process of the node with this index to the mailbox."""
+        fleet = self.fleet
+        if index == fleet.host:
+            return self._link(DISK_MBIT, DISK_MBIT, latency=0.0)
+        factor = fleet.links[index % len(fleet.links)]
+        if not fleet.over_ssh:
+            return self._link(factor * fleet.up, factor * fleet.down)
+        link = self._link(factor * fleet.up, factor * fleet.down, ROUND_TRIPS * LATENCY_SECONDS)
+        self._host_link.connect(link)
+        return link
 
     async def _merge(self) -> None:
         if not self.fleet.has_merger:
@@ -256,8 +284,7 @@ class Simulation:
         seed = 1000 * self._seed + len(self._links)
         trainer, model = self._new_trainer(seed)
         host = SlowHost(self.scale, in_step, fleet.slowdown)
-        factor = fleet.links[index % len(fleet.links)]
-        link = self._link(factor * fleet.up, factor * fleet.down)
+        link = self.link_of_node(index)
         self._links.append(link)
         training = Training(
             model,
@@ -268,8 +295,8 @@ class Simulation:
         settings = Settings(
             f"node-{index}",
             quick_poll=QUICK_POLL,
-            is_billed=True,
-            is_remote=True,
+            is_billed=index != fleet.host,
+            is_remote=index != fleet.host,
             byte_scale=self.scale,
         )
         node = SimulatedNode(link, settings, self.options, training, seed)

@@ -1,11 +1,13 @@
 """The fleets' simulation against what can be computed by hand."""
 
+import asyncio
 import importlib
 from pathlib import Path
 
 import pytest
 
 import gradientmail as gm
+from gradientmail.testing.virtual_time import run_virtual
 
 
 @pytest.fixture
@@ -48,3 +50,21 @@ def test_bytes_and_the_hosts_work_take_as_long_as_at_full_size(fleet):
     assert figures["periods"] == 1
     assert figures["GB up"] == pytest.approx(4 + 3 * 4)
     assert figures["join s"] == pytest.approx(40 + 4 * fleet.scaling.HASH + 2, abs=1)
+
+
+def test_over_ssh_the_hosts_link_carries_all_traffic(fleet):
+    """Two remote nodes download 1 GB each. They share the host's uplink of 0.1 GB/s."""
+    three = fleet.simulation.Fleet(3, 1e9, 1, 800, 80_000, 1, over_ssh=True)
+    simulation = fleet.simulation.Simulation(three, gm.DiLoCo(1, 1), seed=0)
+    *remote, host = map(simulation.link_of_node, range(3))
+    payload = b"\xff" * round(1e9 / simulation.scale)
+
+    async def main():
+        now = asyncio.get_running_loop().time
+        await host.put_if_absent("blobs/commit", payload)
+        written_at = now()
+        await asyncio.gather(*(link.get("blobs/commit") for link in remote))
+        return written_at, now() - written_at
+
+    latency = 0.18
+    assert run_virtual(main) == pytest.approx((1, 20 + latency), rel=1e-3)
