@@ -1,6 +1,6 @@
 """Real training over slow links: held-out loss against the clock. Linux, as root.
 
-    python benchmarks/link.py --rivals PYTHON    five methods in turn, in a quarter of an hour
+    python benchmarks/link.py --rivals PYTHON    five methods in turn, three times, in 45 minutes
     python benchmarks/link.py --methods ddp      one again, beside the others' earlier results
     python benchmarks/link.py --methods          run nothing: only the table and the picture
     python benchmarks/link.py --short            a tiny model, to see that everything works
@@ -8,7 +8,9 @@
 
 Every node has a network namespace, a shaped link without added latency and, if there are enough, a
 core of its own. Each method's background work shares those cores, and so does GradientMail's S3
-server (SeaweedFS: `weed` on the path).
+server (SeaweedFS: `weed` on the path). For "one machine", all nodes train without exchanging
+anything, so that as many cores are busy. A host's speed drifts, so the methods take turns, and the
+table has the median and the range of each method's newest --repeats runs.
 
 All methods train the transformer of examples/byte_lm.py, with its batch on each node and its peak
 learning rate, for the same time. links/methods.py has their settings. The clock starts when all
@@ -224,9 +226,9 @@ def held_out_losses(model: ByteModel, saved: Sequence[Path]) -> list[float]:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run every case and append its result. Returns the number of cases that failed."""
+    """Run the methods in turn, and append each result. Returns the number of failed cases."""
     failed = 0
-    for method in args.methods:
+    for method in args.methods * args.repeats:
         began = time.monotonic()
         try:
             with tempfile.TemporaryDirectory() as name:
@@ -301,6 +303,7 @@ def parse_options() -> argparse.Namespace:
     )
     parser.add_argument("--short", action="store_true", help="other defaults, for a quick check")
     parser.add_argument("--methods", nargs="*", choices=METHODS)
+    parser.add_argument("--repeats", type=positive, default=3, help="of each method (default: 3)")
     parser.add_argument("--nodes", type=int, choices=range(2, 9), default=2)
     parser.add_argument("--mbit", type=positive, default=20)
     parser.add_argument("--down", type=positive, help="Mbit/s to each node (default: as --mbit)")
@@ -317,7 +320,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--picture", type=Path, metavar="SVG", help="default: beside the results")
     parser.add_argument("--verbose", action="store_true", help="show the output of the nodes")
     if parser.parse_args().short:
-        parser.set_defaults(seconds=4, marks=2, width=32, depth=1)
+        parser.set_defaults(repeats=1, seconds=4, marks=2, width=32, depth=1)
         parser.set_defaults(results=Path("runs/link-short.jsonl"))
     if parser.parse_args().traffic:
         parser.set_defaults(nodes=4, down=100)
@@ -342,10 +345,10 @@ def compare() -> int:
         return 0
     args.results.parent.mkdir(parents=True, exist_ok=True)
     failed = run(args)
-    results = read(args.results)
-    print(table(results))
+    runs = read(args.results, args.repeats)
+    print(table(runs))
     picture = args.picture or args.results.with_suffix(".svg")
-    picture.write_text(plot(results), "utf-8")
+    picture.write_text(plot(runs), "utf-8")
     return 1 if failed else 0
 
 

@@ -2,10 +2,11 @@
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from typing import NamedTuple
 
 # The size of the picture, and the edges of the plotted area.
@@ -58,42 +59,66 @@ class Result:
     steps: list[int]
     losses: list[float]
 
-    def seconds_to(self, target: float) -> float | None:
-        """When the loss first reached the target, interpolated between marks; None if never."""
+    def seconds_to(self, target: float) -> float:
+        """When the loss first reached the target, interpolated between marks; inf if never."""
         if self.losses[0] <= target:
             return self.seconds[0]
         for (start, before), (end, after) in pairwise(zip(self.seconds, self.losses, strict=True)):
             if after <= target:
                 return start + (end - start) * (before - target) / (before - after)
-        return None
+        return math.inf
 
 
-def read(path: Path) -> list[Result]:
-    """The newest result of each method, among those with the setup and length of the last."""
+type Runs = Mapping[str, Sequence[Result]]
+"""The repeated runs of each method."""
+
+
+def read(path: Path, repeats: int) -> Runs:
+    """The newest ``repeats`` results of each method that have the setup and length of the last."""
     lines = path.read_text("utf-8").splitlines() if path.exists() else []
     results = [Result(**json.loads(line)) for line in lines]
     if not results:
         raise ValueError(f"{path} has no results.")
     wanted = results[-1].setup, results[-1].length
-    newest = {case.method: case for case in results if (case.setup, case.length) == wanted}
-    return [newest[method] for method in STYLES if method in newest]
+    comparable = [case for case in results if (case.setup, case.length) == wanted]
+    runs = {method: [case for case in comparable if case.method == method] for method in STYLES}
+    return {method: cases[-repeats:] for method, cases in runs.items() if cases}
 
 
-def table(results: Sequence[Result]) -> str:
-    """A row for each method, in Markdown."""
-    head = "method | loss at the end | time to one machine's loss | time to join | steps/s | Mbit/s"
-    lines = [f"| {head} |", "|---" * 6 + "|"]
-    target = _loss_alone(results)
-    for case in results:
+def table(runs: Runs) -> str:
+    """A row for each method, in Markdown. Each figure is a median, with its range in brackets."""
+    head = "loss at the end | time to one machine's loss | time to join | steps/s | Mbit/s"
+    lines = [f"| method | runs | {head} |", "|---" * 7 + "|"]
+    target = _loss_alone(runs)
+    for method, cases in runs.items():
         reached = ""
         if target is not None:
-            seconds = case.seconds_to(target)
-            reached = "not reached" if seconds is None else f"{seconds:.0f} s"
-        lines.append(
-            f"| {STYLES[case.method].label} | {case.losses[-1]:.3f} | {reached} "
-            f"| {case.join_seconds:.1f} s | {case.steps_per_second:.1f} | {case.used_mbit:.1f} |"
+            reached = _summary([case.seconds_to(target) for case in cases], "{:.0f} s")
+        cells = (
+            STYLES[method].label,
+            str(len(cases)),
+            _summary([case.losses[-1] for case in cases], "{:.3f}"),
+            reached,
+            _summary([case.join_seconds for case in cases], "{:.1f} s"),
+            _summary([case.steps_per_second for case in cases], "{:.1f}"),
+            _summary([case.used_mbit for case in cases], "{:.1f}"),
         )
+        lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
+
+
+def _summary(values: Sequence[float], template: str) -> str:
+    """The median, and the range unless both of its ends read the same."""
+    low, middle, high = (
+        template.format(value) if math.isfinite(value) else "not reached"
+        for value in (min(values), median(values), max(values))
+    )
+    return middle if low == high else f"{middle} ({low} to {high})"
+
+
+def _median_run(cases: Sequence[Result]) -> Result:
+    """The run with the median final loss. Of an even number, it is the worse of the middle two."""
+    return sorted(cases, key=lambda case: case.losses[-1])[len(cases) // 2]
 
 
 @dataclass(frozen=True)
@@ -113,8 +138,9 @@ class Axes:
         return round(BOTTOM - (BOTTOM - TOP) * (loss - self.low) / (self.high - self.low), 1)
 
 
-def plot(results: Sequence[Result]) -> str:
-    """An SVG of all curves. It has its own white ground, so that it suits a dark page too."""
+def plot(runs: Runs) -> str:
+    """An SVG of each method's median run. Its own white ground makes it suit a dark page too."""
+    results = [_median_run(cases) for cases in runs.values()]
     # The steep beginning may leave the picture, so that the ends can be told apart.
     shown = [loss for case in results for loss in case.losses[len(case.losses) // 5 :]]
     end = max(case.seconds[-1] for case in results)
@@ -130,7 +156,7 @@ def plot(results: Sequence[Result]) -> str:
         _text(LEFT, 55, "Held-out loss in bits per byte, lower is better"),
         *_grid(axes),
     ]
-    target = _loss_alone(results)
+    target = _loss_alone(runs)
     if target is not None:
         line = f"M{LEFT} {axes.down(target)}H{RIGHT}"
         parts.append(f'<path d="{line}" stroke="#57606a" stroke-dasharray="2 3"/>')
@@ -143,8 +169,8 @@ def plot(results: Sequence[Result]) -> str:
     return "\n".join([*parts, "</svg>\n"])
 
 
-def _loss_alone(results: Sequence[Result]) -> float | None:
-    return next((case.losses[-1] for case in results if case.method == "alone"), None)
+def _loss_alone(runs: Runs) -> float | None:
+    return _median_run(runs["alone"]).losses[-1] if "alone" in runs else None
 
 
 def _grid(axes: Axes) -> list[str]:

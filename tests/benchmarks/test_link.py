@@ -58,12 +58,27 @@ def test_the_report_compares_the_newest_results_of_one_setup(tmp_path, monkeypat
         result_line("gradientmail", [3.75, 2.75]),
     ]
     (tmp_path / "results").write_text("\n".join(lines))
-    results = report.read(tmp_path / "results")
+    results = report.read(tmp_path / "results", repeats=1)
     assert report.table(results).splitlines()[2:] == [
-        "| one machine | 3.000 | 60 s | 2.0 s | 4.0 | 1.0 |",
-        "| GradientMail | 2.750 | 50 s | 2.0 s | 4.0 | 1.0 |",
-        "| DDP, PowerSGD | 3.001 | not reached | 2.0 s | 4.0 | 1.0 |",
+        "| one machine | 1 | 3.000 | 60 s | 2.0 s | 4.0 | 1.0 |",
+        "| GradientMail | 1 | 2.750 | 50 s | 2.0 s | 4.0 | 1.0 |",
+        "| DDP, PowerSGD | 1 | 3.001 | not reached | 2.0 s | 4.0 | 1.0 |",
     ]
     labels = re.findall(r'y="(\d+)"[^>]*>3.00 (\w+)', report.plot(results))
     heights = {word: int(height) for height, word in labels}
     assert heights["one"] - heights["DDP"] == report.LABEL_HEIGHT
+
+
+def test_the_report_has_the_median_and_the_range_of_repeated_runs(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    report = importlib.import_module("links.report")
+    lines = [result_line("gradientmail", [9, 9])]  # not among the newest three
+    for alone, ours in ((3.4, 2.0), (3.0, 3.5), (2.9, 2.75)):
+        lines += [result_line("alone", [4, alone]), result_line("gradientmail", [4, ours])]
+    (tmp_path / "results").write_text("\n".join(lines))
+    runs = report.read(tmp_path / "results", repeats=3)
+    assert report.table(runs).splitlines()[-1] == (
+        "| GradientMail | 3 | 2.750 (2.000 to 3.500) | 52 s (40 s to not reached) "
+        "| 2.0 s | 4.0 | 1.0 |"
+    )
+    assert re.findall(r">(\d.\d\d) (?:one|Grad)", report.plot(runs)) == ["2.75", "3.00"]
