@@ -45,10 +45,15 @@ def train(options: Namespace) -> int:
         windows = draw(text, options.steps * BATCH, Random(shard))
         return torch.tensor(windows).view(options.steps, BATCH, -1)
 
-    node = {"mailbox": options.mailbox, "learner_id": name}
+    mailbox = options.mailbox
+    signals = signal.SIGTERM, signal.SIGHUP
     with (
-        gm.Session(model, stop_on=(signal.SIGTERM, signal.SIGHUP), **node) as session,
-        shared_queue(shards, load=load, prefetch=1, **node) as queue,
+        gm.Session(
+            model, mailbox, optimizer=optimizer, learner_id=name, stop_on=signals
+        ) as session,
+        shared_queue(
+            shards, mailbox=mailbox, learner_id=session.learner_id, load=load, prefetch=1
+        ) as queue,
     ):
         if checkpoint.exists():
             saved = torch.load(checkpoint, weights_only=True)
