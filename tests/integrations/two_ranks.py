@@ -120,8 +120,7 @@ def with_snippet(heading):
         gm.Session(model, RUN, algorithm=run, **JOINING).close()
     dist.barrier()
     code = kit.snippet(heading).replace("Fabric()", "Fabric(accelerator='cpu', devices=2)")
-    code = code.replace("100_000", "48")  # an epoch has 40
-    exec(code, {"model": model, "optimizer": optimizer, "loader": DataLoader(rows(40), 2)})
+    exec(code, {"model": model, "optimizer": optimizer, "loader": DataLoader(rows(16), 2)})
     return model
 
 
