@@ -8,7 +8,7 @@ With other frameworks, call ``session.step(samples=...)`` after every optimizer 
 
 from gradientmail import events
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.merge_rules import Rda, Spectral, WeightedMean
+from gradientmail.algorithm.merge_rules import Rda, Spectral, Sum, WeightedMean
 from gradientmail.algorithm.partition import ByBytes, Strided
 from gradientmail.backend.tree import Tree
 from gradientmail.errors import (
@@ -55,6 +55,7 @@ __all__ = [
     "SessionClosed",
     "Spectral",
     "Strided",
+    "Sum",
     "Tree",
     "WeightedMean",
     "align",

@@ -4,7 +4,7 @@ import math
 from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import cached_property
 
-from gradientmail.algorithm import history, rules
+from gradientmail.algorithm import history, rules, summing
 from gradientmail.algorithm.commit_storage import ThinStorage, WholeStorage
 from gradientmail.algorithm.cutting import fragment_specs
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
@@ -182,6 +182,7 @@ class Run:
                 weight=self.weight(participant.tokens, participant.steps),
                 scale=participant.scale,
                 steps=participant.steps,
+                rate_factor=participant.rate_factor,
             )
             for participant, payload in parts
         ]
@@ -208,6 +209,9 @@ class Run:
         rms: bool,
     ) -> float | None:
         """The β for a round's record, given the fragment's state before it."""
+        merged = [part for part in parts if part.scale]
+        if self.rules.sums:
+            return summing.momentum_for(merged, self.algorithm.outer_momentum)
         if not self.rules.caps_momentum:
             return None
         beta = self.rules.beta(self.algorithm, self.schedule.version(round_) - 1)
@@ -218,7 +222,6 @@ class Run:
                 lambda spec: backend.sum_of_squares(old.momentum(spec.name)), self.trained(fragment)
             )
             length = self.length(fragment, squares)
-        merged = [part for part in parts if part.scale]
         total = sum(part.weight for part in merged)
         shares = [part.weight / total for part in merged]
         lengths = [part.scale * (part.length or 0.0) for part in merged]

@@ -38,6 +38,7 @@ DEFAULTS: dict[str, Any] = {
     "automatic": None,
     "cut_tensors": None,
     "rate_factor": None,
+    "fine_tuning": None,
 }
 
 NO_COUNTS: list[Any] = [0, -1, True, False, 1.0, 2.5, "3", math.nan, math.inf, [], 2**53 + 1]
@@ -55,6 +56,7 @@ NO_FRACTIONS: list[Any] = [
     1j,
 ]
 BAD: dict[str, list[Any]] = {
+    "fine_tuning": [0, 1, "yes", True],  # a plain DiLoCo chooses nothing
     "rate_factor": [0, "auto", *(x for x in NO_FRACTIONS if x is not None)],
     "sync_every": NO_COUNTS,
     "fragments": [*NO_COUNTS, 101],
@@ -362,7 +364,7 @@ def test_json_that_is_not_an_object_of_options_is_refused(row: Any) -> None:
 
 @pytest.mark.parametrize("kind", [None, "median", 3, [], {}])
 def test_unknown_kinds_are_errors_that_list_the_known_ones(kind: Any) -> None:
-    with pytest.raises(ValueError, match=r"merge.*rda, spectral, weighted_mean"):
+    with pytest.raises(ValueError, match=r"merge.*rda, spectral, sum, weighted_mean"):
         DiLoCo.from_json(DiLoCo(100, 8).to_json() | {"merge": {"kind": kind}})
     with pytest.raises(ValueError, match=r"partition.*by_bytes, strided"):
         DiLoCo.from_json(DiLoCo(100, 8).to_json() | {"partition": {"kind": kind}})

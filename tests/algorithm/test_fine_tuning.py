@@ -44,6 +44,17 @@ def adapted(size=0.0, rank=8):
     return model
 
 
+def with_embedding_and_head():
+    """Adapters beside two pretrained tables, which outweigh the frozen base."""
+    torch.manual_seed(0)
+    model = torch.nn.Module()
+    model.base = torch.nn.Parameter(torch.randn(15000), requires_grad=False)
+    model.tables = torch.nn.ParameterList(torch.randn(200, 4) @ torch.randn(4, 48) for _ in "ab")
+    model.down = torch.nn.ParameterList(torch.randn(8, 48) for _ in range(8))
+    model.up = torch.nn.ParameterList(torch.zeros(48, 8) for _ in range(8))
+    return model
+
+
 def with_moving_average():
     return torch.nn.ModuleList([network(), network().requires_grad_(False)])
 
@@ -71,6 +82,7 @@ MODELS = {
     "adapters": (adapted, True),
     "large adapters": (lambda: adapted(size=10.0), True),
     "adapters of a high rank": (lambda: adapted(rank=24), True),
+    "adapters with an embedding and a head": (with_embedding_and_head, True),
     "with a teacher": (with_teacher, False),
     "new": (network, False),
     "orthogonal": (lambda: network(torch.nn.init.orthogonal_), False),
@@ -83,12 +95,34 @@ MODELS = {
 
 @pytest.mark.parametrize("kind", MODELS)
 @pytest.mark.parametrize("cut", [False, True])
-@pytest.mark.one_case
+@pytest.mark.each_value
 def test_a_fine_tuning_is_not_flattened_and_makes_up_for_its_steps(kind, cut):
     new_model, is_fine_tuning = MODELS[kind]
     run = run_of(new_model(), cut_tensors=cut)
-    expected = (gm.Rda(), "sqrt") if is_fine_tuning else (gm.Spectral(), None)
+    expected = (gm.Sum(), "sqrt") if is_fine_tuning else (gm.Spectral(), None)
     assert (run.merge, run.rate_factor) == expected
+
+
+@pytest.mark.parametrize(("new_model", "is_fine_tuning"), [(network, True), (adapted, False)])
+def test_one_argument_sets_the_kind_of_job_which_is_logged_but_not_stored(
+    new_model, is_fine_tuning, tmp_path
+):
+    events = Events()
+    algorithm = gm.DiLoCo.auto(total_samples=1000, fine_tuning=is_fine_tuning)
+    gm.Session(new_model(), tmp_path, algorithm=algorithm, callbacks=[events], **QUICK).close()
+    merge = gm.Sum() if is_fine_tuning else gm.Spectral()
+    told = gm.events.JobClassified(fine_tuning=is_fine_tuning, merge=type(merge).__name__)
+    assert events.of(gm.events.JobClassified) == [told]
+    assert b"fine_tuning" not in (tmp_path / "manifest.json").read_bytes()
+    assert run_of(new_model(), tmp_path, fine_tuning=not is_fine_tuning).merge == merge
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"merge": gm.Rda()}, {"outer_momentum": 0.9}, {"rate_factor": 1}, {"total_samples": None}],
+)
+def test_options_that_were_tuned_for_an_average_keep_it(options):
+    assert run_of(adapted(), **options).merge == gm.Rda()
 
 
 def test_options_override_the_choice():
@@ -119,9 +153,10 @@ def test_a_run_from_before_the_rules_for_fine_tuning_keeps_its_own_also_in_a_for
         assert (run.merge, run.rate_factor) == (gm.Spectral(), None)
 
 
-def test_a_node_may_still_name_the_merge_that_0_6_0_chose():
+@pytest.mark.parametrize("merge", [gm.Spectral(), gm.Rda()])
+def test_a_node_may_still_name_the_merge_that_an_earlier_version_chose(merge):
     run_of(adapted(), store := gm.MemoryMailbox())
-    assert run_of(adapted(), store, merge=gm.Spectral()).merge == gm.Rda()
+    assert run_of(adapted(), store, merge=merge).merge == gm.Sum()
 
 
 def factors(*nodes):

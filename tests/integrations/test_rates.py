@@ -6,16 +6,20 @@ from dataclasses import replace
 
 import pytest
 import torch
+import transformers as hf
+from lightning.pytorch import callbacks as pl
 from tests.integrations.test_plain_script import (
     EVERY_STEP,
     Script,
     in_both_trainers,
     lightning,
     node,
+    table,
 )
 from tests.integrations.test_run import launch  # noqa: F401
 
 import gradientmail as gm
+from gradientmail.integrations.transformers import GradientMailCallback
 from gradientmail.loops.rates import scale_rates
 
 DOUBLED = replace(EVERY_STEP, rate_factor=2, outer_momentum=0, outer_lr=1, guard=False)
@@ -66,6 +70,56 @@ def test_only_the_trainers_own_length_is_a_shared_job(train, total, expected):
 )
 def test_the_command_has_a_flag_for_the_rate_factor(word, expected, launch):  # noqa: F811
     assert launch("--rate-factor", word).read_arguments()["algorithm"].rate_factor == expected
+
+
+@pytest.mark.parametrize(
+    ("flag", "expected"), [("--fine-tuning", True), ("--no-fine-tuning", False)]
+)
+def test_the_command_has_a_flag_for_the_kind_of_job(flag, expected, launch):  # noqa: F811
+    assert launch(flag).read_arguments()["algorithm"].fine_tuning is expected
+
+
+@pytest.mark.parametrize(
+    ("config", "given", "expected"),
+    [
+        ("GRPOConfig", None, gm.Sum),
+        ("GRPOConfig", False, gm.Spectral),
+        ("SFTConfig", None, gm.Spectral),
+    ],
+)
+def test_learning_from_rewards_is_fine_tuning_whatever_the_weights(config, given, expected):
+    trl = pytest.importorskip("trl")
+    algorithm = replace(EVERY_STEP, fine_tuning=given)
+    callback = GradientMailCallback("runs/example", total_samples="trainer", algorithm=algorithm)
+    arguments = getattr(trl, config)(
+        "out", max_steps=1, use_cpu=True, bf16=False, report_to="none", gradient_checkpointing=False
+    )
+    hf.Trainer(Script(), arguments, train_dataset=table(16), callbacks=[callback]).train()
+    with gm.Session(Script(), "runs/example") as session:
+        assert session.algorithm.merge == expected()
+
+
+@pytest.mark.skipif(not hasattr(pl, "EMAWeightAveraging"), reason="needs Lightning 2.6")
+def test_lightnings_weight_average_is_updated_for_every_step_of_the_run():
+    class Averaging(pl.EMAWeightAveraging):
+        def should_update(self, step_idx=None, epoch_idx=None):
+            if step_idx is not None:
+                updates.append(step_idx)
+            return step_idx is not None
+
+    class WithOthers(pl.Callback):
+        """Each of this node's steps takes the run three steps further."""
+
+        def on_before_optimizer_step(self, trainer, *_):
+            node_of(trainer).session.step(samples=4)
+
+    def node_of(trainer):
+        return next(callback for callback in trainer.callbacks if hasattr(callback, "session"))
+
+    updates = []
+    script = lightning(node(), Averaging(), WithOthers())
+    assert len(script.batches) == 12
+    assert updates == list(range(36))
 
 
 def test_a_wrapper_without_hooks_trains_at_its_own_rate():

@@ -1,13 +1,13 @@
 """What a run of ``DiLoCo.auto`` chooses when it is created: its formats, fragments and merge."""
 
 import math
-from collections.abc import Callable, Container
+from collections.abc import Container
 from dataclasses import replace
 from typing import Any
 
 from gradientmail.algorithm.cutting import needs_cut
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
-from gradientmail.algorithm.merge_rules import Rda, Spectral
+from gradientmail.algorithm.merge_rules import Rda, Spectral, Sum
 from gradientmail.algorithm.partition import ByBytes
 from gradientmail.algorithm.rate_factor import SQRT
 from gradientmail.schema import Schema
@@ -23,6 +23,8 @@ is merged, and a commit goes up."""
 MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
 commits less late, but each round takes its polls."""
+OUTER_OPTIONS = frozenset({"outer_lr", "outer_momentum", "momentum_warmup", "mixing", "weights"})
+"""A user who sets one of these has tuned it for an average, so the run does not choose ``Sum``."""
 
 
 def for_schema(options: DiLoCo, schema: Schema, buffers: Container[str] = ()) -> DiLoCo:
@@ -78,18 +80,21 @@ def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:
     )
 
 
-def for_start(options: DiLoCo, is_fine_tuning: Callable[[], bool], *, shares_steps: bool) -> DiLoCo:
-    """Return the options of a new run, fitted to its first weights. ``for_schema`` follows.
+def for_job(options: DiLoCo, *, is_fine_tuning: bool, shares_steps: bool) -> DiLoCo:
+    """Return the options of a new run, fitted to its kind of job. ``for_schema`` follows.
 
-    A fine-tuning's rate is usually far below the best one, so its progress depends on how far it
-    moves. A flat spectrum would shorten its strongest directions, and shared steps its whole way.
-    A new model's rate is near the best, and there the reverse holds.
+    A fine-tuning job's learning rate is usually far below the best one, so its result depends on
+    how far the weights move. Nodes that share its steps must move as far as one machine, and no
+    further. A new model's rate is near the best, and gains from momentum and a flat spectrum.
     """
-    if options.automatic is None:
+    options = replace(options, fine_tuning=None)  # the run stores only what follows from it
+    automatic = options.automatic
+    if automatic is None or not is_fine_tuning:
         return options
-    changes: dict[str, Any] = {}
-    if "merge" in options.automatic and options.merge == Spectral():
-        changes["merge"] = Rda()
-    if options.rate_factor is None and options.total_samples and shares_steps:
-        changes["rate_factor"] = SQRT
-    return replace(options, **changes) if changes and is_fine_tuning() else options
+    is_shared = shares_steps and options.total_samples is not None
+    if is_shared and options.rate_factor is None:
+        options = replace(options, rate_factor=SQRT)
+    if "merge" not in automatic or options.merge != Spectral():
+        return options
+    is_untuned = options.rate_factor == SQRT and OUTER_OPTIONS.issubset(automatic)
+    return replace(options, merge=Sum() if is_shared and is_untuned else Rda())

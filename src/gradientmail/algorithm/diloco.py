@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 
 from gradientmail.algorithm import option_checks as checks
 from gradientmail.algorithm import option_codec
-from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, WeightedMean
+from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum, WeightedMean
 from gradientmail.algorithm.option_codec import DEFAULT_WARMUPS, USUAL_PERIOD
 from gradientmail.algorithm.partition import ByBytes, Strided
 from gradientmail.algorithm.rate_factor import SQRT
@@ -49,7 +49,7 @@ else:  # configuration libraries validate the argument's default, which is None
 
 
 # Pickles, and PyTorch's list of classes that are safe to load, know these by this module's name.
-for _choice in (Rda, Spectral, WeightedMean, ByBytes, Strided):
+for _choice in (Rda, Spectral, Sum, WeightedMean, ByBytes, Strided):
     _choice.__module__ = __name__
 
 
@@ -102,6 +102,9 @@ class DiLoCo:
         share: a number, 1 for none, or "sqrt" for the square root of the contributing nodes, up to
         3. Default: "sqrt" if ``DiLoCo.auto`` begins a fine-tuning with ``total_samples`` (in a
         callback: "trainer"), else none. A node that joins follows the run.
+    fine_tuning: whether a new run of ``DiLoCo.auto`` fine-tunes a pretrained model, which decides
+        the defaults of ``merge`` and ``rate_factor``. Default: detected from the initial weights.
+        It has no effect on an existing run.
     """
 
     sync_every: _FilledInt = _UNSET
@@ -129,6 +132,7 @@ class DiLoCo:
     automatic: tuple[str, ...] | None = None
     cut_tensors: bool | None = None
     rate_factor: float | str | None = None
+    fine_tuning: bool | None = None
 
     __setstate__ = set_fields
 
@@ -197,6 +201,10 @@ class DiLoCo:
                 f"full_every={self.full_every!r} must be at most {LARGEST_FULL_EVERY}, and needs a "
                 'commit_dtype, such as "F4"'
             )
+        if self.fine_tuning is not None and self.automatic is None:
+            raise ValueError(
+                f"fine_tuning={self.fine_tuning} chooses other options, so pass it to DiLoCo.auto"
+            )
         if (self.sync_warmup or 0) > LARGEST_SYNC_WARMUP:
             raise ValueError(
                 f"sync_warmup={self.sync_warmup!r} must be at most {LARGEST_SYNC_WARMUP}"
@@ -250,7 +258,7 @@ class DiLoCo:
 
     def _left_to_run(self) -> set[str]:
         """Return the options for which a node with these options accepts any run's value."""
-        names = {"automatic", "cut_tensors", *(self.automatic or ())}
+        names = {"automatic", "cut_tensors", "fine_tuning", *(self.automatic or ())}
         names.update(name for name in DEFAULT_WARMUPS if getattr(self, name) is None)
         if self.automatic is not None:
             unlisted = _DEFAULTS.keys() - _LISTED_AS_AUTOMATIC
@@ -290,6 +298,7 @@ _CHECKS: dict[str, checks.OptionCheck] = {
     "automatic": checks.option_names,
     "cut_tensors": checks.optional_flag,
     "rate_factor": checks.positive_or(SQRT, None),
+    "fine_tuning": checks.optional_flag,
 }
 
 _DEFAULTS = {option.name: option.default for option in fields(DiLoCo)}

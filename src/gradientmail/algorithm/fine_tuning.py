@@ -8,6 +8,7 @@ For independent rows of ``n`` elements, ``n·cos²`` has a mean of 1 and a varia
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from random import Random
 from statistics import fmean
 
@@ -17,7 +18,10 @@ from gradientmail.schema import TensorSpec
 from gradientmail.slices import byte_offset, whole_of, whole_schema
 
 FROZEN = 2
-"""Frozen weights must outnumber the trained ones so many times. A moving average only doubles."""
+"""Frozen weights must outnumber the added ones this many times. A moving average only doubles."""
+UNFROZEN = 4
+"""Adapters may be trained with this many large matrices of the base, such as its embedding and its
+head. If those are pretrained, they do not count as added weights."""
 NARROW = 5
 """An adapter's matrix is at least so many times as long as wide, or begins as zero."""
 ADAPTERS = 1 / 3
@@ -37,16 +41,26 @@ In published language, speech and image models, more than half are."""
 
 def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen: int) -> bool:
     """Whether a run of these tensors and slices, beside so many ``frozen`` weights, fine-tunes."""
-    if frozen > FROZEN * sum(spec.count for spec in arrays) and _are_adapters(backend, arrays):
-        return True
     matrices = [spec for spec in whole_schema(arrays) if min(matrix_shape(spec.shape)) >= FEWEST]
-    verdicts = list[bool]()
-    for matrix in Random(0).sample(matrices, min(len(matrices), MATRICES)):
-        corner = itertools.islice(_rows(backend, arrays, matrix), ROWS)
-        rows = [_centered_unit(row) for row in corner if min(row) < max(row)]
-        if len(rows) >= FEWEST:
-            verdicts.append(_are_correlated(rows))
+    is_trained = partial(_is_trained, backend, arrays)
+    if frozen:
+        largest = sorted(matrices, key=lambda matrix: matrix.count)[-UNFROZEN:]
+        of_base = sum(matrix.count for matrix in largest if is_trained(matrix))
+        added = sum(spec.count for spec in arrays) - of_base
+        if frozen > FROZEN * added and _are_adapters(backend, arrays):
+            return True
+    sample = Random(0).sample(matrices, min(len(matrices), MATRICES))
+    verdicts = [verdict for verdict in map(is_trained, sample) if verdict is not None]
     return sum(verdicts) > TRAINED * len(verdicts)
+
+
+def _is_trained(
+    backend: Backend, arrays: Mapping[TensorSpec, Array], matrix: TensorSpec
+) -> bool | None:
+    """Whether the rows of ``matrix`` are correlated; None if too few of them vary."""
+    corner = itertools.islice(_rows(backend, arrays, matrix), ROWS)
+    rows = [_centered_unit(row) for row in corner if min(row) < max(row)]
+    return _are_correlated(rows) if len(rows) >= FEWEST else None
 
 
 def _are_adapters(backend: Backend, arrays: Mapping[TensorSpec, Array]) -> bool:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 
-from gradientmail.algorithm.merge_rules import RoundRule, WeightedMean
+from gradientmail.algorithm.merge_rules import RoundRule, Sum, WeightedMean
 from gradientmail.algorithm.tensor_deltas import Delta, TensorDeltas
 from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.runtime.buffers import Take
@@ -69,9 +69,10 @@ class Merge:
         return min(max(cosine, -1.0), 1.0)
 
     def _is_direct(self, spec: TensorSpec) -> bool:
-        """Whether a tensor gets the weighted mean under every rule.
+        """Whether a tensor gets the weighted mean in place of the rule.
 
-        A tensor of one element does. Its direction is just its sign, so under RDA the weights alone
-        would decide the merged sign, whatever the sizes of the deltas.
+        A buffer always does. So does a tensor of one element, unless the deltas are summed. Its
+        direction is just its sign, so under RDA the weights alone would decide the merged sign.
         """
-        return spec.count == 1 or spec.name in self.averaged
+        is_scalar = spec.count == 1 and not isinstance(self.rule, Sum)
+        return is_scalar or spec.name in self.averaged

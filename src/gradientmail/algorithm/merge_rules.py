@@ -89,7 +89,24 @@ class Spectral:
         return _at_mean_norm(direction, deltas)
 
 
-MergeRule = Rda | Spectral | WeightedMean
+@dataclass(frozen=True, slots=True)
+class Sum:
+    """The model moves by the sum of what the nodes would have moved at the script's learning rate.
+
+    Nodes that share a fine-tuning job thus follow one machine's path. A commit applies a part of
+    that sum, and the outer momentum applies the rest in the next few commits. For that, β is chosen
+    for each round, up to 0.75 or a lower ``outer_momentum``. The default η and ``carry`` are 1.
+    """
+
+    kind = "sum"
+
+    def merge(self, deltas: TensorDeltas) -> Combination:
+        """Merge the deltas of one tensor, to the ``Δ`` of ``summing.py``."""
+        total = deltas.sum([factor / deltas.gain for factor in deltas.unscaling])
+        return ((total.factor, total.array),)
+
+
+MergeRule = Rda | Spectral | Sum | WeightedMean
 """The rules that a run can have. ``DiLoCo``, the manifest and ``fork --set`` all go by this."""
 
 

@@ -3,7 +3,7 @@
 N nodes make an N-th of the job's steps, each with N times the batch. With Adam, √N times the rate
 then keeps one machine's course, if its momentum spans an N-th of the steps (arXiv 2205.10287).
 A round with contributions of ``sᵢ`` samples counts as ``N = (Σ sᵢ)² / Σ sᵢ²`` nodes, so that a slow
-node counts as less than one.
+node counts as less than one. ``summing.py`` has the merge that goes with this factor.
 """
 
 import math
@@ -37,6 +37,8 @@ class _Course(NamedTuple):
     step: int
     start: float
     target: float
+    total: float = 0.0
+    """The sum of the factors of all steps before ``step``."""
 
 
 class RateFactor:
@@ -48,20 +50,42 @@ class RateFactor:
         self._rounds = deque[float](maxlen=fragments)
         fixed = option if isinstance(option, float) else 1.0
         self._course = _Course(step=0, start=fixed, target=fixed)
+        self._written = [self._course] * fragments
+        """By fragment, the course that began with its last commit."""
+        self.is_applied = False
+        """Whether the training loop uses the factor."""
 
     @property
     def nodes(self) -> float:
         """The mean of ``effective_nodes`` over the rounds of the last period."""
         return fmean(self._rounds or [1.0])
 
-    def note_round(self, samples: Sequence[int], step: int) -> None:
+    def note_round(self, fragment: int, samples: Sequence[int], step: int) -> None:
         """Count a commit that arrives at ``step``, with the ``samples`` of each merged delta."""
         if self._follows_nodes:
             self._rounds.append(effective_nodes(samples))
-            self._course = _Course(step, self.at(step), min(math.sqrt(self.nodes), LARGEST))
+            target = min(math.sqrt(self.nodes), LARGEST)
+            self._course = _Course(step, self.at(step), target, self._total(step))
+            self._written[fragment] = self._course
 
     def at(self, step: int) -> float:
         """The factor for the step that follows ``step``."""
-        since, start, target = self._course
+        since, start, target, _ = self._course
         reach = CHANGE * (step - since)
         return min(max(target, start - reach), start + reach)
+
+    def applied(self, fragment: int, step: int) -> float:
+        """The mean factor from the fragment's last commit to ``step``; 1 if the loop ignores it."""
+        if not self.is_applied:
+            return 1.0
+        written = self._written[fragment]
+        steps = step - written.step
+        if steps <= 0:
+            return self.at(step)
+        return round((self._total(step) - written.total) / steps, 3)
+
+    def _total(self, step: int) -> float:
+        """The sum of the factors of all steps before ``step``."""
+        since, start, target, total = self._course
+        arrival = min(since + math.ceil(abs(target - start) / CHANGE), step)
+        return total + sum(map(self.at, range(since, arrival))) + target * (step - arrival)

@@ -7,7 +7,7 @@ from typing import Any
 
 from gradientmail.algorithm import option_codec
 from gradientmail.algorithm.diloco import DiLoCo, with_warmups
-from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral
+from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum
 from gradientmail.algorithm.rules import Rules, rules_of
 from gradientmail.schema import Schema
 
@@ -41,8 +41,8 @@ class ResolvedOptions:
         if (
             run.automatic is not None
             and "merge" not in (passed.automatic or ())
-            and {passed.merge, run.merge} == {Rda(), Spectral()}
-            and passed.merge in _former_merges(schema, has_frozen=has_frozen)
+            and passed.merge != run.merge
+            and passed.merge in _former_merges(run.merge, schema, has_frozen=has_frozen)
             and not replace(passed, merge=run.merge).differences(run)
         ):
             logger.warning(
@@ -76,13 +76,18 @@ def _is_former_default(passed: DiLoCo, tensors: int) -> bool:
     return not _limit_fragments(passed, tensors).differences(_limit_fragments(former, tensors))
 
 
-def _former_merges(schema: Schema, *, has_frozen: bool) -> tuple[MergeRule, ...]:
-    """Return the merges that an earlier version may have chosen by itself for this model.
+def _former_merges(merge: MergeRule, schema: Schema, *, has_frozen: bool) -> tuple[MergeRule, ...]:
+    """Return the merges that an earlier version may have chosen in place of this one.
 
+    Version 0.7.0 chose ``Rda`` where a run now has ``Sum``.
     Versions 0.5.0 and 0.6.0 chose ``Spectral``. Version 0.4.0 chose ``Rda`` for 16-bit models and
     for adapters, which it knew by their narrow matrices or by a larger frozen base. A manifest
     tells whether there are frozen tensors, but not their size.
     """
+    if merge == Sum():
+        return (Rda(), Spectral())
+    if merge not in (Rda(), Spectral()):
+        return ()
     elements = sum(spec.count for spec in schema)
     is_16_bit = sum(spec.nbytes for spec in schema) < 3 * elements
     matrices = (spec for spec in schema if len(spec.shape) == 2)

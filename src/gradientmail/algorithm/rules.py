@@ -5,9 +5,10 @@ far than one machine, and the momentum overshoots when the learning rate falls.
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gradientmail.algorithm.diloco import OUTER_LR, DiLoCo
+from gradientmail.algorithm.merge_rules import Sum
 from gradientmail.algorithm.option_codec import Generation
 
 CARRY = 0.5
@@ -44,6 +45,9 @@ class Rules:
     """Whether rounds stay open longer for learners whose uploads are slow."""
     ends_with_mean: bool = False
     """Whether the run's last rounds get the weighted mean: see ``takes_mean``."""
+    sums: bool = False
+    """Whether the run merges by ``Sum``. Snapshots then report their ``rate_factor``, which decides
+    β, and learners carry all their unmerged steps."""
 
     def earliness(self, commits: int) -> float:
         """How early a fragment with ``k`` commits is: ``e = max(0, 1 − 3k / warmup)``."""
@@ -67,11 +71,14 @@ class Rules:
     ) -> float:
         """The share of its unmerged steps that a learner keeps: ``c + (1 − c)·earliness``.
 
-        ``c`` is 0.5, or 0 in a short round. If the user has ``wanted`` another share, that holds.
+        ``c`` is 0.5, or 0 in a short round. With ``Sum`` it is 1, so that every step counts once.
+        If the user has ``wanted`` another share, that holds.
 
         ``late`` is the share of the learner's steps on the fragment that the commit lacks. If many
         learners keep many such steps, the model gets worse, so the result is then ``c``.
         """
+        if self.sums:
+            return 1.0 if wanted == CARRY else wanted
         if self.warmup and wanted != CARRY:
             return wanted
         usual = 0.0 if is_short else wanted
@@ -81,6 +88,14 @@ class Rules:
 
 def rules_of(options: DiLoCo, generation: Generation) -> Rules:
     """Return the rules of a run with these options."""
+    rules = _rules_of_generation(options, generation)
+    if not isinstance(options.merge, Sum):
+        return rules
+    lr = 1.0 if options.outer_lr == OUTER_LR else options.outer_lr
+    return replace(rules, first_lr=lr, lr=lr, ends_with_mean=False, sums=True)
+
+
+def _rules_of_generation(options: DiLoCo, generation: Generation) -> Rules:
     if generation is Generation.PUBLISHED:
         return Rules(
             first_lr=options.outer_lr, lr=options.outer_lr, keep_every=options.keep_every or 0

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
 from gradientmail.algorithm.precision import Encoded, format_of, fp32_array
+from gradientmail.algorithm.summing import gain_of
 from gradientmail.backend.base import Array, Backend
 from gradientmail.runtime.buffers import HOST, Take
 from gradientmail.runtime.pool import each_piece
@@ -36,6 +37,8 @@ class Delta:
     scale: float = 1.0
     """The guard's factor, from 0 to 1. An averaged buffer is scaled only by 0."""
     steps: int = 1
+    rate_factor: float = 1.0
+    """What the learner multiplied its learning rate by, as a mean over the delta's steps."""
 
     @cached_property
     def norm(self) -> float:
@@ -96,6 +99,10 @@ class TensorDeltas:
             for share, delta in zip(self.shares, self._nonzero, strict=True)
         ]
         """Each delta's share of the weight, times the factor by which the guard shortens it."""
+        self.unscaling = [delta.scale / delta.rate_factor for delta in self._nonzero]
+        """What takes each delta back to the script's learning rate, times the guard's."""
+        self.gain = gain_of(deltas)
+        """The sum of the deltas at the script's learning rate, as a multiple of a typical one."""
         self.mean_norm = math.sumprod(self.guarded_shares, self.norms)
         """The weighted mean of the deltas' norms, after the guard. With ``rms``, a slice has the
         root of their mean square."""

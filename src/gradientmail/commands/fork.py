@@ -143,6 +143,8 @@ async def run(arguments: argparse.Namespace) -> int:
 
 def _changed(options: DiLoCo, changes: dict[str, Any]) -> DiLoCo:
     """``options`` with ``changes``. One fragment allows only one round in flight."""
+    if "fine_tuning" in changes:
+        raise ValueError("fine_tuning applies only to a new run; set merge and rate_factor instead")
     fitting: dict[str, Any] = {"in_flight": None} if changes.get("fragments") == 1 else {}
     return replace(options, **(fitting | changes))
 

@@ -88,6 +88,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "poll_interval=5 billed=false",
     )
     parser.add_argument(
+        "--fine-tuning",
+        action=argparse.BooleanOptionalAction,
+        help="whether a new run fine-tunes a pretrained model, which decides how it merges; "
+        "default: detected from the initial weights",
+    )
+    parser.add_argument(
         "--rate-factor",
         type=_rate_factor,
         metavar="FACTOR",
@@ -184,6 +190,8 @@ def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     length = arguments.total_samples or arguments.total_tokens
     if length:
         options["total_samples"] = length
+    if arguments.fine_tuning is not None:
+        options["fine_tuning"] = arguments.fine_tuning
     if arguments.rate_factor is not None:
         options["rate_factor"] = arguments.rate_factor
     folder = path_of(arguments.url)

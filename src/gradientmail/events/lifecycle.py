@@ -62,6 +62,22 @@ def _where(mailbox: str) -> str:
 
 
 @event_class(INFO)
+class JobClassified(Event):
+    """This node chose the options of its new run for fine-tuning, or for a new model."""
+
+    fine_tuning: bool
+    merge: str
+    """The name of the run's merge rule."""
+
+    def __str__(self) -> str:
+        job = "fine-tunes a pretrained model" if self.fine_tuning else "trains a new model"
+        return as_user_writes(
+            f"the run {job}, and merges with {self.merge}. If that is the wrong kind of job, "
+            f"start a new run with DiLoCo.auto(fine_tuning={not self.fine_tuning})"
+        )
+
+
+@event_class(INFO)
 class RateScaled(Event):
     """This node has begun to multiply its learning rate by ``Session.rate_factor``."""
 

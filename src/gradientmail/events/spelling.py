@@ -8,6 +8,8 @@ FLAGS = {
     'scratch="folder"': "--set scratch=FOLDER",
     "max_requests_per_minute=N": "--set max_requests_per_minute=N",
     "DiLoCo.auto(rate_factor=1)": "--rate-factor 1",
+    "DiLoCo.auto(fine_tuning=True)": "--fine-tuning",
+    "DiLoCo.auto(fine_tuning=False)": "--no-fine-tuning",
 }
 
 

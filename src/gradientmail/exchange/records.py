@@ -72,6 +72,13 @@ def _quorum_seconds(value: object, where: str) -> float:
     return max(signed_number(value, where), 0.0)
 
 
+def _positive(value: object, where: str) -> float:
+    found = number(value, where)
+    if not found >= 1e-6:
+        raise ProtocolError(f"{where} is not a positive number")
+    return found
+
+
 _learner = text(is_learner_id, "a learner id (a-z, 0-9 and '-', 64 at most)")
 _metric = pair(text(is_metric, "the name of a metric"), optional(signed_number))
 _reason = text(str.isprintable, "a reason")
@@ -86,6 +93,7 @@ _Round = Annotated[int, integer(0, layout.MAX_ROUND)]
 _Seconds = Annotated[float | None, optional(number)]
 _WallTime = Annotated[float | None, or_default(number, None)]
 _Measured = Annotated[float | None, or_default(number, None)]
+_RateFactor = Annotated[float, _positive]
 _RunId = Annotated[str, or_default(any_text, "")]
 _Metrics = Annotated[Metrics, or_default(sequence(_metric, MOST_METRICS), ())]
 
@@ -392,6 +400,9 @@ class SnapshotRecord(_Record):
     """Whether the learner reaches the mailbox through a server, rather than as a folder."""
     billed: Annotated[bool, boolean] = False
     """Whether the learner's traffic costs money."""
+    rate_factor: _RateFactor = 1.0
+    """What the learner multiplied its learning rate by, as a mean over the delta's steps. It is
+    written only in a run that merges by ``Sum``."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""
@@ -426,6 +437,8 @@ class Participant:
     scale: Annotated[float, number] = 1.0
     """The guard's factor for the delta. With 0 the delta is left out."""
     direction: Annotated[Direction | None, annotated(Direction)] = None
+    rate_factor: _RateFactor = 1.0
+    """As in the learner's snapshot."""
 
     @property
     def merged_steps(self) -> int:

@@ -85,7 +85,6 @@ class _Training(TrainingCallback):
             with_total(options, total_samples),
             "trainer" if total_samples else count,
             self._steps,
-            scales_rate=True,
             job=self._job,
         )
         self._position = RunPosition(self.session, self._steps.planned, 0)

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-from gradientmail.algorithm.rate_factor import RateFactor
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite
 from gradientmail.exchange.records import RoundRecord
@@ -31,7 +30,6 @@ class Aligner:
         self._snapshots = snapshots
         self._name = name
         self._carry = carry
-        self.rate_factor = RateFactor(run.algorithm.rate_factor, len(run.fragments))
         self.waited = 0.0
         """The seconds for which the present step has waited for a commit."""
         self._last_repair: tuple[int, tuple[str, ...]] | None = None
@@ -69,7 +67,7 @@ class Aligner:
         counts.commit(fragment, merged, replaced)
         handoff.length.commit(record.samples_so_far, counts.tokens)
         samples = [part.tokens for part in record.participants if part.scale]
-        self.rate_factor.note_round(samples, counts.step)
+        self._snapshots.rate_factor.note_round(fragment, samples, counts.step)
         event = Aligned(
             round=record.round,
             fragment=fragment,

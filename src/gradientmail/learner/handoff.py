@@ -95,6 +95,8 @@ class Outgoing:
 
     Any thread may convert such a sum with ``float``. Those of several ranks appear with ``ready``.
     """
+    rate_factor: float = 1.0
+    """What the loop has multiplied its learning rate by, as a mean over the ``steps``."""
 
 
 @dataclass(frozen=True, slots=True)

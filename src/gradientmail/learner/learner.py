@@ -188,7 +188,7 @@ class Learner:
             signal=handoff.signal,
             progress=handoff.progress(),
             seed=self.seed,
-            rate_factor=self.aligner.rate_factor.at(self.counts.step),
+            rate_factor=self.snapshots.rate_factor.at(self.counts.step),
         )
 
     def _check_overrun(self) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from time import perf_counter
 
+from gradientmail.algorithm.rate_factor import RateFactor
 from gradientmail.backend.base import Parameters
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Handoff, Outgoing, Repair, SnapshotBuffer
@@ -52,6 +53,7 @@ class Snapshots:
         self._step_time = step_time
         self._measure_load = measure_load
         self._carries = carries
+        self.rate_factor = RateFactor(run.algorithm.rate_factor, len(run.fragments))
         self.came_late = handoff.length.is_reached
         """Whether the run was finished before this learner joined."""
         self.is_flushing = False
@@ -156,6 +158,7 @@ class Snapshots:
             ready=ready,
             started=started,
             metrics=metrics,
+            rate_factor=self.rate_factor.applied(fragment.index, self._counts.step),
         )
         self._metrics = dict[str, tuple[object, int]]()
         self.post()

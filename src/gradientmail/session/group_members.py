@@ -68,6 +68,9 @@ class FollowingMember:
         del state
         self._rank.meet("load_state_dict", _nothing)
 
+    def note_rate_applied(self) -> None:
+        """Do nothing, since the leader reports the factor for all ranks."""
+
     def hurry(self, signal: int) -> None:
         """Keep the signal for the leader's next ping."""
         self._rank.part.signal = signal
@@ -150,6 +153,10 @@ class LeadingMember:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume all ranks from a saved state."""
         self._rank.meet("load_state_dict", lambda: self._host.restore(state))
+
+    def note_rate_applied(self) -> None:
+        """Report the ``rate_factor`` with each snapshot from now on."""
+        self._host.note_rate_applied()
 
     def hurry(self, signal: int) -> None:
         """Note the signal. The ranks learn of it at their next meeting."""

@@ -261,6 +261,10 @@ class Host:
 
     # Leaving
 
+    def note_rate_applied(self) -> None:
+        """Report the ``rate_factor`` with each snapshot from now on."""
+        self.learner.snapshots.rate_factor.is_applied = True
+
     def hurry(self, signal: int) -> None:
         """Note a signal of ``stop_on``."""
         self._life.hurry(signal)

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from gradientmail import diagnostics
-from gradientmail.algorithm.auto import for_start
+from gradientmail.algorithm.auto import for_job
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.fine_tuning import is_fine_tuning
 from gradientmail.backend.base import Array, Backend, Parameters
@@ -22,6 +22,7 @@ from gradientmail.diagnostics.costs import cloud_of, cost_warnings
 from gradientmail.diagnostics.resuming import resumed_state
 from gradientmail.events import (
     Event,
+    JobClassified,
     MailboxCaution,
     RunCreated,
     RunResumed,
@@ -275,13 +276,16 @@ class Joiner:
             buffers.append(buffer)
             by_name = arrays_over(self._backend, buffer, fragment.theta)
             arrays |= {spec: by_name[spec.name] for spec in fragment.specs}
-        judge = partial(is_fine_tuning, self._backend, arrays, parameters.frozen_weights())
-        fitted = for_start(wanted or DiLoCo.auto(), judge, shares_steps=counting.scales_rate)
+        wanted = wanted or DiLoCo.auto()
+        kind = wanted.fine_tuning
+        if kind is None and wanted.automatic is not None:
+            kind = is_fine_tuning(self._backend, arrays, parameters.frozen_weights())
+        fitted = for_job(wanted, is_fine_tuning=bool(kind), shares_steps=counting.shares_steps)
         algorithm = options_for(parameters, fitted)
         untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
         untrained |= parameters.fingerprints()
         return Draft(
-            parameters.schema, algorithm, buffers, parameters.averaged, untrained, counting
+            parameters.schema, algorithm, buffers, parameters.averaged, untrained, counting, kind
         )
 
     async def _create(self, draft: Draft) -> Manifest:
@@ -302,6 +306,9 @@ class Joiner:
                 mailbox=shown_address(self._store),
             )
             self._announce(event)
+            if draft.is_fine_tuning is not None:
+                merge = type(draft.algorithm.merge).__name__
+                self._announce(JobClassified(fine_tuning=draft.is_fine_tuning, merge=merge))
         return stored
 
     # Once there is a run

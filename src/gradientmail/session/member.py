@@ -99,6 +99,10 @@ class Member(Protocol):
         """Resume from a saved state."""
         ...
 
+    def note_rate_applied(self) -> None:
+        """Note that the training loop multiplies its learning rate by the ``rate_factor``."""
+        ...
+
     def hurry(self, signal: int) -> None:
         """Note a signal of ``stop_on``. It only sets a flag."""
         ...

@@ -90,7 +90,8 @@ class Session:
             keeps them local, with a warning. All nodes must agree. Default: ``"local"``. With
             ``optimizer``, it is the run's choice, and a new run averages batch norm's statistics.
         carry: when a commit arrives, the node keeps this share (0 to 1) of its steps since the
-            snapshot. The default starts at 1. No effect with ``mixing`` or ``overlap_steps=0``.
+            snapshot. The default starts at 1, and stays there with ``merge=Sum()``. No effect with
+            ``mixing`` or ``overlap_steps=0``.
         scratch: a local folder that keeps the committed parameters and the outer state out of
             memory, or None. ``"auto"`` uses the temporary folder if the model is large and fits
             there.
@@ -493,7 +494,11 @@ class Session:
         It is 1 unless the run has the option ``rate_factor``, as a fine-tuning with
         ``total_samples`` has by default. Also give Adam a β₁ of ``β₁ ** factor**2``, or a high rate
         overshoots. A session with an ``optimizer`` does both, as the trainers' callbacks do.
+
+        A loop that reads this value must apply it. If a loop never reads it, the merge of a
+        fine-tuning job makes up for the missing factor.
         """
+        self._member.note_rate_applied()
         factor = self._member.outlook.rate_factor
         if factor != 1 and not self._has_told_of_rate:
             self._has_told_of_rate = True

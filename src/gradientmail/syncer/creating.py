@@ -58,8 +58,8 @@ class Counting:
     unit: Unit | None = None
     done: int = 0
     """The samples that the model has been trained on already. The run counts on from them."""
-    scales_rate: bool = True
-    """Whether the nodes share one machine's job, and can apply a factor. A plain loop may."""
+    shares_steps: bool = True
+    """Whether ``total_samples`` is one machine's job, whose steps the nodes share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +75,8 @@ class Draft:
     untrained: Mapping[str, str] = field(default_factory=dict)
     """The fingerprints of the model's tensors outside ``schema``."""
     counting: Counting = field(default_factory=Counting)
+    is_fine_tuning: bool | None = None
+    """The kind of job for which the options were chosen; None if the user has chosen them all."""
 
 
 @dataclass(frozen=True, slots=True)

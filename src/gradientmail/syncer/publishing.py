@@ -224,6 +224,7 @@ class Publisher:
             payload=payload,
             metrics=delta.metrics,
             best=self._evaluations.offer(),
+            rate_factor=outgoing.rate_factor if self._context.run.rules.sums else 1.0,
             run=self._context.exchange.run_id,
             upload_seconds=seconds,
             uplink=self._context.measurements.uplink.rate,

@@ -53,6 +53,8 @@ class Training:
     """
     average_buffers: bool = False
     """Whether to average buffers, like a session's ``buffers="average"``."""
+    scales_rate: bool = True
+    """Whether ``change`` multiplies its learning rate by the learner's ``rate_factor``."""
 
 
 class _NoticingHandoff(Handoff):
@@ -131,6 +133,7 @@ class SimulatedNode:
         )
         self.node = self.life.node
         self.learner = self.life.learner
+        self.learner.snapshots.rate_factor.is_applied = self.training.scales_rate
 
     def deal(self, source: Source) -> GrantQueue:
         """Begin to claim positions in ``source``, as ``Session.batches`` does."""

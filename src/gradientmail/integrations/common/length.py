@@ -65,21 +65,20 @@ class TrainerSession(Session):
         steps: Steps,
         *,
         names: Mapping[int, str] | None = None,
-        scales_rate: bool = False,
         job: Callable[[Session], Job] | None = None,
     ) -> None:
         """``options`` are those of ``with_total``, and ``count`` is what the user has asked for.
 
-        ``names`` is as in ``Request``. If the callback ``scales_rate``, it applies ``rate_factor``.
+        ``names`` is as in ``Request``.
         ``job`` is called once the model holds the commit. A finished run refuses another job.
         """
         self._names = names or {}
         if count == "trainer":
             options = with_plan(options, steps.planned, steps.samples)
             unit = Unit(count, steps.samples)
-            self._counting = Counting(unit, steps.done * steps.samples, scales_rate)
+            self._counting = Counting(unit, steps.done * steps.samples)
         else:
-            self._counting = Counting(Unit(count) if count else None, scales_rate=False)
+            self._counting = Counting(Unit(count) if count else None, shares_steps=False)
         super().__init__(model, mailbox, **options)
         stored = self._terms.unit
         self.count = stored.count if count and stored and stored.count in UNITS else count

@@ -28,7 +28,7 @@ from gradientmail.integrations.common.length import (
     TrainerSession,
     warn_if_short,
 )
-from gradientmail.integrations.common.options import CallbackOptions, run_id_in
+from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning, run_id_in
 from gradientmail.integrations.common.origin import Origin
 from gradientmail.integrations.common.watching import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample, base_weights
@@ -70,15 +70,17 @@ class Membership:
         sharing: int = 1,
         beside: Mapping[str, object] | None = None,
         job: Job | None = None,
+        is_fine_tuning: bool = False,
     ) -> None:
         """Join the run. If the trainer has several ``ranks``, they are one node.
 
         Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
         among ``beside`` give names to parameters that are trained, but are not in ``model``.
+        ``is_fine_tuning`` says that the trainer's method is fine-tuning, whatever the weights.
         """
         rank = dist.get_rank() if ranks > 1 else 0
         self.arguments = arguments
-        self._options = arguments.session
+        self._options = as_fine_tuning(arguments.session) if is_fine_tuning else arguments.session
         self._plan = plan
         self._ranks = ranks
         self._readers = ranks // sharing
@@ -121,7 +123,6 @@ class Membership:
             arguments.unit,
             steps,
             names=_parameter_names(beside or {}),
-            scales_rate=True,
             job=partial(_after_joining, job, model, WeightSample(model)) if job else None,
         )
         self.session: TrainerSession | None = session

@@ -2,10 +2,11 @@
 
 import inspect
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
+from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.data.loaders import checked_deal
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
@@ -81,6 +82,16 @@ class CallbackOptions:
         if callable(self.count):
             return ""
         return "trainer" if self.is_planned else self.count
+
+
+def as_fine_tuning(session: dict[str, Any]) -> dict[str, Any]:
+    """Return these keywords of ``Session`` with ``fine_tuning=True``, unless the user decided."""
+    algorithm = session.get("algorithm") or DiLoCo.auto()
+    if not isinstance(algorithm, DiLoCo):  # the session raises the error
+        return session
+    if algorithm.automatic is None or algorithm.fine_tuning is not None:
+        return session
+    return session | {"algorithm": replace(algorithm, fine_tuning=True)}
 
 
 def upgraded(state: dict[str, Any]) -> dict[str, Any]:

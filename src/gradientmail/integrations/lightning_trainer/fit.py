@@ -11,6 +11,7 @@ from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer import run as lightning_run
+from gradientmail.integrations.lightning_trainer.averaging import RunAverage, run_averages
 from gradientmail.integrations.lightning_trainer.checkpoints import Checkpoints
 from gradientmail.integrations.lightning_trainer.data import (
     Loaders,
@@ -54,6 +55,7 @@ class Fit:
         """Takes back what the training has changed in the trainer."""
         self._undo.callback(self._wrapping.withdraw)
         self._schedules: tuple[RunSchedule, ...] = ()
+        self._averages: tuple[RunAverage, ...] = ()
         self._epochs: LightningEpochs | None = None
         self._loaders: Loaders | None = None
         self._losses: list[Any] = []
@@ -120,6 +122,7 @@ class Fit:
             self._epochs = LightningEpochs(trainer, position)
             undo.callback(self._epochs.restore_interval)
         self._schedules = tuple(lightning_run.take_schedules(trainer, session, position, undo))
+        self._averages = tuple(run_averages(trainer, position))
 
     def begin_epoch(self, callback: object) -> None:
         """Go on to the run's epoch, and deal its data."""
@@ -181,6 +184,8 @@ class Fit:
         for schedule in self._schedules:
             if schedule.scheduler in in_use:  # a callback may replace it, as for weight averaging
                 schedule.follow()
+        for average in self._averages:
+            average.follow(trainer)
         if self._is_fresh and trainer.lr_scheduler_configs and not self._schedules:
             rate = rate_of(trainer.lr_scheduler_configs[0].scheduler.optimizer)
             self.member.see_rate(rate)

@@ -45,8 +45,13 @@ def check(trainer: Any) -> None:
 
 def is_a(callback: object, name: str) -> bool:
     """Like ``isinstance``, for the public callback of that ``name`` in either package."""
+    return isinstance(callback, callback_classes(name))
+
+
+def callback_classes(name: str) -> tuple[Any, ...]:
+    """The public callback of that ``name`` in each imported package whose version has it."""
     modules = map(sys.modules.get, ("lightning.pytorch.callbacks", "pytorch_lightning.callbacks"))
-    return any(isinstance(callback, getattr(module, name)) for module in modules if module)
+    return tuple(getattr(module, name) for module in modules if hasattr(module, name))
 
 
 def train_loaders(trainer: Any) -> list[Any]:

@@ -81,6 +81,7 @@ class Training:
             sharing=_sharing(trainer),
             beside=vars(trainer),
             job=checkpoints.job,
+            is_fine_tuning=_is_post_training(args),
         )
         undo.callback(self.member.abandon)
         self.member.scale_rates(trainer.optimizer, undo)
@@ -381,6 +382,16 @@ def _restore_scheduler(owner: Any) -> None:
     """Put the original scheduler back, unless a new one was made after an exception."""
     if isinstance(owner.lr_scheduler, RunSchedule):
         owner.lr_scheduler = owner.lr_scheduler.scheduler
+
+
+def _is_post_training(args: Any) -> bool:
+    """Whether these are the arguments of one of TRL's methods for preferences or rewards.
+
+    Only ``SFTTrainer`` also pretrains. The arguments name the method more reliably than the
+    trainer's class, which may be a copy.
+    """
+    configs = {kind.__name__ for kind in type(args).__mro__ if kind.__module__.startswith("trl.")}
+    return bool(configs) and "SFTConfig" not in configs
 
 
 def _sharing(trainer: Any) -> int:

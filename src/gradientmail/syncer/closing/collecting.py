@@ -100,6 +100,7 @@ class Collector:
                 length,
                 scale,
                 direction,
+                record.rate_factor,
             )
             participants.append(participant)
         return tuple(participants)
