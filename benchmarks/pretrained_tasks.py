@@ -1,14 +1,16 @@
-"""The models and data of ``pretrained.py``. All data is the text of Python's standard library.
+"""The language models of ``pretrained.py``. Their data is the text of Python's standard library.
 
 To save time, the pretrained models keep only those rows of their vocabulary that the data uses.
 """
 
 import functools
 import random
+import re
 import sysconfig
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from pydoc_data.topics import topics
 from typing import Any, cast
 
 import torch
@@ -20,6 +22,7 @@ ADAMW = functools.partial(torch.optim.AdamW, fused=True)
 
 type Loss = Callable[[nn.Module, Tensor], Tensor]
 """Gets a model and the numbers of some rows."""
+type Probes = Mapping[str, Callable[[nn.Module], Tensor]]
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,12 @@ class Task:
     optimizer: Callable[..., torch.optim.Optimizer] = ADAMW
     warmup: float = 0.05
     """The share of the steps in which the rate rises."""
+    epochs: int = 1
+    """The number of passes that the ``steps`` make over the training rows."""
+    step_seconds: float = 8.0
+    """The duration of a simulated step. Shorter steps give sync intervals of more steps."""
+    probes: Probes = field(default_factory=dict)
+    """Further figures of the trained model, by name."""
 
 
 @functools.cache
@@ -59,6 +68,11 @@ def lines() -> tuple[list[str], Tensor]:
     }
     texts = random.Random(0).sample(list(modules), len(modules))
     return texts, torch.tensor([modules[line] for line in texts])
+
+
+def prose() -> str:
+    """The English text of Python's language reference, on one line."""
+    return re.sub(r"[\s*=+|-]+", " ", " ".join(topics.values()))
 
 
 def _minilm(labels: int) -> tuple[nn.Module, Tensor]:
@@ -118,12 +132,16 @@ def reward() -> Task:
     return Task("reward", model, loss, 300, steps=160, batch=2, rate=5e-5, best_rate=2e-4)
 
 
-def _distilgpt2() -> tuple[nn.Module, Callable[[nn.Module, Tensor], Tensor], Tensor]:
-    """The model with a frozen embedding, a function for its logits, and 13 tokens of each line."""
+def _distilgpt2() -> tuple[nn.Module, Callable[[nn.Module, Tensor], Tensor], Tensor, Probes]:
+    """The model with a frozen embedding, a function for its logits, and 13 tokens of each line.
+
+    The last result measures forgetting: the loss on English prose that has the same vocabulary.
+    """
     from transformers import AutoModel, AutoTokenizer
 
     name = "distilbert/distilgpt2"
-    tokens = AutoTokenizer.from_pretrained(name)(lines()[0][:2000]).input_ids
+    tokenizer = AutoTokenizer.from_pretrained(name)
+    tokens = tokenizer(lines()[0][:2000]).input_ids
     rows = torch.tensor([line[:13] for line in tokens if len(line) >= 13])
     used, rows = rows.unique(return_inverse=True)
     model = AutoModel.from_pretrained(name).requires_grad_(False)
@@ -134,7 +152,14 @@ def _distilgpt2() -> tuple[nn.Module, Callable[[nn.Module, Tensor], Tensor], Ten
     def logits(model: nn.Module, x: Tensor) -> Tensor:
         return model(x, use_cache=False).last_hidden_state @ table.T
 
-    return model, logits, rows
+    sentences = tokenizer(sorted(set(re.findall(r"[A-Z][a-z ,]{50,}", prose())))).input_ids
+    starts = torch.tensor([sentence[:9] for sentence in sentences if len(sentence) >= 9])
+    known = torch.searchsorted(used, starts[torch.isin(starts, used).all(1)][:100])
+
+    def forgetting(model: nn.Module) -> Tensor:
+        return -_log_likelihoods(logits(model, known[:, :-1]), known).mean()
+
+    return model, logits, rows, {"forgetting": forgetting}
 
 
 def _with_adapters(model: nn.Module) -> nn.Module:
@@ -151,12 +176,14 @@ def _log_likelihoods(logits: Tensor, tokens: Tensor) -> Tensor:
 
 def whole() -> Task:
     """All blocks of distilgpt2 learn to continue the lines."""
-    model, logits, tokens = _distilgpt2()
+    model, logits, tokens, probes = _distilgpt2()
 
     def loss(model: nn.Module, rows: Tensor) -> Tensor:
         return -_log_likelihoods(logits(model, tokens[rows, :-1]), tokens[rows]).mean()
 
-    return Task("whole", model, loss, 150, steps=128, batch=2, rate=5e-5, best_rate=2e-4)
+    return Task(
+        "whole", model, loss, 150, steps=128, batch=2, rate=5e-5, best_rate=2e-4, probes=probes
+    )
 
 
 def bfloat16() -> Task:
@@ -185,7 +212,7 @@ def lora_8_bit() -> Task:
 
 def dpo() -> Task:
     """Adapters of distilgpt2 learn by DPO, with β = 0.1, to prefer a line to a disordered one."""
-    model, logits, tokens = _distilgpt2()
+    model, logits, tokens, probes = _distilgpt2()
     pairs = _disordered(tokens[: 150 + 160 * 2])
 
     def margins(model: nn.Module, rows: Tensor) -> Tensor:
@@ -197,12 +224,20 @@ def dpo() -> Task:
 
     with torch.no_grad():
         reference = torch.cat([margins(model, rows) for rows in torch.arange(len(pairs)).split(50)])
+        reference_policy = logits(model, tokens[:50, :-1]).log_softmax(2)
 
     def loss(model: nn.Module, rows: Tensor) -> Tensor:
         return -logsigmoid(0.1 * (margins(model, rows) - reference[rows])).mean()
 
+    def divergence(model: nn.Module) -> Tensor:
+        """The KL divergence from the reference in nats a token, on held-out preferred answers."""
+        policy = logits(model, tokens[:50, :-1]).log_softmax(2)
+        return (policy.exp() * (policy - reference_policy)).sum(2).mean()
+
     adapted = _with_adapters(model)
-    return Task("dpo", adapted, loss, 150, steps=160, batch=2, rate=2e-5, best_rate=1.5e-3)
+    rates = {"rate": 2e-5, "best_rate": 1.5e-3}
+    probes = {**probes, "divergence": divergence}
+    return Task("dpo", adapted, loss, 150, steps=160, batch=2, probes=probes, **rates)
 
 
 def grpo() -> Task:
@@ -211,7 +246,7 @@ def grpo() -> Task:
     A prompt has three tokens, and six completions of two. What is measured is the probability that
     a completion's token is none of those 30.
     """
-    model, logits, tokens = _distilgpt2()
+    model, logits, tokens, probes = _distilgpt2()
     common = tokens.flatten().bincount().topk(30).indices
     prompt = 3
     group = 6
@@ -235,7 +270,17 @@ def grpo() -> Task:
         return 1 - chances[..., common].sum(2).mean()
 
     rates = {"rate": 2e-4, "best_rate": 3e-3}
-    return Task("grpo", _with_adapters(model), loss, 150, 80, batch=1, evaluate=evaluate, **rates)
+    return Task(
+        "grpo",
+        _with_adapters(model),
+        loss,
+        150,
+        80,
+        batch=1,
+        evaluate=evaluate,
+        probes=probes,
+        **rates,
+    )
 
 
 def convolutions() -> Task:
@@ -256,7 +301,7 @@ def convolutions() -> Task:
     return Task("convolutions", model, loss, 3000, steps=800, batch=16, rate=1e-3, best_rate=1e-2)
 
 
-JOBS: dict[str, Callable[[], Task]] = {
+SHORT_JOBS: dict[str, Callable[[], Task]] = {
     "lora": lora,
     "lora-2-nodes": lambda: replace(lora(), nodes=2),
     "lora-long": lora_long,

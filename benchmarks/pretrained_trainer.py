@@ -11,10 +11,12 @@ from pretrained_tasks import Task
 from torch import nn
 
 
-def epoch(task: Task, seed: int) -> Iterator[int]:
-    """The rows of the job, each once."""
-    rows = range(task.held_out, task.held_out + task.steps * task.batch)
-    return iter(random.Random(seed).sample(rows, len(rows)))
+def shuffled_rows(task: Task, seed: int) -> Iterator[int]:
+    """The training rows of the job, in a new order for each epoch."""
+    rows = range(task.held_out, task.held_out + task.steps * task.batch // task.epochs)
+    draw = random.Random(seed)
+    while True:
+        yield from draw.sample(rows, len(rows))
 
 
 class Trainer:
@@ -60,6 +62,14 @@ class Trainer:
         evaluate = self._task.evaluate or self._task.loss
         parts = torch.arange(self._task.held_out).split(50)
         return sum(float(evaluate(self._wide.eval(), rows)) for rows in parts) / len(parts)
+
+    @torch.no_grad()
+    def figures(self) -> dict[str, float]:
+        """The validation loss, the distance from the base model, and the task's other probes."""
+        found = {"loss": self.held_out_loss()}
+        pairs = zip(self._wide.parameters(), self._task.model.parameters(), strict=True)
+        found["distance"] = math.hypot(*(float((new - old).norm()) for new, old in pairs))
+        return found | {name: float(probe(self._wide)) for name, probe in self._task.probes.items()}
 
 
 def _copy(source: nn.Module, target: nn.Module) -> None:
