@@ -23,7 +23,7 @@ class Assignment(NamedTuple):
     """The number of granted positions that the batch consumes."""
 
 
-class Steps(NamedTuple):
+class StepCounter(NamedTuple):
     """The step counter of a node's training loop, and the id of the thread that runs it."""
 
     count: Callable[[], int]
@@ -52,7 +52,7 @@ class Assignments:
         grant_queue: GrantQueue | None,
         more: Iterator[Assignment],
         pairing: Pairing,
-        steps: Steps,
+        steps: StepCounter,
     ) -> None:
         """Only the first rank has a ``grant_queue``."""
         self.cursor = cursor

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from gradientmail.data.assignments import Assignment, Assignments, Bookmark, Rival, Steps
+from gradientmail.data.assignments import Assignment, Assignments, Bookmark, Rival, StepCounter
 from gradientmail.data.dealer import Dealer
 from gradientmail.data.generators import SEEDS, global_generators
 from gradientmail.data.grant_queue import PATIENCE_SECONDS, GrantQueue, PositionRange, Source
@@ -36,7 +36,7 @@ class Reader:
     board: Board | None
     seed: int
     samples_seen: int
-    steps: Steps
+    steps: StepCounter
     has_run_ended: Callable[[], bool]
     neighbors: list[Assignments]
     """The assignments that the session's loops have opened."""

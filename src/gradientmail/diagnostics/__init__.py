@@ -4,7 +4,7 @@ from gradientmail.clock import Clock
 from gradientmail.diagnostics.attendance import Attendance, Departure, QuorumWait, Solitude
 from gradientmail.diagnostics.costs import Egress
 from gradientmail.diagnostics.model import Movement, Outliers
-from gradientmail.diagnostics.progress import Summary
+from gradientmail.diagnostics.progress import ProgressReporter
 from gradientmail.events import Callback
 from gradientmail.learner.handoff import Handoff
 from gradientmail.run import Run
@@ -31,7 +31,7 @@ def observer(
         Outliers(),
         Egress(run, cloud),
         Movement(len(run.fragments)),
-        Summary(
+        ProgressReporter(
             settings.learner,
             len(run.fragments),
             clock,

@@ -20,7 +20,7 @@ SAMPLED = 32
 """A report is computed from this many learners at most."""
 
 
-class Summary:
+class ProgressReporter:
     """Sums up the last two periods, when a round is committed and a report is due."""
 
     def __init__(

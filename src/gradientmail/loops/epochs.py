@@ -10,13 +10,13 @@ from gradientmail.data.parts import length_of
 from gradientmail.data.samplers import indexed_loader
 from gradientmail.loops.batch_size import samples_or_one
 from gradientmail.loops.following import PlanFollower
-from gradientmail.loops.plan import Plan, checked_count, checked_range
+from gradientmail.loops.plan import LoopPlan, checked_count, checked_range
 from gradientmail.loops.stopping import LoopStopped
 
 _END: Any = object()
 
 
-def plan_of(loader: Any, epochs: object, steps: object, accumulation: int | None) -> Plan:
+def plan_of(loader: Any, epochs: object, steps: object, accumulation: int | None) -> LoopPlan:
     """Check the arguments of ``Session.shard``, and return the plan that they describe."""
     if (epochs is None) == (steps is None):
         raise TypeError("session.shard needs the training's length: either epochs= or steps=")
@@ -39,7 +39,9 @@ def plan_of(loader: Any, epochs: object, steps: object, accumulation: int | None
         start = _batches_in(span.start, batches, accumulation)
         stop = _batches_in(span.stop, batches, accumulation)
     samples = max(round(_examples_in(loader) / batches), 1)
-    return Plan(start=start, stop=stop, epoch=batches, samples=samples, accumulation=accumulation)
+    return LoopPlan(
+        start=start, stop=stop, epoch=batches, samples=samples, accumulation=accumulation
+    )
 
 
 def _batches_in(steps: int, epoch_batches: int, accumulation: int) -> int:

@@ -12,7 +12,7 @@ from functools import cached_property
 from gradientmail.errors import SessionClosed
 from gradientmail.events.reporting import logger
 from gradientmail.loops.loop import TrainingLoop
-from gradientmail.loops.plan import Plan, PlanProgress
+from gradientmail.loops.plan import LoopPlan, PlanProgress
 from gradientmail.run import lengthening
 
 SMALL_GAP = 0.05
@@ -24,7 +24,7 @@ ROUNDING = 0.1
 class PlanFollower:
     """The script's position in its plan. All ranks make the same calls."""
 
-    def __init__(self, loop: TrainingLoop, plan: Plan) -> None:
+    def __init__(self, loop: TrainingLoop, plan: LoopPlan) -> None:
         """Give ``loop`` its plan. The run is not joined until ``begin``."""
         if loop.plan is not None or loop.has_begun:
             raise RuntimeError(

@@ -4,14 +4,14 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from gradientmail.data.generators import shift_global_seeds
 from gradientmail.loops.following import PlanFollower
-from gradientmail.loops.plan import Plan, checked_count, checked_range
+from gradientmail.loops.plan import LoopPlan, checked_count, checked_range
 
 
-def plan_of(total: object, samples: object) -> Plan:
+def plan_of(total: object, samples: object) -> LoopPlan:
     """Check the arguments of ``Session.steps``, and return the plan that they describe."""
     span = checked_range("total", total)
     samples = checked_count("samples", samples)
-    return Plan(start=span.start, stop=span.stop, epoch=span.stop, samples=samples)
+    return LoopPlan(start=span.start, stop=span.stop, epoch=span.stop, samples=samples)
 
 
 def intervals_of(every: object) -> list[int]:

@@ -17,7 +17,7 @@ from gradientmail.learner.learner import Outlook
 from gradientmail.loops.batch_size import samples_or_one
 from gradientmail.loops.ema import MovingAverage, statistics_of
 from gradientmail.loops.hooks import OptimizerHooks
-from gradientmail.loops.plan import Plan
+from gradientmail.loops.plan import LoopPlan
 from gradientmail.loops.schedules import ScriptScheduler, script_schedulers
 
 
@@ -78,7 +78,7 @@ class TrainingLoop:
         self._model = model
         self.schedulers: list[ScriptScheduler] = script_schedulers(_listed(scheduler))
         self.ema = None if ema is None else MovingAverage(model, ema, ema_decay)
-        self.plan: Plan | None = None
+        self.plan: LoopPlan | None = None
         self.count_step: Callable[[], object] = self._count_unplanned_step
         """Counts the pending step, if there is one. A loop with a plan replaces it."""
         self.has_begun = False

@@ -14,7 +14,7 @@ from gradientmail.loops.position import DIGITS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class LoopPlan:
     """The iterations of a script, counted from the beginning of its first epoch."""
 
     start: int
@@ -48,7 +48,7 @@ class Plan:
 class PlanProgress:
     """The iterations of a plan that all nodes have made together. All ranks agree on it."""
 
-    def __init__(self, plan: Plan, total_samples: int | None, outlook: Outlook) -> None:
+    def __init__(self, plan: LoopPlan, total_samples: int | None, outlook: Outlook) -> None:
         """``total_samples`` is the run's option, and ``outlook`` its state before any own step."""
         self._stop = plan.stop
         self._total = total_samples or plan.total_samples

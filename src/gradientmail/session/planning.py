@@ -6,12 +6,12 @@ from typing import Protocol
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.learner.learner import Outlook
-from gradientmail.loops.plan import Plan
+from gradientmail.loops.plan import LoopPlan
 from gradientmail.loops.position import RunProgress
 from gradientmail.session.member import Member, Request
 
 
-def with_plan(request: Request, plan: Plan | None) -> Request:
+def with_plan(request: Request, plan: LoopPlan | None) -> Request:
     """Return ``request`` with the plan's length and start position, for a run that it creates.
 
     With ``DiLoCo.auto`` the length stays an automatic option, so an existing run keeps its own.

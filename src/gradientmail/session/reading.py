@@ -5,7 +5,7 @@ from contextlib import closing
 from dataclasses import replace
 from weakref import WeakKeyDictionary
 
-from gradientmail.data.assignments import Assignments, Steps
+from gradientmail.data.assignments import Assignments, StepCounter
 from gradientmail.data.contents import example_hashes
 from gradientmail.data.feed import Feed, FeedOptions, undealt_pairing
 from gradientmail.data.generators import shift_global_seeds
@@ -29,7 +29,7 @@ def open_feed(
         board=member.board,
         seed=outlook.seed,
         samples_seen=outlook.samples_seen,
-        steps=Steps(member.count_steps, member.thread_id),
+        steps=StepCounter(member.count_steps, member.thread_id),
         has_run_ended=lambda: _has_run_ended(member),
         neighbors=_neighbors.setdefault(member, []),
         is_trainer=accumulation is not None,

@@ -45,7 +45,7 @@ def test_refused_logins_back_off_until_the_key_works_again(start_sshd, monkeypat
         attempts.append(clock.now)
         return connect(*arguments, **options)
 
-    monkeypatch.setattr(logins, "Connection", counted)
+    monkeypatch.setattr(logins, "SshConnection", counted)
     authorized = server.folder / "user_key.pub"
     removed = authorized.rename(server.folder / "removed")
     box = gm.open_mailbox(HOME_RUN, create=False)

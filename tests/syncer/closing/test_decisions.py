@@ -44,7 +44,7 @@ def test_the_election_decides(changes, expected):
     assert election.decide(FOLLOWING._replace(**changes)) is expected
 
 
-WITH_QUORUM = quorum.Facts(
+WITH_QUORUM = quorum.QuorumFacts(
     accepted=2,
     quorum_size=2,
     have_all_reported=False,

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.address import SshAddress
-from gradientmail.mailbox.ssh.program import BUFFER_BYTES, Failure, SshProgram
-from gradientmail.mailbox.ssh.sftp import Reply, Request, Status
+from gradientmail.mailbox.ssh.program import BUFFER_BYTES, SshFailure, SshProgram
+from gradientmail.mailbox.ssh.sftp import Reply, SftpRequest, SftpStatus
 from gradientmail.mailbox.ssh.window import Window
 
 BATCH_REQUESTS = BUFFER_BYTES // sftp.CHUNK_BYTES
@@ -28,7 +28,7 @@ LOGIN_SECONDS = 120.0
 
 
 @dataclass(slots=True)
-class _Batch:
+class _RequestBatch:
     """Requests that were sent together."""
 
     count: int
@@ -40,21 +40,21 @@ class _Batch:
     ended: threading.Event = field(default_factory=threading.Event)
 
 
-class Connection:
+class SshConnection:
     """One login. Its methods block, and raise the ``failure`` once the connection has ended."""
 
     def __init__(self, address: SshAddress, *, uses_master: bool = False) -> None:
         """Begin to connect, through the user's ``ControlMaster`` if ``uses_master`` is set."""
         self._started_at = time.monotonic()
         self.window = Window()
-        self.failure: Failure | None = None
+        self.failure: SshFailure | None = None
         self.extensions: frozenset[str] = frozenset()
         """The server's extensions of SFTP; known once it has answered a request."""
         self._address = address
         self._program = SshProgram(address, uses_master=uses_master)
         self._sending = threading.Lock()
         self._numbers = itertools.count()
-        self._waiting: deque[_Batch] = deque()
+        self._waiting: deque[_RequestBatch] = deque()
         self._greeted = threading.Event()
         threading.Thread(target=self._receive, name="gradientmail-ssh", daemon=True).start()
 
@@ -67,25 +67,25 @@ class Connection:
         """Return whether the login has succeeded or failed, at most ``seconds`` after it began."""
         return self._greeted.wait(self._started_at + seconds - time.monotonic())
 
-    def stalled(self) -> Failure:
+    def stalled(self) -> SshFailure:
         """Describe a login that is still in progress."""
         return self._program.stalled(time.monotonic() - self._started_at)
 
-    def flushes(self, *handles: bytes) -> list[Request]:
+    def flushes(self, *handles: bytes) -> list[SftpRequest]:
         """The requests that flush open files to the disk; none if the server has no fsync."""
         return list(map(sftp.fsync, handles)) if sftp.FSYNC in self.extensions else []
 
-    def ask(self, *requests: Request) -> list[Reply]:
+    def ask(self, *requests: SftpRequest) -> list[Reply]:
         """The replies to ``requests``, after one round trip."""
         return self._replies(self._send(requests))
 
-    def tell(self, *requests: Request) -> None:
+    def tell(self, *requests: SftpRequest) -> None:
         """Send requests whose outcome does not matter. It does not wait, and raises nothing."""
         self._send(requests)
 
-    def stream(self, requests: Iterable[Request]) -> Iterator[Reply]:
+    def stream(self, requests: Iterable[SftpRequest]) -> Iterator[Reply]:
         """The replies to any number of reads or writes, of which only some are under way."""
-        sent: deque[_Batch] = deque()
+        sent: deque[_RequestBatch] = deque()
         for batch in itertools.batched(requests, BATCH_REQUESTS):
             sent.append(self._send(batch))
             if len(sent) > BATCHES_AHEAD:
@@ -96,7 +96,7 @@ class Connection:
     @contextmanager
     def closing(self, *opened: Reply) -> Generator[list[bytes]]:
         """Give the handles of those replies that have one, and close them after the block."""
-        handles = [reply.data for reply in opened if reply.status is Status.OK]
+        handles = [reply.data for reply in opened if reply.status is SftpStatus.OK]
         try:
             yield handles
         finally:
@@ -107,8 +107,8 @@ class Connection:
         with suppress(OSError):
             self._program.socket.shutdown(socket.SHUT_RDWR)
 
-    def _send(self, requests: Sequence[Request]) -> _Batch:
-        batch = _Batch(len(requests))
+    def _send(self, requests: Sequence[SftpRequest]) -> _RequestBatch:
+        batch = _RequestBatch(len(requests))
         self._greeted.wait()
         with self._sending:
             if self.failure or not requests:
@@ -126,7 +126,7 @@ class Connection:
                 self.close()
         return batch
 
-    def _replies(self, batch: _Batch) -> list[Reply]:
+    def _replies(self, batch: _RequestBatch) -> list[Reply]:
         batch.ended.wait()
         if self.failure and len(batch.replies) < batch.count:
             raise self.failure.kind(self.failure.message)
@@ -135,12 +135,12 @@ class Connection:
     # Everything below runs on the connection's own thread.
 
     def _receive(self) -> None:
-        refusal: Failure | None = None
+        refusal: SshFailure | None = None
         try:
             with suppress(EOFError, OSError):
                 self._hand_out_replies()
         except sftp.NotSftp as error:
-            refusal = Failure(
+            refusal = SshFailure(
                 MailboxRefused,
                 f"{self._address} sends {error}, which is not OpenSSH's SFTP. If a startup file "
                 "such as ~/.bashrc prints that, let it print only in interactive shells",

@@ -9,8 +9,8 @@ from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.filesystem.permissions import PAUSES_SECONDS
 from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.address import SshAddress
-from gradientmail.mailbox.ssh.connection import Connection
-from gradientmail.mailbox.ssh.sftp import Attributes, Reply, Request, Status
+from gradientmail.mailbox.ssh.connection import SshConnection
+from gradientmail.mailbox.ssh.sftp import Attributes, Reply, SftpRequest, SftpStatus
 
 
 class Denied(MailboxRefused):
@@ -29,14 +29,14 @@ class RemoteFolder:
         """The path on the host of a key, or of a prefix."""
         return f"{self.address.path}/{key}"
 
-    def look(self, connection: Connection, *requests: Request) -> list[Reply]:
+    def look(self, connection: SshConnection, *requests: SftpRequest) -> list[Reply]:
         """Ask, and check in the same round trip that the root has not gone.
 
         Otherwise a disk that is not mounted would look like a run without objects.
         """
         was_seen = self.root is not None
         root, *replies = connection.ask(sftp.stat_target(self.address.path), *requests)
-        self.check(root, "opening", "", Status.MISSING)
+        self.check(root, "opening", "", SftpStatus.MISSING)
         self.root = root.attributes or self.root
         if was_seen and root.attributes is None:
             raise MailboxUnavailable(
@@ -59,23 +59,23 @@ class RemoteFolder:
             time.sleep(pause)
         return work(*arguments)
 
-    def check(self, reply: Reply, doing: str, key: str, *expected: Status) -> Reply:
+    def check(self, reply: Reply, doing: str, key: str, *expected: SftpStatus) -> Reply:
         """Return ``reply`` if it is ``OK`` or ``expected``. ``doing`` is a verb, as "reading"."""
         status = reply.status
-        if status is Status.OK or status in expected:
+        if status is SftpStatus.OK or status in expected:
             return reply
         what = f"{doing} {self.address}/{key}"
         match status:
-            case Status.DENIED:
+            case SftpStatus.DENIED:
                 raise Denied(
                     f"{what}: permission denied; check the folder's owner and mode. A folder "
                     "below the home folder is written ssh://host/~/folder"
                 )
-            case Status.UNSUPPORTED:
+            case SftpStatus.UNSUPPORTED:
                 raise MailboxRefused(f"{what}: the server cannot do that; use OpenSSH's")
-            case Status.INVALID:
+            case SftpStatus.INVALID:
                 raise ValueError(f"{what}: a name is too long or invalid; use a shorter key")
-            case Status.MISSING:
+            case SftpStatus.MISSING:
                 raise MailboxUnavailable(f"{what}: a parent folder is missing")
             case _:
                 raise MailboxUnavailable(

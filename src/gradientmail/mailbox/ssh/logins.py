@@ -6,8 +6,8 @@ import time
 
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.ssh.address import SshAddress
-from gradientmail.mailbox.ssh.connection import Connection
-from gradientmail.mailbox.ssh.program import Failure, has_master
+from gradientmail.mailbox.ssh.connection import SshConnection
+from gradientmail.mailbox.ssh.program import SshFailure, has_master
 
 logger = logging.getLogger("gradientmail")
 
@@ -34,16 +34,16 @@ class Logins:
         self._address = address
         self.uses_master = False
         """Whether new connections are sessions of the user's ``ControlMaster``."""
-        self._pending: Connection | None = None
-        self._failure: Failure | None = None
+        self._pending: SshConnection | None = None
+        self._failure: SshFailure | None = None
         self._doublings = 0
         self._retry_at = -math.inf
 
-    def connect(self) -> Connection | Failure:
+    def connect(self) -> SshConnection | SshFailure:
         """Return a new connection, or the reason why there is none yet."""
         if self._failure and time.monotonic() < self._retry_at:
             return self._failure
-        connection = self._pending or Connection(self._address, uses_master=self.uses_master)
+        connection = self._pending or SshConnection(self._address, uses_master=self.uses_master)
         self._pending = connection
         if not connection.wait_for_login(RETRY_WAIT_SECONDS if self._failure else WAIT_SECONDS):
             return self._failure or connection.stalled()
@@ -68,7 +68,7 @@ class Logins:
         if self._pending:
             self._pending.close()
 
-    def _back_off(self, failure: Failure) -> None:
+    def _back_off(self, failure: SshFailure) -> None:
         pause = PAUSE_SECONDS * 2**self._doublings
         if failure.kind is MailboxRefused:
             pause *= REFUSED_FACTOR

@@ -11,9 +11,9 @@ from typing import Literal
 
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.ssh.address import SshAddress
-from gradientmail.mailbox.ssh.connection import Connection
+from gradientmail.mailbox.ssh.connection import SshConnection
 from gradientmail.mailbox.ssh.logins import Logins
-from gradientmail.mailbox.ssh.program import Failure
+from gradientmail.mailbox.ssh.program import SshFailure
 
 logger = logging.getLogger("gradientmail")
 
@@ -25,7 +25,7 @@ GROWTH_PAUSE_SECONDS = 300.0
 type Purpose = Literal["short", "upload", "download"]
 
 
-class Pool:
+class ConnectionPool:
     """The connections of one mailbox in one process. Thread-safe.
 
     Each ``Purpose`` has its own, so that neither a heartbeat nor a download waits behind an upload.
@@ -39,13 +39,13 @@ class Pool:
         self._process = os.getpid()
         self._logins = Logins(address)
         self._logging_in = threading.Lock()
-        self._first: dict[Purpose, Connection] = {}
+        self._first: dict[Purpose, SshConnection] = {}
         self._growing = threading.Lock()
-        self._additional: dict[Purpose, list[Connection]] = {}
+        self._additional: dict[Purpose, list[SshConnection]] = {}
         self._may_grow_at = -math.inf
         self._turns = {"upload": itertools.count(), "download": itertools.count()}
 
-    def get(self, purpose: Purpose) -> Connection:
+    def get(self, purpose: Purpose) -> SshConnection:
         """A connection for ``purpose``. Raises the error of the login if there is none."""
         first = self._live(purpose) or self._log_in(purpose)
         if purpose == "short":
@@ -53,7 +53,7 @@ class Pool:
         ready = self.ready(purpose) or [first]
         return ready[next(self._turns[purpose]) % len(ready)]
 
-    def ready(self, purpose: Purpose) -> list[Connection]:
+    def ready(self, purpose: Purpose) -> list[SshConnection]:
         """All connections that can transfer for ``purpose`` now. It waits for no login.
 
         If ssh's window limits each of them, as many again begin to log in.
@@ -78,14 +78,14 @@ class Pool:
             for connection in itertools.chain(self._first.values(), *self._additional.values()):
                 connection.close()
 
-    def _live(self, purpose: Purpose) -> Connection | None:
+    def _live(self, purpose: Purpose) -> SshConnection | None:
         connection = self._first.get(purpose)
         return connection if connection and connection.is_ready else None
 
-    def _log_in(self, purpose: Purpose) -> Connection:
+    def _log_in(self, purpose: Purpose) -> SshConnection:
         with self._logging_in:
             outcome = self._live(purpose) or self._logins.connect()
-            if not isinstance(outcome, Failure):
+            if not isinstance(outcome, SshFailure):
                 self._first[purpose] = outcome
                 return outcome
             for other in reversed(self._first.values()):  # that of the heartbeats comes last
@@ -108,5 +108,5 @@ class Pool:
         )
         self._may_grow_at = time.monotonic() + GROWTH_PAUSE_SECONDS
         with suppress(OSError, RuntimeError, MailboxRefused):  # no process or thread can start
-            additional.extend(Connection(self._address) for _ in range(missing))
+            additional.extend(SshConnection(self._address) for _ in range(missing))
             self._may_grow_at = -math.inf

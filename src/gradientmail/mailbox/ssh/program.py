@@ -62,7 +62,7 @@ _starting = lock_over_forks()
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class SshFailure:
     """Why a connection has ended. Each caller gets an error of its own from it."""
 
     kind: type[GradientMailError]
@@ -106,7 +106,7 @@ class SshProgram:
                     )
             on_failure.pop_all()
 
-    def wait(self) -> Failure:
+    def wait(self) -> SshFailure:
         """Once the socket is shut down, wait for the program's end, and return its reason."""
         try:
             self._process.wait(EXIT_SECONDS)
@@ -119,14 +119,14 @@ class SshProgram:
         message = f"{self._address}: {words or 'the connection has ended'}"
         for pattern, advice in REFUSALS.items():
             if re.search(pattern, words):
-                return Failure(MailboxRefused, f"{message}; {advice.format(ssh=self._ssh)}")
-        return Failure(MailboxUnavailable, message)
+                return SshFailure(MailboxRefused, f"{message}; {advice.format(ssh=self._ssh)}")
+        return SshFailure(MailboxUnavailable, message)
 
-    def stalled(self, seconds: float) -> Failure:
+    def stalled(self, seconds: float) -> SshFailure:
         """Describe a login that has been in progress for ``seconds``."""
         words = self._last_words() or "ssh has printed nothing"
         message = f"{self._address}: still logging in after {seconds:.0f} s: {words}"
-        return Failure(MailboxUnavailable, f"{message} (try `{self._ssh}`)")
+        return SshFailure(MailboxUnavailable, f"{message} (try `{self._ssh}`)")
 
     def _last_words(self) -> str:
         with self._reading:

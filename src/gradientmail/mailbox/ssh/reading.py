@@ -9,9 +9,9 @@ from gradientmail.mailbox.base import Abandoned, is_key
 from gradientmail.mailbox.filesystem.listing import SYSTEM_FOLDER, may_hold_keys
 from gradientmail.mailbox.parts import named_hash
 from gradientmail.mailbox.ssh import sftp
-from gradientmail.mailbox.ssh.connection import Connection
+from gradientmail.mailbox.ssh.connection import SshConnection
 from gradientmail.mailbox.ssh.folder import RemoteFolder
-from gradientmail.mailbox.ssh.sftp import Attributes, Status
+from gradientmail.mailbox.ssh.sftp import Attributes, SftpStatus
 from gradientmail.mailbox.ssh.striping import Striper
 from gradientmail.runtime.buffers import Take
 
@@ -22,7 +22,7 @@ READS_OF_A_FOLDER = (2, 8, 32)
 
 
 def read_object(
-    connection: Connection,
+    connection: SshConnection,
     folder: RemoteFolder,
     key: str,
     take: Take,
@@ -34,14 +34,14 @@ def read_object(
     path = folder.path(key)
     opened, found = folder.look(connection, sftp.open_to_read(path), sftp.lstat(path))
     with connection.closing(opened) as handles:
-        attributes = folder.check(found, "reading", key, Status.MISSING).attributes
-        if attributes is None or not attributes.is_file or opened.status is Status.MISSING:
+        attributes = folder.check(found, "reading", key, SftpStatus.MISSING).attributes
+        if attributes is None or not attributes.is_file or opened.status is SftpStatus.MISSING:
             return None
         folder.check(opened, "reading", key)
         size = attributes.size
         buffer = take(size)
 
-        def read(connection: Connection, handle: bytes, offsets: Iterator[int]) -> None:
+        def read(connection: SshConnection, handle: bytes, offsets: Iterator[int]) -> None:
             to_request, requested = itertools.tee(offsets)
             reads = (sftp.read(handle, offset) for offset in to_request)
             replies = connection.stream(itertools.chain(reads, [sftp.fstat(handle)]))
@@ -63,7 +63,9 @@ def read_object(
         return buffer
 
 
-def list_keys(connection: Connection, folder: RemoteFolder, prefix: str, after: str) -> list[str]:
+def list_keys(
+    connection: SshConnection, folder: RemoteFolder, prefix: str, after: str
+) -> list[str]:
     """The keys as in ``Mailbox.list``. Folders of one depth are read together."""
     keys: list[str] = []
     pending = [prefix[: prefix.rfind("/") + 1]]
@@ -80,7 +82,7 @@ def list_keys(connection: Connection, folder: RemoteFolder, prefix: str, after: 
     return sorted(set(keys))
 
 
-def list_folders(connection: Connection, folder: RemoteFolder, prefix: str) -> list[str]:
+def list_folders(connection: SshConnection, folder: RemoteFolder, prefix: str) -> list[str]:
     """The names of the folders directly in ``prefix``, without symbolic links."""
     found = entries(connection, folder, [prefix])
     paths = {path for path, attributes in found if attributes.is_folder and is_key(path)}
@@ -88,7 +90,7 @@ def list_folders(connection: Connection, folder: RemoteFolder, prefix: str) -> l
 
 
 def entries(
-    connection: Connection, folder: RemoteFolder, bases: Sequence[str]
+    connection: SshConnection, folder: RemoteFolder, bases: Sequence[str]
 ) -> Iterator[tuple[str, Attributes]]:
     """The path from the root, and the attributes, of all that is in the folders ``bases``.
 
@@ -98,16 +100,16 @@ def entries(
     with connection.closing(*opened):
         unread: dict[str, bytes] = {}
         for base, reply in zip(bases, opened, strict=True):
-            if reply.status is Status.OK:
+            if reply.status is SftpStatus.OK:
                 unread[base] = reply.data
-            elif not (reply.status is Status.DENIED and SYSTEM_FOLDER.search(base)):
-                folder.check(reply, "listing", base, Status.MISSING, Status.INVALID)
+            elif not (reply.status is SftpStatus.DENIED and SYSTEM_FOLDER.search(base)):
+                folder.check(reply, "listing", base, SftpStatus.MISSING, SftpStatus.INVALID)
         counts = iter(READS_OF_A_FOLDER)
         while unread:
             asked = list(unread) * next(counts, READS_OF_A_FOLDER[-1])
             replies = connection.ask(*(sftp.readdir(unread[base]) for base in asked))
             for base, reply in zip(asked, replies, strict=True):
-                if folder.check(reply, "listing", base, Status.END).status is Status.END:
+                if folder.check(reply, "listing", base, SftpStatus.END).status is SftpStatus.END:
                     unread.pop(base, None)
                 else:
                     yield from ((base + name, found) for name, found in reply.entries())

@@ -36,7 +36,7 @@ class NotSftp(Exception):
     """The other side has sent something that is not the expected packet."""
 
 
-class Status(IntEnum):
+class SftpStatus(IntEnum):
     """The outcome of a request. The comments give the errors that OpenSSH reports in that way."""
 
     OK = 0
@@ -72,7 +72,7 @@ class Attributes:
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class SftpRequest:
     """A packet that has no number yet."""
 
     kind: int
@@ -86,89 +86,91 @@ class Request:
         return _HEADER.pack(length, self.kind, number % 2**32), self.fields, self.data
 
 
-def open_to_read(path: str) -> Request:
+def open_to_read(path: str) -> SftpRequest:
     """Open a file, or a folder that is to be flushed. The reply has a handle."""
-    return Request(3, _string(path) + struct.pack(">II", 0x01, 0))
+    return SftpRequest(3, _string(path) + struct.pack(">II", 0x01, 0))
 
 
-def open_new(path: str) -> Request:
+def open_new(path: str) -> SftpRequest:
     """Open with ``O_WRONLY | O_CREAT | O_EXCL``. The reply has a handle."""
-    return Request(3, _string(path) + struct.pack(">II", 0x02 | 0x08 | 0x20, 0))
+    return SftpRequest(3, _string(path) + struct.pack(">II", 0x02 | 0x08 | 0x20, 0))
 
 
-def open_to_write(path: str) -> Request:
+def open_to_write(path: str) -> SftpRequest:
     """Open an existing file with ``O_WRONLY``. The reply has a handle."""
-    return Request(3, _string(path) + struct.pack(">II", 0x02, 0))
+    return SftpRequest(3, _string(path) + struct.pack(">II", 0x02, 0))
 
 
-def close(handle: bytes) -> Request:
+def close(handle: bytes) -> SftpRequest:
     """Close a handle. Do so only once: the server gives it out again."""
-    return Request(4, _string(handle))
+    return SftpRequest(4, _string(handle))
 
 
-def read(handle: bytes, offset: int) -> Request:
+def read(handle: bytes, offset: int) -> SftpRequest:
     """Read a chunk, or what is left of the file."""
-    return Request(5, _string(handle) + struct.pack(">QI", offset, CHUNK_BYTES))
+    return SftpRequest(5, _string(handle) + struct.pack(">QI", offset, CHUNK_BYTES))
 
 
-def write(handle: bytes, offset: int, data: memoryview) -> Request:
+def write(handle: bytes, offset: int, data: memoryview) -> SftpRequest:
     """Write at most a chunk."""
-    return Request(6, _string(handle) + struct.pack(">QI", offset, len(data)), data)
+    return SftpRequest(6, _string(handle) + struct.pack(">QI", offset, len(data)), data)
 
 
-def lstat(path: str) -> Request:
+def lstat(path: str) -> SftpRequest:
     """Ask for attributes, without following a link at ``path``."""
-    return Request(7, _string(path))
+    return SftpRequest(7, _string(path))
 
 
-def set_mode_and_group(path: str, mode: int, group: int) -> Request:
+def set_mode_and_group(path: str, mode: int, group: int) -> SftpRequest:
     """Do ``chmod`` and ``chgrp``. OpenSSH does each even if the other fails."""
-    return Request(9, _string(path) + struct.pack(">4I", _OWNERS | _MODE, _SAME_USER, group, mode))
+    return SftpRequest(
+        9, _string(path) + struct.pack(">4I", _OWNERS | _MODE, _SAME_USER, group, mode)
+    )
 
 
-def opendir(path: str) -> Request:
+def opendir(path: str) -> SftpRequest:
     """Open a folder that is to be listed. The reply has a handle."""
-    return Request(11, _string(path))
+    return SftpRequest(11, _string(path))
 
 
-def readdir(handle: bytes) -> Request:
+def readdir(handle: bytes) -> SftpRequest:
     """Ask for the next entries. OpenSSH sends up to 100, and ``END`` after the last."""
-    return Request(12, _string(handle))
+    return SftpRequest(12, _string(handle))
 
 
-def unlink(path: str) -> Request:
+def unlink(path: str) -> SftpRequest:
     """Remove a file."""
-    return Request(13, _string(path))
+    return SftpRequest(13, _string(path))
 
 
-def mkdir(path: str) -> Request:
+def mkdir(path: str) -> SftpRequest:
     """Make a folder."""
-    return Request(14, _string(path) + struct.pack(">I", 0))
+    return SftpRequest(14, _string(path) + struct.pack(">I", 0))
 
 
-def rmdir(path: str) -> Request:
+def rmdir(path: str) -> SftpRequest:
     """Remove a folder if it is empty."""
-    return Request(15, _string(path))
+    return SftpRequest(15, _string(path))
 
 
-def stat_target(path: str) -> Request:
+def stat_target(path: str) -> SftpRequest:
     """Ask for attributes, and follow links."""
-    return Request(17, _string(path))
+    return SftpRequest(17, _string(path))
 
 
-def fstat(handle: bytes) -> Request:
+def fstat(handle: bytes) -> SftpRequest:
     """Ask for the attributes of an open file."""
-    return Request(8, _string(handle))
+    return SftpRequest(8, _string(handle))
 
 
-def link(source: str, target: str) -> Request:
+def link(source: str, target: str) -> SftpRequest:
     """Give a file a second name. It fails if something has that name."""
-    return Request(200, _string(HARD_LINK) + _string(source) + _string(target))
+    return SftpRequest(200, _string(HARD_LINK) + _string(source) + _string(target))
 
 
-def fsync(handle: bytes) -> Request:
+def fsync(handle: bytes) -> SftpRequest:
     """Flush an open file or folder to the disk."""
-    return Request(200, _string(FSYNC) + _string(handle))
+    return SftpRequest(200, _string(FSYNC) + _string(handle))
 
 
 def _string(value: str | bytes) -> bytes:
@@ -187,10 +189,10 @@ class Reply:
     fields: bytes
 
     @property
-    def status(self) -> Status:
+    def status(self) -> SftpStatus:
         """``OK`` also for a reply that has a result."""
-        code = int.from_bytes(self.fields[:4]) if self.kind == _STATUS else Status.OK
-        return Status(code) if code in Status else Status.FAILURE
+        code = int.from_bytes(self.fields[:4]) if self.kind == _STATUS else SftpStatus.OK
+        return SftpStatus(code) if code in SftpStatus else SftpStatus.FAILURE
 
     @property
     def data(self) -> bytes:

@@ -15,9 +15,9 @@ from gradientmail.mailbox.names import may_begin_a_key, name_of
 from gradientmail.mailbox.parts import named_hash
 from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.address import SshAddress
-from gradientmail.mailbox.ssh.connection import Connection
+from gradientmail.mailbox.ssh.connection import SshConnection
 from gradientmail.mailbox.ssh.folder import RemoteFolder
-from gradientmail.mailbox.ssh.pool import DEFAULT_LIMIT, Pool, Purpose
+from gradientmail.mailbox.ssh.pool import DEFAULT_LIMIT, ConnectionPool, Purpose
 from gradientmail.mailbox.ssh.reading import list_folders, list_keys, read_object
 from gradientmail.mailbox.ssh.striping import Striper
 from gradientmail.mailbox.ssh.writing import Writer
@@ -37,7 +37,7 @@ class _OfProcess:
     """What a forked child cannot share with its parent."""
 
     lanes: Lanes
-    pool: Pool
+    pool: ConnectionPool
 
 
 class SshMailbox:
@@ -149,7 +149,7 @@ class SshMailbox:
         return () if sftp.FSYNC in extensions else (NO_FSYNC,)
 
     async def _run[*A, T](
-        self, purpose: Purpose, work: Callable[[Connection, *A], T], *arguments: *A
+        self, purpose: Purpose, work: Callable[[SshConnection, *A], T], *arguments: *A
     ) -> T:
         """Call ``work`` with the connection for ``purpose``, on one of the mailbox's threads."""
         own = self._of_process()
@@ -166,7 +166,7 @@ class SshMailbox:
         process = os.getpid()
         if process not in self._by_process:
             own = _OfProcess(
-                Lanes(CALLS_AT_ONCE, "gradientmail-ssh"), Pool(self.address, self._limit)
+                Lanes(CALLS_AT_ONCE, "gradientmail-ssh"), ConnectionPool(self.address, self._limit)
             )
             finalizer = weakref.finalize(self, own.pool.close)
             # At exit a session may still be leaving. Later, ssh ends when its input does.

@@ -9,37 +9,37 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import suppress
 
-from gradientmail.mailbox.ssh.connection import BATCH_REQUESTS, BATCHES_AHEAD, Connection
-from gradientmail.mailbox.ssh.pool import Pool, Purpose
-from gradientmail.mailbox.ssh.sftp import CHUNK_BYTES, Request
+from gradientmail.mailbox.ssh.connection import BATCH_REQUESTS, BATCHES_AHEAD, SshConnection
+from gradientmail.mailbox.ssh.pool import ConnectionPool, Purpose
+from gradientmail.mailbox.ssh.sftp import CHUNK_BYTES, SftpRequest
 from gradientmail.runtime.lanes import Lanes
 
 STRIPE_BYTES = BATCH_REQUESTS * CHUNK_BYTES
 
-type Move = Callable[[Connection, bytes, Iterator[int]], None]
+type Move = Callable[[SshConnection, bytes, Iterator[int]], None]
 """Reads or writes the chunks at some offsets, given a connection and its handle of the file."""
 
 
 class Striper:
     """Transfers files in one direction. Thread-safe."""
 
-    def __init__(self, pool: Pool, purpose: Purpose, lanes: Lanes) -> None:
+    def __init__(self, pool: ConnectionPool, purpose: Purpose, lanes: Lanes) -> None:
         """Transfers run on ``lanes``, and also use its free threads for their other stripes."""
         self._pool = pool
         self._purpose: Purpose = purpose
         self._lanes = lanes
 
     def transfer(
-        self, first: Connection, handle: bytes, reopen: Request, nbytes: int, move: Move
+        self, first: SshConnection, handle: bytes, reopen: SftpRequest, nbytes: int, move: Move
     ) -> None:
         """Move each chunk of a file once. ``first`` has it open; the others send ``reopen``.
 
         Raises what any call of ``move`` raises, but only after all of them have ended.
         """
         stripes = deque(range(0, nbytes, STRIPE_BYTES))
-        others: dict[Connection, Future[None]] = {}
+        others: dict[SshConnection, Future[None]] = {}
 
-        def join(connection: Connection) -> None:
+        def join(connection: SshConnection) -> None:
             try:
                 with connection.closing(*connection.ask(reopen)) as handles:
                     for own_handle in handles:

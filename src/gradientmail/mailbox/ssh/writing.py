@@ -18,10 +18,10 @@ from gradientmail.mailbox.filesystem.cautions import RUN_FOLDERS
 from gradientmail.mailbox.filesystem.permissions import GROUP_FOLDER_BITS
 from gradientmail.mailbox.filesystem.staging import NO_LINKS, TemporaryNames
 from gradientmail.mailbox.ssh import sftp
-from gradientmail.mailbox.ssh.connection import Connection
+from gradientmail.mailbox.ssh.connection import SshConnection
 from gradientmail.mailbox.ssh.folder import RemoteFolder, folders_above
 from gradientmail.mailbox.ssh.reading import entries
-from gradientmail.mailbox.ssh.sftp import Attributes, Reply, Request, Status
+from gradientmail.mailbox.ssh.sftp import Attributes, Reply, SftpRequest, SftpStatus
 from gradientmail.mailbox.ssh.striping import Striper
 
 TRIES = 20
@@ -41,7 +41,7 @@ class Writer:
         self._left_behind: deque[str] = deque()
         """Temporary files whose connection has ended."""
 
-    def prepare(self, connection: Connection) -> None:
+    def prepare(self, connection: SshConnection) -> None:
         """Make the root and ``.tmp``, test the server, and remove the files of dead writers."""
         folder = self._folder
         folder.look(connection)
@@ -64,7 +64,7 @@ class Writer:
 
     def put(
         self,
-        connection: Connection,
+        connection: SshConnection,
         key: str,
         view: memoryview,
         striper: Striper,
@@ -79,7 +79,7 @@ class Writer:
             self.prepare(connection)
         folder = self._folder
 
-        def write(connection: Connection, handle: bytes, offsets: Iterator[int]) -> None:
+        def write(connection: SshConnection, handle: bytes, offsets: Iterator[int]) -> None:
             writes = (sftp.write(handle, at, view[at : at + sftp.CHUNK_BYTES]) for at in offsets)
             for reply in connection.stream(itertools.chain(writes, connection.flushes(handle))):
                 folder.check(reply, "putting", key)
@@ -93,7 +93,7 @@ class Writer:
             sftp.lstat(folder.path(f"{RESERVED}/{NO_LINKS}")),
             *self._look_at_way(key),
         )
-        if opened.status is Status.MISSING:
+        if opened.status is SftpStatus.MISSING:
             self._is_prepared = False  # the next try makes ``.tmp`` again
         folder.check(opened, "putting", key)
         with self._removing(connection, source):
@@ -106,7 +106,7 @@ class Writer:
                 striper.transfer(connection, handle, sftp.open_to_write(source), view.nbytes, write)
             return self._publish(connection, source, key, way)
 
-    def delete(self, connection: Connection, keys: Sequence[str]) -> None:
+    def delete(self, connection: SshConnection, keys: Sequence[str]) -> None:
         """Remove objects, and the folders that this leaves empty and not every round needs."""
         folder = self._folder
         for batch in itertools.batched(keys, DELETES_AT_ONCE):
@@ -115,13 +115,13 @@ class Writer:
             pruning = [sftp.rmdir(folder.path(name)) for name in sorted(above, reverse=True)]
             replies = folder.look(connection, *map(sftp.unlink, paths), *pruning)
             for key, reply in zip(batch, replies, strict=False):
-                if reply.status not in (Status.OK, Status.MISSING):
+                if reply.status not in (SftpStatus.OK, SftpStatus.MISSING):
                     (found,) = connection.ask(sftp.lstat(folder.path(key)))
                     if not (found.attributes and found.attributes.is_folder):
                         folder.check(reply, "deleting", key)
 
     @contextmanager
-    def _removing(self, connection: Connection, source: str) -> Generator[None]:
+    def _removing(self, connection: SshConnection, source: str) -> Generator[None]:
         """Remove a temporary file after the block, or in a later put if the connection ends."""
         with suppress(IndexError):
             connection.tell(sftp.unlink(self._left_behind.popleft()))
@@ -132,7 +132,7 @@ class Writer:
             if connection.failure:
                 self._left_behind.append(source)
 
-    def _publish(self, connection: Connection, source: str, key: str, way: list[Reply]) -> bool:
+    def _publish(self, connection: SshConnection, source: str, key: str, way: list[Reply]) -> bool:
         """Link ``source`` to ``key``, and flush that name. ``way`` answers ``_look_at_way``."""
         folder = self._folder
         path = folder.path(key)
@@ -147,29 +147,31 @@ class Writer:
             )
             linked, found, *opened = replies[len(clearing) :]
             with connection.closing(*opened) as handles:
-                if linked.status is Status.OK:
+                if linked.status is SftpStatus.OK:
                     for reply in connection.ask(*connection.flushes(*handles)):
                         # Some file systems cannot flush a folder.
-                        folder.check(reply, "flushing", key, Status.INVALID, Status.UNSUPPORTED)
+                        folder.check(
+                            reply, "flushing", key, SftpStatus.INVALID, SftpStatus.UNSUPPORTED
+                        )
                     return True
             if _is_file(found):
                 return False
             if found.attributes:
                 raise _collision(key)
             for reply in (*replies[: len(clearing)], linked):
-                folder.check(reply, "putting", key, Status.MISSING, Status.FAILURE)
+                folder.check(reply, "putting", key, SftpStatus.MISSING, SftpStatus.FAILURE)
             way = folder.look(connection, *self._look_at_way(key))
         raise MailboxUnavailable(
             f"{folder.address}/{key} cannot be created; check that the disk has space"
         )
 
-    def _look_at_way(self, key: str) -> list[Request]:
+    def _look_at_way(self, key: str) -> list[SftpRequest]:
         """Ask what is at each folder above ``key``, and at ``key`` itself."""
         return [sftp.lstat(self._folder.path(name)) for name in (*folders_above(key), key)]
 
-    def _clear_way(self, key: str, way: list[Reply]) -> list[Request]:
+    def _clear_way(self, key: str, way: list[Reply]) -> list[SftpRequest]:
         """The requests that make the missing folders, and remove an empty one at ``key``."""
-        requests: list[Request] = []
+        requests: list[SftpRequest] = []
         for name, reply in zip(folders_above(key), way, strict=False):
             path = self._folder.path(name)
             if reply.attributes is None:
@@ -181,7 +183,7 @@ class Writer:
             requests.append(sftp.rmdir(self._folder.path(key)))
         return requests
 
-    def _make_root(self, connection: Connection) -> None:
+    def _make_root(self, connection: SshConnection) -> None:
         """Make the root and its missing parents. In a group's folder, they get its rights."""
         root = PurePosixPath(self._folder.address.path)
         for path in (*reversed(root.parents), root)[1:]:
@@ -193,15 +195,15 @@ class Writer:
             )
             with connection.closing(opened) as handles:
                 parent = above.attributes
-                if made.status is Status.OK and parent:
+                if made.status is SftpStatus.OK and parent:
                     if parent.mode & GROUP_FOLDER_BITS == GROUP_FOLDER_BITS:
                         connection.tell(_share_folder(str(path), parent))
                     connection.tell(*connection.flushes(*handles))
                 elif found.attributes is None:  # another node may have been quicker
-                    self._folder.check(made, "making", "", Status.FAILURE, Status.MISSING)
+                    self._folder.check(made, "making", "", SftpStatus.FAILURE, SftpStatus.MISSING)
         self._folder.look(connection)
 
-    def _test_links(self, connection: Connection) -> None:
+    def _test_links(self, connection: SshConnection) -> None:
         """Raise ``MailboxRefused`` unless a link can take a free name, and only a free one."""
         first = self._new_path()
         second = self._new_path()
@@ -214,7 +216,7 @@ class Writer:
         )
         with connection.closing(opened):
             self._folder.check(opened, "writing into", RESERVED)
-        if to_free.status is not Status.OK or to_taken.status is Status.OK:
+        if to_free.status is not SftpStatus.OK or to_taken.status is SftpStatus.OK:
             raise self._unfit("hard links do not work there")
 
     @property
@@ -233,7 +235,7 @@ class Writer:
         )
 
 
-def _share_folder(path: str, above: Attributes) -> Request:
+def _share_folder(path: str, above: Attributes) -> SftpRequest:
     """Give a new folder the group and the rights of ``above``, which decides who gets in.
 
     The sticky bit is left out, because nodes delete each other's objects.
@@ -242,7 +244,7 @@ def _share_folder(path: str, above: Attributes) -> Request:
     return sftp.set_mode_and_group(path, mode | 0o755, above.group)
 
 
-def _share_file(path: str, root: Attributes) -> Request:
+def _share_file(path: str, root: Attributes) -> SftpRequest:
     return sftp.set_mode_and_group(path, root.mode & 0o666 | 0o644, root.group)
 
 

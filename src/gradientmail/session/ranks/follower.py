@@ -7,7 +7,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.learner.learner import Outlook
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Order, Part
-from gradientmail.session.ranks.rank import Ending, JointCall, Opening, Rank, Skip
+from gradientmail.session.ranks.rank import JointCall, MeetingEnd, MeetingStart, Rank, Skip
 from gradientmail.session.ranks.rendezvous import TOGETHER
 
 
@@ -32,16 +32,16 @@ class Follower(Rank):
         if self._steps_left <= 0:
             self.meet("step", lambda: None)
 
-    def _attend(self, call: JointCall, work: Callable[[], object]) -> Ending:
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> MeetingEnd:
         del work  # only the leader runs it
         channel = self.link.training
         awaited = f"rank {self._leader} to call {call}"
-        first: Opening | Skip = channel.receive(awaited)
-        while not isinstance(first, Opening):
+        first: MeetingStart | Skip = channel.receive(awaited)
+        while not isinstance(first, MeetingStart):
             if call == "step":
                 channel.expect()
                 steps, outlook_fields = first
-                return Ending(call, Outlook(*outlook_fields), steps, unused=[])
+                return MeetingEnd(call, Outlook(*outlook_fields), steps, unused=[])
             first = channel.receive(awaited)  # ignore a Skip sent early for the next step
         if first.call != call:
             raise RuntimeError(
@@ -57,7 +57,7 @@ class Follower(Rank):
             channel.expect()
         return ending
 
-    def _follow_orders(self) -> Ending:
+    def _follow_orders(self) -> MeetingEnd:
         """Carry out orders until the meeting ends, however long the leader waits for a commit."""
         channel = self.link.training
         self.part.reshard()

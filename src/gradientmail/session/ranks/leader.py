@@ -9,7 +9,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.learner.learner import Learner, Outlook
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Part
-from gradientmail.session.ranks.rank import Ending, JointCall, Opening, Rank, Skip
+from gradientmail.session.ranks.rank import JointCall, MeetingEnd, MeetingStart, Rank, Skip
 from gradientmail.session.ranks.whole import WholeParameters
 
 MEETING_SECONDS = 0.1
@@ -83,7 +83,7 @@ class Leader(Rank):
                 self.leave(error)
                 raise
 
-    def _attend(self, call: JointCall, work: Callable[[], object]) -> Ending:
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> MeetingEnd:
         channel = self.link.training
         result = None
         error = None
@@ -110,13 +110,13 @@ class Leader(Rank):
             del error  # it refers to this frame: see ``meet``
 
     def _open(self, call: JointCall) -> None:
-        self.link.training.send(Opening(call))
+        self.link.training.send(MeetingStart(call))
         self.part.reshard()
         samples = sum(self.link.training.answers(f"the other ranks to call {call}"))
         if samples:
             self._learner.add_samples(samples)
 
-    def _ending(self, call: JointCall, result: object, error: Exception | None) -> Ending:
+    def _ending(self, call: JointCall, result: object, error: Exception | None) -> MeetingEnd:
         has_learner = self._on_lost_rank is not None
         outlook = self._learner.outlook() if has_learner else self.outlook
         steps = 1
@@ -126,7 +126,7 @@ class Leader(Rank):
             steps = steps_to_meeting(learner.steps_to_count(), self._gap, learner.step_time.seconds)
         sent = None if error is None else portable(error, self.link.members.ranks[0])
         unused = self.parameters.take_unused()
-        return Ending(call, outlook, steps, unused, result, error=sent)
+        return MeetingEnd(call, outlook, steps, unused, result, error=sent)
 
     def _watch(self) -> None:
         """Detect a lost rank, even while the training thread hangs in the user's own collective."""

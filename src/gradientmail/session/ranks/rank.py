@@ -20,13 +20,13 @@ most frequent message, and a plain tuple is the quickest to pickle.
 """
 
 
-class Opening(NamedTuple):
+class MeetingStart(NamedTuple):
     """The message that starts a meeting. Each follower answers with its new sample count."""
 
     call: JointCall
 
 
-class Ending(NamedTuple):
+class MeetingEnd(NamedTuple):
     """The message that ends a meeting, with its result and the schedule of the next one."""
 
     call: JointCall
@@ -102,7 +102,7 @@ class Rank(ABC):
         return ending.result
 
     @abstractmethod
-    def _attend(self, call: JointCall, work: Callable[[], object]) -> Ending:
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> MeetingEnd:
         """Take this rank's part in one meeting."""
 
     def leave(self, error: BaseException | None = None) -> None:

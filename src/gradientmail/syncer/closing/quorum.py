@@ -16,7 +16,7 @@ from gradientmail.timing import waits
 from gradientmail.timing.controller import PeriodController, mean_step
 
 
-class Facts(NamedTuple):
+class QuorumFacts(NamedTuple):
     """The inputs of ``decide``: what the closer knows about a round's snapshots."""
 
     accepted: int
@@ -43,7 +43,7 @@ class State(Enum):
     CLOSE = auto()
 
 
-def decide(facts: Facts) -> State:
+def decide(facts: QuorumFacts) -> State:
     """Return the round's state. A quorum is ``quorum_size``, or 1 once all have reported."""
     has_quorum = facts.accepted >= (1 if facts.have_all_reported else facts.quorum_size)
     if facts.needs_last_commit:
@@ -130,9 +130,9 @@ class SnapshotWaiter:
                     return Waited(quorum_at - began, now - quorum_at)
         return None
 
-    def _facts(self, collector: Collector, quorum_at: float | None, now: float) -> Facts:
+    def _facts(self, collector: Collector, quorum_at: float | None, now: float) -> QuorumFacts:
         is_ahead = self._watch.next_round < collector.round
-        return Facts(
+        return QuorumFacts(
             accepted=len(collector.accepted),
             quorum_size=self._quorum_size,
             have_all_reported=self._watch.roster.live <= collector.reported,

@@ -19,7 +19,7 @@ SHARE = 3
 """At each poll the closer requests ``1 / SHARE`` of the missing snapshots, in rotation."""
 
 
-class Snapshots:
+class FoundSnapshots:
     """The raw snapshot records that a node has found. Used on the loop's thread.
 
     Snapshots tend to arrive together. So a poll requests a few, and the rest only if it finds one.

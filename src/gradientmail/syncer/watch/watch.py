@@ -29,7 +29,7 @@ from gradientmail.syncer.watch.ending import Ending
 from gradientmail.syncer.watch.identity import RunIdentity
 from gradientmail.syncer.watch.progress import Progress
 from gradientmail.syncer.watch.roster import Roster
-from gradientmail.syncer.watch.snapshots import ASKED_BY_KEY, SHARE, Snapshots
+from gradientmail.syncer.watch.snapshots import ASKED_BY_KEY, SHARE, FoundSnapshots
 from gradientmail.syncer.watch.stopping import StopRequests
 from gradientmail.timing import polls
 
@@ -74,7 +74,7 @@ class Watch:
         """Set whenever a record, a snapshot or a live learner is new, or a learner is gone."""
         self.progress = Progress(exchange, len(run.fragments), self._on_record)
         self.roster = Roster(settings.learner, settings.lease_timeout, listeners.announce)
-        self.snapshots = Snapshots(
+        self.snapshots = FoundSnapshots(
             exchange, self.progress, self.roster, settings.learner, self.changed
         )
         self.stops = StopRequests(run.algorithm.in_flight)
