@@ -39,7 +39,7 @@ def test_refused_logins_back_off_until_the_key_works_again(start_sshd, monkeypat
     monkeypatch.setattr(logins, "PAUSE_SECONDS", 1.0)
     monkeypatch.setattr(logins, "RETRY_WAIT_SECONDS", 60.0)
     attempts = []
-    connect = logins.Connection
+    connect = logins.SshConnection
 
     def counted(*arguments, **options):
         attempts.append(clock.now)
