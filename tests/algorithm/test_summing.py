@@ -63,7 +63,7 @@ def down_a_slope(_, factor, progress):
 )
 @pytest.mark.one_case
 def test_the_nodes_go_as_far_as_one_machine_that_makes_all_their_steps(step_seconds, scaling):
-    """A few percent are missing: the factor ramps up first, and some momentum is left over."""
+    """A few percent are missing: the first steps have no factor, and some momentum is left."""
     world = train(step_seconds, down_a_slope, seconds=180, scaling=scaling)
     one_machine = sum((180 / step_time + 1) / 2 for step_time in step_seconds)
     assert result(world) == pytest.approx(one_machine, rel=0.08)
@@ -90,6 +90,17 @@ def test_the_momentum_supplies_what_the_factor_does_not(scaling, expected):
     world = train([1] * 4, down_a_slope, seconds=40, scaling=scaling)
     record = json.loads(world.archive.ever["rounds/0000000009.json"][0])
     assert record["momentum"] == pytest.approx(expected)
+
+
+def test_the_factor_is_complete_from_the_first_commit_on():
+    seen = set()
+
+    def note(_, factor, __):
+        seen.add(factor)
+        return 1
+
+    train([1] * 9, note, seconds=12)
+    assert seen == {1, 3}
 
 
 def test_verify_recomputes_the_commits_from_the_recorded_factors():

@@ -17,7 +17,7 @@ SQRT: Final = "sqrt"
 LARGEST = 3.0
 """The factor stops here, at nine nodes. A longer step has not been measured."""
 CHANGE = 0.25
-"""The factor changes by at most this much in a step."""
+"""In a run that does not merge by ``Sum``, the factor changes by at most this much in a step."""
 
 
 def effective_nodes(samples: Sequence[int]) -> float:
@@ -38,14 +38,15 @@ class _Course(NamedTuple):
     start: float
     target: float
     total: float = 0.0
-    """The sum of the factors of all steps before ``step``."""
+    """The sum of the targets of all steps before ``step``."""
 
 
 class RateFactor:
     """One learner's factor, step by step."""
 
-    def __init__(self, option: float | str | None, fragments: int) -> None:
-        """``option`` is the run's ``rate_factor``."""
+    def __init__(self, option: float | str | None, fragments: int, *, ramps: bool) -> None:
+        """``option`` is the run's ``rate_factor``. Unless it ``ramps``, the factor jumps."""
+        self._ramps = ramps
         self._follows_nodes = option == SQRT
         self._rounds = deque[float](maxlen=fragments)
         fixed = option if isinstance(option, float) else 1.0
@@ -65,7 +66,8 @@ class RateFactor:
         if self._follows_nodes:
             self._rounds.append(effective_nodes(samples))
             target = min(math.sqrt(self.nodes), LARGEST)
-            self._course = _Course(step, self.at(step), target, self._total(step))
+            start = self.at(step) if self._ramps else target
+            self._course = _Course(step, start, target, self._total(step))
             self._written[fragment] = self._course
 
     def at(self, step: int) -> float:
@@ -75,7 +77,7 @@ class RateFactor:
         return min(max(target, start - reach), start + reach)
 
     def applied(self, fragment: int, step: int) -> float:
-        """The mean factor from the fragment's last commit to ``step``; 1 if the loop ignores it."""
+        """The mean factor since the fragment's last commit, without ramps; 1 if it is ignored."""
         if not self.is_applied:
             return 1.0
         written = self._written[fragment]
@@ -85,7 +87,6 @@ class RateFactor:
         return round((self._total(step) - written.total) / steps, 3)
 
     def _total(self, step: int) -> float:
-        """The sum of the factors of all steps before ``step``."""
-        since, start, target, total = self._course
-        arrival = min(since + math.ceil(abs(target - start) / CHANGE), step)
-        return total + sum(map(self.at, range(since, arrival))) + target * (step - arrival)
+        """The sum of the targets of all steps before ``step``."""
+        since, _, target, total = self._course
+        return total + target * (step - since)

@@ -53,7 +53,9 @@ class Snapshots:
         self._step_time = step_time
         self._measure_load = measure_load
         self._carries = carries
-        self.rate_factor = RateFactor(run.algorithm.rate_factor, len(run.fragments))
+        self.rate_factor = RateFactor(
+            run.algorithm.rate_factor, len(run.fragments), ramps=not run.rules.sums
+        )
         self.came_late = handoff.length.is_reached
         """Whether the run was finished before this learner joined."""
         self.is_flushing = False
