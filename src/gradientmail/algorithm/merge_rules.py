@@ -36,7 +36,7 @@ full, and pretraining gains from a flat spectrum also when its learning rate has
 
 @dataclass(frozen=True, slots=True)
 class WeightedMean:
-    """Every tensor's delta is the weighted mean of the contributions."""
+    """Merges each tensor's deltas (pseudo-gradients) by their weighted mean."""
 
     kind = "weighted_mean"
 
@@ -50,7 +50,7 @@ class WeightedMean:
 
 @dataclass(frozen=True, slots=True)
 class Rda:
-    """Radial-directional averaging: lengths and directions are averaged separately.
+    """Radial-directional averaging: averages the deltas' norms and directions separately.
 
     A tensor whose lowercased name contains ``direct_pattern``, or that has one element, uses the
     weighted mean instead.
@@ -72,11 +72,11 @@ class Rda:
 
 @dataclass(frozen=True, slots=True)
 class Spectral:
-    """Radial-directional averaging of all tensors, then a flatter spectrum for each matrix.
+    """Radial-directional averaging, followed by flattening each matrix's singular values.
 
-    No singular value is multiplied by more than the number of contributions. A round of one is left
-    as it is. In the first 60 periods, so is a matrix that hardly moves. It suits new models, and
-    slows fine-tuning. Needs NumPy or PyTorch.
+    It suits training from scratch, and slows down fine-tuning. No singular value is multiplied by
+    more than the number of contributions. A round with one contribution is left unchanged, and so
+    is a matrix that barely moves during the first 60 sync intervals. Needs NumPy or PyTorch.
     """
 
     kind = "spectral"

@@ -20,7 +20,7 @@ from gradientmail.runtime.pickles import set_fields
 
 @event_class(INFO)
 class WaitingForCreator(Event):
-    """This node waits to join, because another node has claimed to create the run."""
+    """This node is waiting to join, because another node is creating the run."""
 
     learner: str
     uploads: int
@@ -79,7 +79,7 @@ class JobClassified(Event):
 
 @event_class(INFO)
 class RateScaled(Event):
-    """This node has begun to multiply its learning rate by ``Session.rate_factor``."""
+    """This node has started to multiply its learning rate by ``Session.rate_factor``."""
 
     factor: float | None
     """The run's fixed factor; None if the factor follows the number of nodes."""
@@ -99,7 +99,7 @@ class RateScaled(Event):
 
 @event_class(INFO)
 class Joined(Event):
-    """This node holds a lease, and its model holds the newest committed parameters."""
+    """This node has joined the run, and its model holds the latest committed parameters."""
 
     learner: str
     rounds_seen: int
@@ -135,7 +135,7 @@ class BuffersStayLocal(Event):
 
 @event_class(DEBUG)
 class SnapshotPublished(Event):
-    """This node's delta for one round is in the mailbox."""
+    """This node has uploaded its delta (pseudo-gradient) for one round."""
 
     round: int
     fragment: int
@@ -158,7 +158,7 @@ class SnapshotPublished(Event):
 
 @event_class(DEBUG)
 class RoundClaimed(Event):
-    """This node will close the round."""
+    """This node will be the round's aggregator."""
 
     round: int
     claim: int
@@ -170,7 +170,7 @@ class RoundClaimed(Event):
 
 @event_class(INFO)
 class TookOver(Event):
-    """This node takes a round over from a node that left, died or fell silent."""
+    """This node takes over as aggregator from a node that left, died or stopped responding."""
 
     round: int
     previous: str | None
@@ -189,7 +189,7 @@ class TookOver(Event):
 
 @event_class(INFO)
 class HandedOver(Event):
-    """This node has passed the closing of rounds to a merger, or to a node with a quicker link."""
+    """The aggregator role has passed to ``gradientmail merge`` or to a node with more bandwidth."""
 
     round: int
     successor: str
@@ -200,7 +200,7 @@ class HandedOver(Event):
 
 @event_class(INFO)
 class MomentumReset(Event):
-    """A run with thin commits has a new closer. The outer momentum was with the old one."""
+    """The outer momentum was reset, because the aggregator changed in a run with ``full_every``."""
 
     round: int
 
@@ -228,7 +228,7 @@ class SnapshotRejected(Event):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contribution:
-    """One node's part in a round."""
+    """One node's contribution to a round."""
 
     learner: str
     steps: int
@@ -236,14 +236,14 @@ class Contribution:
     weight: float
     """The delta's weight, by the run's option ``weights``; only ratios within the round matter."""
     scale: float = 1.0
-    """The guard's factor for the delta: below 1 if the delta was far longer than the others."""
+    """The outlier clipping factor: below 1 if the delta's norm was much larger than the others'."""
 
     __setstate__ = set_fields
 
 
 @event_class(DEBUG)
 class RoundCommitted(Event):
-    """This node closed a round: its record is in the mailbox."""
+    """This node merged a round and wrote its record to the mailbox."""
 
     round: int
     fragment: int
@@ -273,7 +273,7 @@ class RoundCommitted(Event):
 
 @event_class(DEBUG)
 class RoundSuperseded(Event):
-    """Another node committed the round that this node was closing; this node adopts that commit."""
+    """Another node committed the round that this node was merging; this node uses that commit."""
 
     round: int
 
@@ -301,7 +301,7 @@ class RoundSeen(Event):
 
 @event_class(INFO)
 class TrainingProgress(Event):
-    """A summary of the run, at growing intervals of up to a minute, if a round is new."""
+    """A periodic summary of the run. The interval grows to one minute, and needs a new round."""
 
     round: int
     """The newest committed round."""
@@ -310,13 +310,13 @@ class TrainingProgress(Event):
     loss: float | None
     """The mean loss over the newest rounds; None unless nodes pass a loss to ``step``."""
     samples_per_second: float | None
-    """The speed of all nodes together; None while it is unknown."""
+    """The throughput of all nodes together; None while it is unknown."""
     exchange_share: float
     """The share of this node's time spent in ``session.step``."""
     period: int | None = None
-    """The steps in which the whole model was lately exchanged."""
+    """The recent sync interval: the number of steps in which the whole model is exchanged once."""
     limit: str = ""
-    """What keeps an adaptive run's period from being shorter."""
+    """What keeps an adaptive run's sync interval from being shorter."""
     progress: float | None = None
     """The share of ``total_samples`` that is committed; None without that option."""
     seconds_left: float | None = None
@@ -362,7 +362,7 @@ def _speeds(of_run: float, own: float | None) -> str:
 
 @event_class(DEBUG)
 class Aligned(Event):
-    """A committed fragment was written into the model."""
+    """A committed fragment was loaded into the model."""
 
     round: int
     fragment: int
@@ -384,7 +384,7 @@ class Aligned(Event):
 
 @event_class(DEBUG)
 class LeaseRenewed(Event):
-    """A beat was written: the other nodes know that this node lives."""
+    """This node sent a heartbeat, which tells the other nodes that it is alive."""
 
     beat: int
     live: tuple[str, ...]
@@ -396,7 +396,7 @@ class LeaseRenewed(Event):
 
 @event_class(INFO)
 class LearnerAppeared(OfLearner):
-    """A node was seen live for the first time, or again."""
+    """A node has joined the run, or has resumed sending heartbeats."""
 
     def __str__(self) -> str:
         return self._said("is in the run", "are in the run")
@@ -412,7 +412,7 @@ class LearnerLeft(OfLearner):
 
 @event_class(WARNING)
 class LearnerLost(OfLearner):
-    """A node went silent: its lease is stale."""
+    """A node stopped sending heartbeats, and its lease has expired."""
 
     def __str__(self) -> str:
         return self._said(
@@ -423,9 +423,9 @@ class LearnerLost(OfLearner):
 
 @event_class(INFO)
 class LeasesLeftOver(Event):
-    """Some leases that existed when this node joined seem to be those of dead processes.
+    """At joining, this node found leases that seem to belong to dead processes.
 
-    Their nodes are in none of the last rounds.
+    Their nodes took part in no recent round.
     """
 
     learners: tuple[str, ...]
@@ -456,7 +456,7 @@ class StopRequested(Event):
 
 @event_class(ERROR)
 class LeaseLost(Event):
-    """A newer process joined with this node's id; this one publishes nothing more."""
+    """A newer process joined with this node's id, so this one stops publishing."""
 
     learner: str
 
@@ -469,7 +469,7 @@ class LeaseLost(Event):
 
 @event_class(INFO)
 class Closing(Event):
-    """``close`` is still merging this node's last steps. It comes at growing intervals."""
+    """``close`` is still merging this node's last steps. Reported at growing intervals."""
 
     rounds_left: int
     seconds: float
@@ -513,7 +513,7 @@ class GaveUp(Event):
     unreadable: bool = False
     """Whether the first of the rounds is committed, but this node fails to read the commit."""
     signalled: bool = False
-    """Whether the time after a signal of ``stop_on`` has run out."""
+    """Whether the time limit after a ``stop_on`` signal has run out."""
 
     def __str__(self) -> str:
         what = "no commit could be read" if self.unreadable else "nothing was committed"
@@ -531,7 +531,7 @@ class GaveUp(Event):
 
 @event_class(WARNING)
 class NeverClosed(Event):
-    """The program ends with the session still open; the node leaves the run now."""
+    """The program is exiting with the session still open, so the node leaves the run now."""
 
     learner: str
 
@@ -559,7 +559,7 @@ class Closed(Event):
     ``signal``, ``early`` if a trainer stopped early, or ``program`` if that ended by itself."""
     progress: float | None = None
     samples_per_second: float | None = None
-    """The mean speed of all nodes together during this session; None without steps."""
+    """The mean throughput of all nodes together during this session; None without steps."""
     own_samples_per_second: float | None = None
     """This node's part of ``samples_per_second``."""
 

@@ -1,4 +1,4 @@
-"""Advice names an option in Python, or as a flag if the program runs below ``gradientmail run``."""
+"""Spells options in messages as Python arguments, or as flags under ``gradientmail run``."""
 
 FLAGS = {
     'deal="name"': "--deal NAME",
@@ -17,7 +17,7 @@ _in_use: dict[str, str] = {}
 
 
 def use_flags() -> None:
-    """Name flags from now on: this process has its options from the command line."""
+    """Spell options as flags from now on, because they came from the command line."""
     _in_use.update(FLAGS)
 
 

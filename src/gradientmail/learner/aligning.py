@@ -1,4 +1,4 @@
-"""Writes commits into the model, and counts which of the learner's steps they hold."""
+"""Loads commits into the model, and counts how many of the learner's steps they include."""
 
 from dataclasses import replace
 
@@ -31,12 +31,12 @@ class Aligner:
         self._name = name
         self._carry = carry
         self.waited = 0.0
-        """The seconds for which the present step has waited for a commit."""
+        """How many seconds the current step has waited for a commit."""
         self._last_repair: tuple[int, tuple[str, ...]] | None = None
         """At the last repair: the newest round seen, and the tensors that were not finite."""
 
     def align(self, arrival: Arrival) -> None:
-        """Write a commit into the model. After Ctrl-C, it may be called again with the same."""
+        """Load a commit into the model. Safe to repeat with the same arrival after Ctrl-C."""
         handoff = self._handoff
         counts = self._counts
         record = arrival.record
@@ -78,7 +78,7 @@ class Aligner:
         handoff.announce(event)
 
     def _write_with_carry(self, arrival: Arrival, origin: Origin) -> float:
-        """Write a commit, plus a share of the movement since ``origin``. Return that share."""
+        """Load a commit plus a fraction of the change since ``origin``; return that fraction."""
         carry_share = self._share_to_carry(arrival.record, origin.steps)
         if not carry_share:
             self._parameters.apply(arrival.staged, mixing=0.0)
@@ -87,7 +87,7 @@ class Aligner:
         return carry_share if carried else 0.0  # else the backend wrote the plain commit
 
     def _share_to_carry(self, record: RoundRecord, merged: int) -> float:
-        """How much of the steps after the ``merged`` ones stays. A flush keeps all of them."""
+        """Return the fraction to keep of the steps after the ``merged`` ones; 1 during a flush."""
         if self._snapshots.is_flushing:
             return 1.0
         made, _ = self._counts.unmerged(record.fragment)

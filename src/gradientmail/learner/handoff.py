@@ -1,14 +1,15 @@
-"""The only state that a node's training thread and its loop's thread share.
+"""The only state that a node's training thread and background thread share.
 
-The loop's thread never uses the ``Learner``, and training never reads the syncer's state.
+The background thread, which runs the event loop, never uses the ``Learner``, and the training
+thread never reads the syncer's state. The training thread posts snapshots and takes arrivals
+(downloaded commits); the background thread does the reverse.
 
-The training thread posts snapshots and takes arrivals (fetched commits); the loop does the reverse.
-Most fields have one writer. The rest change only by atomic operations. The loop adds to
-``repairs``, ``snapshot_buffers`` and ``arrivals``, and the training thread removes from them. The
-loop also removes a buffer that is no longer needed, and an arrival that a newer commit supersedes.
+Most fields have one writer. The rest change only by atomic operations. The background thread adds
+to ``repairs``, ``snapshot_buffers`` and ``arrivals``, and the training thread removes from them.
+The background thread also removes unneeded buffers, and arrivals that a newer commit supersedes.
 
-The loop sets ``news`` after each change, and the training thread clears it before reading. So the
-training thread may read a change twice, but never misses one.
+The background thread sets ``news`` after each change, and the training thread clears it before
+reading. So the training thread may read a change twice, but never misses one.
 """
 
 import contextlib
@@ -61,11 +62,11 @@ class Version:
     """The number of the fragment's commits so far; 0 for the initial parameters."""
     payload: Payload
     arrays: dict[str, Array]
-    """Host arrays over ``payload``. If the payload moves to a file, the loop replaces them."""
+    """Host arrays that view ``payload``. They are replaced if the payload moves to a file."""
 
 
 def rounds_held(versions: Sequence[Version]) -> int:
-    """The newest round such that ``versions``, one of each fragment, hold all commits up to it."""
+    """Return the last round up to which ``versions``, one per fragment, include every commit."""
     first_missing = min(
         version.number * len(versions) + fragment for fragment, version in enumerate(versions)
     )
@@ -74,7 +75,7 @@ def rounds_held(versions: Sequence[Version]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
-    """A snapshot on its way out: the parameters' copy and the learner's counts at that moment."""
+    """A snapshot to upload: a copy of a fragment's parameters, and the counters at that moment."""
 
     round: int
     fragment: int
@@ -89,7 +90,7 @@ class Outgoing:
     ready: Callable[[], None]
     """Blocks until ``copy`` is complete. Safe on any thread."""
     started: float
-    """The reading of ``time.perf_counter`` at the copy."""
+    """The value of ``time.perf_counter`` when the copy was made."""
     metrics: Mapping[str, tuple[Any, int]] = field(default_factory=dict)
     """Each metric's sum and count since the last snapshot.
 
@@ -101,10 +102,10 @@ class Outgoing:
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The parameters and counts at the start of the steps that no commit has merged yet."""
+    """The parameters and counters at the point where a learner's unmerged steps begin."""
 
     anchor: Version
-    """The origin is valid only while the learner is aligned with this version."""
+    """This object is valid only while ``anchor`` is the last commit loaded into the model."""
     staged: Mapping[str, Array]
     """The parameters at the snapshot that was merged, or those of ``anchor`` if none was."""
     steps: int
@@ -114,7 +115,7 @@ class Origin:
 
 @dataclass(slots=True, eq=False)
 class Arrival:
-    """A commit on its way in: a record, its version, and the arrays staged for the model."""
+    """A downloaded commit that waits to be loaded: its record, version and staged arrays."""
 
     record: RoundRecord
     version: Version | None
@@ -124,11 +125,11 @@ class Arrival:
     origin: Origin | None = None
     """Where the learner's unmerged steps began; None if ``carry`` does not apply to this commit."""
     merged: int = 0
-    """The learner's steps in earlier commits of the fragment, which this one has superseded."""
+    """The learner's merged steps in earlier commits of the fragment, which this one supersedes."""
 
 
 class Repair(NamedTuple):
-    """A snapshot that the learner must take again."""
+    """A request to retake a snapshot whose delta was not finite or could not be computed."""
 
     round: int
     local_step: int
@@ -137,7 +138,7 @@ class Repair(NamedTuple):
 
 
 class PublishPlan(NamedTuple):
-    """When the learner means to publish next. Others' snapshots can make that sooner."""
+    """When the learner plans to publish next. Other nodes' snapshots can bring that forward."""
 
     round: int | None = None
     """The round to publish; None while the learner waits for a commit."""
@@ -151,7 +152,7 @@ class Handoff:
     """Queues and flags between the two threads of a node."""
 
     wake: Callable[[], None]
-    """Notifies the loop that ``outbox``, ``events`` or ``plan`` changed."""
+    """Notifies the background thread that ``outbox``, ``events`` or ``plan`` changed."""
     tell_here: Callable[[Event], None] | None = None
     """Runs the event callbacks on the calling thread."""
 
@@ -164,7 +165,7 @@ class Handoff:
     counts: Counts = field(default_factory=lambda: Counts(fragments=0))
     length: Length = field(default_factory=lambda: Length(total=None, committed=0))
     signal: int | None = None
-    """The signal of ``stop_on`` that has come. Any thread may set it."""
+    """The ``stop_on`` signal that was received, if any. Any thread may set it."""
     outbox: deque[Outgoing] = field(default_factory=deque)
     events: deque[Event] = field(default_factory=deque)
     plan: PublishPlan = field(default_factory=PublishPlan)
@@ -179,7 +180,7 @@ class Handoff:
     # From the session's companions, on either thread
 
     needs_all_steps: bool = False
-    """Whether work is lost to the run unless commits hold this node's last steps."""
+    """Whether this node's last steps must be committed, or their data is lost to the run."""
     shares_data: bool = False
     """Whether other nodes take over the data that this one does not read."""
     is_idle: bool = False
@@ -199,24 +200,24 @@ class Handoff:
     live: int = 1
     """The number of live learners, including this one."""
     patience: float = 0.0
-    """The seconds that a leaving learner waits for the next commit."""
+    """How many seconds a leaving learner waits for the next commit."""
     unreadable: int = -1
     """While fetching fails, the newest committed round; otherwise −1."""
     stop_round: int | None = None
     """The round after which the run stops; None unless a stop was requested."""
     is_out: bool = False
-    """Whether ``gradientmail stop --node`` has taken this node out."""
+    """Whether ``gradientmail stop --node`` has removed this node from the run."""
     stands_by: bool = False
-    """Whether the learner publishes nothing: it is out, or the run has had its last round."""
+    """Whether the learner must not publish, because it was removed or the run is over."""
     failure: BaseException | None = None
-    """Why this node cannot go on; ``step`` raises it."""
+    """The fatal error of the background thread, which ``step`` raises."""
 
     _bell: queue.SimpleQueue[None] = field(default_factory=queue.SimpleQueue)
     """Wakes a waiting learner. It is a queue because Ctrl-C could leave a lock held, which would
     hang the loop."""
 
     def begin(self, anchors: list[Version], length: Length) -> None:
-        """Start from a version of each fragment. Until then, the handoff only reports a failure."""
+        """Start from one version per fragment. Before this call, only ``failure`` is meaningful."""
         self.anchors = anchors
         self.rounds_seen = rounds_held(anchors)
         self.counts = Counts(len(anchors))
@@ -237,7 +238,7 @@ class Handoff:
         return self.signal is not None or self.has_ended()
 
     def will_stop(self) -> bool:
-        """Whether the node has failed, or its next steps would find it stopping. Any thread."""
+        """Whether the node has failed, or will be stopping at its next steps. Thread-safe."""
         if self.is_out or self.failure is not None or self.signal is not None:
             return True
         if not self.records:

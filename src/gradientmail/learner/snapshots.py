@@ -25,7 +25,7 @@ from gradientmail.timing.due import (
 )
 
 OVERRUN_STEPS = 100
-"""A loop is expected to notice within so many steps that the run has ended."""
+"""A training loop is expected to notice within this many steps that the run has ended."""
 
 
 class Snapshots:
@@ -43,7 +43,7 @@ class Snapshots:
         measure_load: Callable[[], LoopLoad],
         carries: bool,
     ) -> None:
-        """``carries`` says whether a commit leaves some of the later steps in the model."""
+        """``carries`` is True if the model keeps part of its later steps when it loads a commit."""
         self._parameters = parameters
         self._run = run
         self._handoff = handoff
@@ -59,9 +59,9 @@ class Snapshots:
         self.came_late = handoff.length.is_reached
         """Whether the run was finished before this learner joined."""
         self.is_flushing = False
-        """Whether all fragments go out at once, since no more steps may follow."""
+        """Whether all fragments are published at once, because no more steps may follow."""
         self.published_at = 0
-        """The step of the last snapshot. Of a burst the first counts, even if the rest was late."""
+        """The step of the last snapshot or, for several that were due together, of the first."""
         self.last_round = -1
         """The last published round. A repair lowers it."""
         self.highest_round = -1
@@ -100,7 +100,7 @@ class Snapshots:
         return max(due, held_back_until(counters, self._run.timing, handoff.stop_round))
 
     def can_take(self, in_flight: int) -> bool:
-        """Whether the next round may go out before it is due: its fragment has been trained."""
+        """Whether the next round can be published early, which needs a step on its fragment."""
         if self._handoff.stands_by:
             return False
         counters = self._counters()
@@ -110,7 +110,7 @@ class Snapshots:
         return self._counts.step >= due_at(counters, self._run.schedule, in_flight, closing=True)
 
     def gap(self) -> int:
-        """Steps from the last published round to the next one, at the present pace."""
+        """Return the steps from the last published round to the next one, at the current pace."""
         return self._run.schedule.gap(self.next_round(), self._least_gap())
 
     def _least_gap(self) -> float:
@@ -128,7 +128,7 @@ class Snapshots:
     # Taking
 
     def note(self, metrics: Mapping[str, object]) -> None:
-        """Add numbers that belong to the next step; the next snapshot reports their means."""
+        """Add the next step's metrics. The next snapshot reports their means."""
         add_metrics(self._parameters, self._metrics, metrics)
 
     def take(self, *, final: bool) -> None:
@@ -187,7 +187,7 @@ class Snapshots:
     # Rounds in flight
 
     def most_in_flight(self) -> int:
-        """The limit on rounds in flight. A flush sends all fragments, for others to merge later."""
+        """Return the limit on rounds in flight. A flush publishes all fragments at once."""
         return len(self._run.fragments) if self.is_flushing else self._run.algorithm.in_flight
 
     def in_flight(self) -> tuple[int, ...]:
@@ -207,7 +207,7 @@ class Snapshots:
         return min(sent_at, default=NEVER) + overlap
 
     def note_commit(self, record: RoundRecord) -> None:
-        """Time the commit's delay, from which the next rounds take their pace."""
+        """Measure the commit's delay in steps, which paces the following rounds."""
         sent_at = dict(self._published).get(record.round)
         self._timer.aligned(record, None if sent_at is None else self._counts.step - sent_at)
 

@@ -47,7 +47,7 @@ def judge(
 
 
 class Collector:
-    """The contributions to one round. Used on the loop's thread, one call at a time."""
+    """The contributions to one round. Used on the background thread, one call at a time."""
 
     def __init__(self, context: Context, round_number: int) -> None:
         """An empty collection for ``round_number``."""
@@ -65,7 +65,7 @@ class Collector:
         """The deltas of the accepted snapshots, until they are merged."""
         self._lengths: dict[str, float] = {}
         self._verdicts: dict[str, tuple[float, Direction]] = {}
-        """The guard's factor for each long delta, and what the record keeps of it."""
+        """For each outlier delta, the guard's scale factor and the direction to record."""
         self.usual: Usual | None = None
         """The fragment's reference delta after this round."""
         self._context = context
@@ -74,7 +74,7 @@ class Collector:
 
     @property
     def reported(self) -> set[str]:
-        """Every learner whose snapshot was judged."""
+        """The learners whose snapshots were accepted or rejected."""
         return self.accepted.keys() | self.rejected.keys()
 
     @property
@@ -135,7 +135,7 @@ class Collector:
         return min(total + sum(part.tokens for part in uncounted.values()), MOST_COUNTED)
 
     async def take_new(self) -> bool:
-        """Judge the snapshots that the watch has newly found; return whether there were any."""
+        """Check the snapshots that polling has newly found; return whether there were any."""
         fresh = [
             (learner, raw)
             for learner, raw in sorted(self._context.watch.snapshots.of(self.round).items())
@@ -146,7 +146,7 @@ class Collector:
         return bool(fresh)
 
     async def take(self, learner: str, raw: bytes) -> None:
-        """Judge one snapshot and hold its delta, or reject it."""
+        """Check one snapshot, and either download and keep its delta or reject it."""
         self._judged[learner] = raw
         try:
             record = SnapshotRecord.from_bytes(raw)
@@ -198,7 +198,7 @@ class Collector:
         return payload.squares or tensors.squares(backend, self.fragment.specs)
 
     async def settle(self) -> None:
-        """End the collection, and let the guard compare the deltas."""
+        """End the collection, and let the guard clip outliers among the deltas."""
         context = self._context
         run = context.run
         if not run.rules.guard:
@@ -228,9 +228,10 @@ class Collector:
     async def _in_common(
         self, moves: Mapping[str, guard.Move], *, with_slices: bool
     ) -> dict[str, guard.Move]:
-        """The ``moves`` in the whole tensors only, or also in the slices that most learners train.
+        """Recompute the norms in ``moves`` over the unsliced tensors only.
 
-        Learners may train unequal parts of a slice, so a whole period is the better evidence.
+        With ``with_slices``, also include the slices that most learners train. Learners may train
+        unequal parts of a slice, so a whole period is better evidence where one is available.
         """
         context = self._context
         common = list[TensorSpec]()
@@ -247,7 +248,7 @@ class Collector:
         }
 
     def _most_train(self, spec: TensorSpec) -> bool:
-        """Whether the median delta of a slice is more than weight decay. On a worker."""
+        """Whether a slice's median delta is more than weight decay. Runs on a worker thread."""
         context = self._context
         backend = context.arithmetic
         by_length = sorted(self.payloads.values(), key=lambda held: (held.squares or {})[spec.name])
