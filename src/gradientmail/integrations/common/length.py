@@ -1,9 +1,10 @@
-"""A callback's argument ``total_samples``, for every framework. This module imports none.
+"""Implements the callbacks' ``total_samples`` argument, without importing any framework.
 
-With ``"trainer"``, the run's length is the creator's steps times its samples in a step. Every node
-then counts a step as the examples that its trainer is set up to read, whatever the batches hold.
-A run stores how its creator counts, and the callbacks that join it count in the same way. If the
-creator never makes a step, the plan of the first node that does holds: see ``exchange/scale.py``.
+With ``"trainer"``, the run's length is the creating trainer's steps times its samples per step.
+Every node then counts a step as its configured batch size, whatever the batches actually hold.
+
+A run stores its creator's counting unit, and callbacks that join later use the same one. If the
+creator never takes a step, the plan of the first node that does is used: see ``exchange/scale.py``.
 """
 
 import math
@@ -31,7 +32,7 @@ type TotalSamples = Literal["trainer"] | int | None
 type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, object]]
 
 SHORT = 0.25
-"""A run draws a warning if it is shorter than this share of the trainer's plan."""
+"""Warn if the run is shorter than this fraction of the trainer's plan."""
 UNITS = {
     "trainer": "the examples in a trainer's batch size",
     "samples": "samples",
@@ -40,18 +41,18 @@ UNITS = {
 
 
 class Steps(NamedTuple):
-    """The optimizer steps that a trainer would make alone."""
+    """The optimizer steps that a trainer would take on one machine."""
 
     planned: float
-    """The steps of the whole training; −1 or infinity if they are unknown."""
+    """The total number of steps; −1 or infinity if it is unknown."""
     done: int
     """The steps in the checkpoint that the trainer resumes from."""
     samples: int
-    """The examples in one step of all ranks, by the batch size."""
+    """The number of examples in one step, summed over all ranks, according to the batch size."""
 
 
 class TrainerSession(Session):
-    """A callback's session, which fits the trainer's length and unit to those of the run."""
+    """A callback's session, which converts the trainer's length and unit to the run's."""
 
     count: str
     """How the callback must count: a key of ``UNITS``, or empty for the user's function."""
@@ -67,10 +68,10 @@ class TrainerSession(Session):
         names: Mapping[int, str] | None = None,
         job: Callable[[Session], Job] | None = None,
     ) -> None:
-        """``options`` are those of ``with_total``, and ``count`` is what the user has asked for.
+        """Join the run. ``options`` come from ``with_total``; ``count`` is the user's choice.
 
-        ``names`` is as in ``Request``.
-        ``job`` is called once the model holds the commit. A finished run refuses another job.
+        ``names`` is as in ``Request``. ``job`` is called once the model holds the run's weights,
+        and describes this job, so that a finished run can refuse a different one.
         """
         self._names = names or {}
         if count == "trainer":
@@ -86,7 +87,7 @@ class TrainerSession(Session):
         self._offers_plan = count == "trainer"
         self._own_examples = 0
         self._scale: Fraction | None = Fraction(1)
-        """The run's samples for each one that the callback counts; None until any node steps."""
+        """The run's samples per sample that the callback counts; None until any node steps."""
         try:
             if stored and stored.count == "trainer":
                 self._read_scale(stored)
@@ -106,7 +107,7 @@ class TrainerSession(Session):
             self._scale = Fraction(1)  # version 0.5.0 stores none
 
     def _check_job(self, job: Job) -> None:
-        """Raise ``RunConfigMismatch`` if the run is finished, and was that of another job."""
+        """Raise ``RunConfigMismatch`` if the run is finished and belongs to a different job."""
         has_plan = self._offers_plan and self.count == "trainer"
         if has_plan:
             job = replace(job, examples=self._planned_examples())
@@ -123,7 +124,7 @@ class TrainerSession(Session):
 
     @property
     def length(self) -> float:
-        """The run's ``total_samples`` as the callback counts; 0 if the run has no length."""
+        """The run's ``total_samples`` in the callback's unit; 0 if the run has no length."""
         total = self.algorithm.total_samples or 0
         scale = self._scale or 1
         return total * scale.denominator / scale.numerator
@@ -142,11 +143,11 @@ class TrainerSession(Session):
         self.step(samples=samples, loss=loss)
 
     def note_weights(self, *, are_commit: bool) -> None:
-        """Say whether the next evaluations of a closed session measure the commit."""
+        """Record whether a closed session's next evaluations are of the last commit."""
         self._holds_commit = are_commit
 
     def _own_scale(self) -> Fraction:
-        """The scale at which this trainer's plan fills the run."""
+        """Return the scale at which this trainer's plan equals the run's length."""
         if not (self._offers_plan and has_end(self, self._steps.planned)):
             return Fraction(1)
         return Fraction(self.algorithm.total_samples or 0, self._planned_examples())
@@ -184,7 +185,7 @@ class TrainerSession(Session):
         return total > 0 and (total == steps.planned * creator_step or abs(wanted - total) <= slack)
 
     def _compare_length(self) -> None:
-        """Warn if the trainer plans another length than the run has."""
+        """Warn if the trainer's planned length differs from the run's."""
         if not self._offers_plan or self._member.store is None:  # the first rank speaks for all
             return
         steps = self._steps
@@ -216,7 +217,7 @@ class TrainerSession(Session):
         )
 
     def _compare_position(self) -> None:
-        """Warn if a run that has not begun takes the schedule of a checkpoint back to its start."""
+        """Warn if a checkpoint's schedule starts over, because the run is still at its start."""
         if self._member.store is None:
             return
         steps = self._steps
@@ -231,7 +232,7 @@ class TrainerSession(Session):
 
 
 def with_total(options: Mapping[str, Any], total_samples: TotalSamples) -> dict[str, Any]:
-    """Check ``total_samples``, and return the options of ``Session`` with it, if it is a number."""
+    """Check ``total_samples``, and return the ``Session`` options with it set, if a number."""
     if total_samples is None:
         return dict(options)
     check_algorithm(options.get("algorithm"))
@@ -253,9 +254,9 @@ def with_total(options: Mapping[str, Any], total_samples: TotalSamples) -> dict[
 
 
 def with_plan(options: Mapping[str, Any], steps: float, step_samples: int) -> dict[str, Any]:
-    """The result of ``with_total(…, "trainer")``, with the length for a run that this node creates.
+    """Add the trainer's planned length to ``options``, for a run that this node creates.
 
-    A node that joins takes the run's length, since the option stays among the automatic ones.
+    A node that joins an existing run takes that run's length, because the option stays automatic.
     """
     if not 0 < steps < math.inf:
         raise ValueError(
@@ -267,7 +268,7 @@ def with_plan(options: Mapping[str, Any], steps: float, step_samples: int) -> di
 
 
 def warn_if_short(session: Session, steps: float, step_samples: int, unit: str) -> None:
-    """After the first step, warn if the run's length seems to be in another unit than ``unit``."""
+    """After the first step, warn if ``total_samples`` seems to be in the wrong unit."""
     total = session.algorithm.total_samples or 0
     if has_end(session, steps) and total < SHORT * steps * step_samples:
         logger.warning(

@@ -19,7 +19,7 @@ from gradientmail.session.arguments import reopened, store_at
 from gradientmail.session.session import Session
 
 FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay"}
-"""The arguments of ``Session`` that are no options of a callback."""
+"""The arguments of ``Session`` that a callback does not accept as options."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -73,7 +73,7 @@ class CallbackOptions:
 
     @property
     def place(self) -> tuple[object, str]:
-        """The run, and the name under which the trainer joins it."""
+        """The mailbox, and the name under which the trainer joins its run."""
         return self.mailbox, self.name
 
     @property

@@ -1,4 +1,4 @@
-"""Every private name of Lightning that the callback uses, and the checks for them.
+"""All uses of Lightning's private API, and checks that it is still there.
 
 Lightning has no public way to ask whether a batch is the last, to shorten or skip an epoch, or to
 have ``ModelCheckpoint`` save once more after the commit has arrived.
@@ -37,7 +37,7 @@ OF_MODEL_CHECKPOINT = (
 
 
 def check(trainer: Any) -> None:
-    """Raise ``GradientMailError`` if a name is missing. The trainer must have made its loaders."""
+    """Raise ``GradientMailError`` if a private name is missing. The loaders must exist."""
     require(trainer.fit_loop, OF_FIT_LOOP, "Lightning", TESTED)
     for saver in savers(trainer):
         require(saver, OF_MODEL_CHECKPOINT, "Lightning", TESTED)
@@ -55,19 +55,19 @@ def callback_classes(name: str) -> tuple[Any, ...]:
 
 
 def train_loaders(trainer: Any) -> list[Any]:
-    """The training's loaders, however they are nested."""
+    """Return the training loaders as a flat list."""
     return trainer.fit_loop._combined_loader.flattened
 
 
 def set_train_loaders(trainer: Any, loaders: list[Any], *, shown: list[Any]) -> None:
-    """Let the trainer read ``loaders``, while ``trainer.train_dataloader`` has those ``shown``."""
+    """Make the trainer read ``loaders``, while ``trainer.train_dataloader`` returns ``shown``."""
     combined = trainer.fit_loop._combined_loader
     combined.flattened = shown
     combined._flattened = loaders
 
 
 def stop_workers(trainer: Any) -> None:
-    """End the loaders' persistent workers, which keep the sampler that they began with."""
+    """Shut down the loaders' persistent workers, which keep their original sampler."""
     trainer.fit_loop._combined_loader.reset()
 
 
@@ -77,21 +77,21 @@ def restart_loaders(trainer: Any) -> None:
 
 
 def make_last_batch(trainer: Any) -> None:
-    """Make the batch that has just begun the last of its epoch, also for a later checkpoint."""
+    """Mark the current batch as the last of its epoch, including in later checkpoints."""
     batches = trainer.fit_loop.epoch_loop.batch_progress
     _add(batches.current, trainer.num_training_batches - batches.current.ready)
     batches.is_last_batch = True
 
 
 def skip_epoch(trainer: Any) -> None:
-    """Give the epoch that is beginning the next number."""
+    """Increment the epoch number at the start of an epoch."""
     epochs = trainer.fit_loop.epoch_progress
     _add(epochs.total, 1)
     _add(epochs.current, 1)
 
 
 def forget_batches(trainer: Any) -> None:
-    """Forget how far a resumed epoch has come, since its batches had another size."""
+    """Reset the batch counter of a resumed epoch whose batch size has changed."""
     batches = trainer.fit_loop.epoch_loop.batch_progress
     done = trainer.num_training_batches if batches.is_last_batch else 0
     if math.isfinite(done):
@@ -164,7 +164,7 @@ def saves_inside_epochs(trainer: Any, saver: Any) -> bool:
 def save_now(trainer: Any, saver: Any) -> None:
     """Save the latest checkpoints from within a batch, so that a resume trains the next batch.
 
-    With Lightning's own counters, it could end the epoch without the validation's metrics.
+    With Lightning's own counters, a resumed run could end the epoch without the validation metrics.
     """
     loop = trainer.fit_loop.epoch_loop
     metrics = saver._monitor_candidates(trainer)
@@ -181,11 +181,12 @@ def save_now(trainer: Any, saver: Any) -> None:
 
 
 def save_last(trainer: Any, saver: Any, resume_at: ResumeAt) -> None:
-    """Save the latest checkpoints. Those kept for their monitored metric are left alone.
+    """Save the latest checkpoints, without touching those kept for their monitored metric.
 
-    By now Lightning has counted a broken-off epoch as complete, so a resume would skip its batches.
-    The file of a ``saver`` by steps therefore gets other counters.
-    A ``saver`` that saves at the ends of epochs keeps Lightning's counters, as its own files do.
+    By now Lightning has counted an interrupted epoch as complete, so a resume would skip its
+    remaining batches. The counters are therefore corrected for a ``saver`` that saves by steps.
+
+    A ``saver`` that saves at the ends of epochs keeps Lightning's counters, as in its own files.
     With ``resume_at``, its file resumes at the next batch, or at the start of the current epoch.
     """
     with _restoring_counters(trainer):
@@ -197,7 +198,7 @@ def save_last(trainer: Any, saver: Any, resume_at: ResumeAt) -> None:
 
 
 def save_if_best(trainer: Any, saver: Any) -> None:
-    """Let ``saver`` judge the last validation, unless it has kept that model already."""
+    """Let ``saver`` rank the last validation, unless it has already kept that model."""
     metrics = saver._monitor_candidates(trainer)
     value = metrics.get(saver.monitor)
     is_new = value is not None and float(value) not in map(float, saver.best_k_models.values())
@@ -226,7 +227,7 @@ def _restoring_counters(trainer: Any) -> Generator[None]:
 
 
 def _point_at_epoch_start(trainer: Any) -> None:
-    """Set the loop's counters so that a resumed ``fit`` begins the broken-off epoch again."""
+    """Set the loop's counters so that a resumed ``fit`` restarts the interrupted epoch."""
     epochs = trainer.fit_loop.epoch_progress
     for counts in (epochs.total, epochs.current):
         done = max(counts.processed - 1, 0)
