@@ -5,11 +5,13 @@ import logging
 import pickle
 import signal
 from argparse import Namespace
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
 import torch
 import transformers as hf
+from lightning.fabric.utilities import AttributeDict
 from lightning.pytorch import callbacks as pl
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
@@ -101,6 +103,22 @@ def test_lightning_keeps_an_edited_patience():
     assert progress() == 1
 
 
+@in_both_trainers
+@pytest.mark.parametrize(("rate", "epochs"), [(0.01, 1), (0.001, 2)])
+def test_early_stopping_counts_anew_after_an_edit_of_the_optimizer(train, rate, epochs):
+    def stopping(rate):
+        script = WithAdam()
+        script.rate = rate
+        if train is lightning:
+            return train(script, pl.EarlyStopping("held_out", patience=2), max_epochs=12, size=6)
+        options = {"load_best_model_at_end": True, "num_train_epochs": 12, "learning_rate": rate}
+        return train(script, hf.EarlyStoppingCallback(2), size=6, **options)
+
+    stopping(0.01)
+    trained_epochs = len(stopping(rate).rates) // 4
+    assert min(trained_epochs, 2) == epochs
+
+
 class LeavesATrace:
     def __reduce__(self):
         return torch.save, (0, "trace")
@@ -110,6 +128,7 @@ def test_lightning_resumes_without_unpickling_objects():
     class WithObjects(WithAdam):
         def on_save_checkpoint(self, checkpoint):
             checkpoint["more"] = Namespace(folder=Path("data")), LeavesATrace()
+            checkpoint["configurations"] = AttributeDict(width=8), defaultdict(dict, cache={})
 
     lightning(WithObjects(dies_at=12))
     assert lightning(WithObjects()).adam_steps[0] == 12
@@ -131,6 +150,14 @@ def test_a_second_stage_ends_with_its_own_best_model(limit):
     second = transformers(Overfitting(total_samples=4 * EXAMPLES), **options)
     assert second.adam_steps[0] == 0
     assert second.weight[0] < first.weight[0]
+
+
+def test_a_short_second_stage_ends_with_its_own_best_model_too():
+    script = Overfitting(total_samples=26 * 2)
+    transformers(script, load_best_model_at_end=True, max_steps=24)
+    first = script.weight[0].item()
+    transformers(script, load_best_model_at_end=True, max_steps=2)
+    assert script.weight[0] < first
 
 
 @pytest.mark.parametrize("options", [{}, {"resume": False}])
@@ -169,7 +196,15 @@ def test_the_output_folder_stays_empty_until_the_first_checkpoint(train):
     assert [*Path().glob("out/*"), *Path().glob("checkpoints/*")] == []
 
 
-@in_both_trainers
+def with_the_same_trainer(script):
+    """Call ``fit`` of the trainer that has trained ``script`` before, if there is one."""
+    if script.batches:
+        script.trainer.fit(script, script.trainer.train_dataloader)
+    else:
+        lightning(script, limit_val_batches=0)
+
+
+@pytest.mark.parametrize("train", [transformers, lightning, with_the_same_trainer])
 def test_training_again_after_ctrl_c_keeps_the_unpublished_steps(train):
     class Interrupted(WithAdam):
         def on_before_optimizer_step(self, optimizer):
@@ -187,6 +222,7 @@ def test_training_again_after_ctrl_c_keeps_the_unpublished_steps(train):
     train(script)
     assert weights[8] == weights[7] < 1
     assert len(weights) == 36 + 1
+    assert progress() == 1
 
 
 # Jobs
@@ -228,6 +264,16 @@ def test_pretrained_weights_identify_a_job_but_random_ones_do_not(train):
     assert torch.equal(train(script(base=0, head=1), max_steps=2).weight, first.weight)
     with pytest.raises(gm.RunConfigMismatch, match="base weights"):
         train(script(base=1, head=0), max_steps=2)
+
+
+def test_the_same_script_on_more_devices_is_the_same_job(monkeypatch):
+    result = transformers(WithAdam(), max_steps=4).weight
+    with pytest.raises(gm.RunConfigMismatch, match="examples"):
+        transformers(WithAdam(), max_steps=4, size=4)
+    monkeypatch.setattr(hf.TrainingArguments, "n_gpu", 2)
+    late = transformers(WithAdam(), max_steps=4, output_dir="late")
+    assert len(late.batches[0]) == 4
+    assert torch.equal(late.weight, result)
 
 
 def test_a_job_that_resumes_after_a_plateau_is_the_same_job():

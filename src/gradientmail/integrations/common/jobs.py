@@ -29,6 +29,8 @@ class Job:
     settings: Settings = field(default_factory=dict)
     weights: dict[str, dict[str, str]] = field(default_factory=dict)
     """The fingerprints of some pretrained matrices, by name."""
+    devices: int = 1
+    """The node's devices. With a fixed number of steps, the examples grow with them."""
     examples: int = 0
     """The examples that the trainer plans, with ``total_samples="trainer"``."""
 
@@ -41,10 +43,15 @@ class Job:
         other = [name for name in common if differing(self.weights[name], recorded.weights[name])]
         if len(other) > len(common) / 2:  # a few may have random rows, as for added tokens
             found.append(f"its base weights differ, for example {other[0]}")
-        fewer, more = sorted((self.examples, recorded.examples))
-        if fewer and more - fewer > ROUNDING * more:
+        per_device = self.examples / self.devices, recorded.examples / recorded.devices
+        if _differ(self.examples, recorded.examples) and _differ(*per_device):
             found.append(f"it plans {self.examples} examples instead of {recorded.examples}")
         return found
+
+
+def _differ(*counts: float) -> bool:
+    """Whether all counts are known, and further apart than rounding explains."""
+    return 0 < min(counts) < (1 - ROUNDING) * max(counts)
 
 
 def changes(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:

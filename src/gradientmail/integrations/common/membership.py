@@ -23,11 +23,7 @@ from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
 from gradientmail.integrations.common.counting import counter_for
 from gradientmail.integrations.common.jobs import ROUNDING, Job
-from gradientmail.integrations.common.length import (
-    Steps,
-    TrainerSession,
-    warn_if_short,
-)
+from gradientmail.integrations.common.length import Steps, TrainerSession, warn_if_short
 from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning, run_id_in
 from gradientmail.integrations.common.origin import Origin
 from gradientmail.integrations.common.watching import pass_evaluation, show_progress
@@ -40,7 +36,7 @@ from gradientmail.session.session import Session, member_of
 _joined = threading.local()
 """``last`` is a weak reference to the ``Membership`` that has joined last on this thread."""
 _models = weakref.WeakKeyDictionary[nn.Module, bool]()
-"""The models that this process has trained, and whether a callback stopped that early."""
+"""The models that this process has trained, and whether that has ended a training stage."""
 _interrupted = weakref.WeakKeyDictionary[nn.Module, tuple[object, dict[str, Any]]]()
 """For a model whose training Ctrl-C has ended, the node's place and its session's state."""
 
@@ -215,12 +211,15 @@ class Membership:
                 error,
             )
 
-    def restore_interrupted(self, *, is_wanted: bool) -> bool:
-        """Take back the steps that Ctrl-C left unpublished, as in a notebook; False if none."""
+    def restore_interrupted(self, *, has_choice: bool) -> bool:
+        """Restore the steps that Ctrl-C left unpublished, as in a notebook; False if none.
+
+        They are dropped if the script ``has_choice`` of a checkpoint.
+        """
         if self._model is None or self._model not in _interrupted:
             return False
         place, state = _interrupted.pop(self._model)
-        if not is_wanted or place != self.arguments.place:
+        if has_choice or not self.arguments.resume or place != self.arguments.place:
             return False
         inform("continuing from the interrupted training; resume=False drops its unpublished steps")
         self.restore(state)
@@ -340,7 +339,8 @@ class Membership:
         session.close()
         self.is_completed = is_at_own_limit and self.is_stage and not session.stopping
         self.last_progress = session.progress or 0.0
-        _models[self._model] = stopped_early and not session.stopping
+        ends_stage = stopped_early or not self.arguments.is_planned
+        _models[self._model] = ends_stage and not session.stopping
         if is_at_own_limit and not self._has_told_of_rest:
             tell_of_rest(session)
         self._commit = WeightSample(self._model)
@@ -387,8 +387,11 @@ def was_trained(model: nn.Module) -> bool:
     return model in _models
 
 
-def was_stopped_early(model: nn.Module) -> bool:
-    """Whether that call was stopped early. The next one is then a new stage, and no restart."""
+def has_ended_stage(model: nn.Module) -> bool:
+    """Whether the next call for ``model`` is a new training stage, and no restart.
+
+    It is if the last call stopped early, or made all its steps without planning the whole run.
+    """
     return _models.get(model, False)
 
 

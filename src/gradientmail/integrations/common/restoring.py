@@ -1,6 +1,8 @@
 """Restores a checkpoint part by part, skips whatever fails or no longer applies, and reports it."""
 
+import sys
 import zipfile
+from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -76,6 +78,20 @@ class _Omitted:
         pass
 
 
+class _OmittedDict(_Omitted):
+    """Stands in for a subclass of ``dict``: ``weights_only`` adds items only to built-in ones."""
+
+    def __new__(cls, *_: object) -> Any:
+        return OrderedDict({_Omitted(): None})
+
+
+def _placeholder(name: str) -> type:
+    """Choose the placeholder for a pickled global, without importing its module."""
+    module, _, attribute = name.rpartition(".")
+    kind = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
+    return _OmittedDict if isinstance(kind, type) and issubclass(kind, dict) else _Omitted
+
+
 def read_safely(path: Path) -> Any:
     """Load a file with ``weights_only``. Pass each part that is used through ``intact``.
 
@@ -85,7 +101,7 @@ def read_safely(path: Path) -> Any:
     with ExitStack() as stack:
         if torch.__version__ >= "2.6" and zipfile.is_zipfile(path):
             names = torch.serialization.get_unsafe_globals_in_checkpoint(path)
-            placeholders: list[Any] = [(_Omitted, name) for name in names]
+            placeholders: list[Any] = [(_placeholder(name), name) for name in names]
             stack.enter_context(torch.serialization.safe_globals(placeholders))
         return torch.load(path, map_location="cpu", weights_only=True)
 
@@ -96,7 +112,7 @@ def is_intact(value: object) -> bool:
         return all(map(is_intact, value.items()))
     if isinstance(value, (list, tuple, set)):
         return all(map(is_intact, value))
-    return value is not _Omitted and not isinstance(value, _Omitted)
+    return not issubclass(value if isinstance(value, type) else type(value), _Omitted)
 
 
 def intact[T](value: T) -> T:

@@ -15,7 +15,7 @@ from gradientmail.integrations.common.jobs import Job
 from gradientmail.integrations.common.membership import (
     Membership,
     Plan,
-    was_stopped_early,
+    has_ended_stage,
     was_trained,
 )
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
@@ -61,7 +61,7 @@ class Checkpoints:
         """Returns the origin of a checkpoint that is saved now."""
         self._requested: Checkpoint = {}
         """The script's checkpoint. Lightning loads its optimizers after ``on_fit_start``."""
-        self.is_automatic = False
+        self._is_automatic = False
         """Whether the script leaves resuming to the callback."""
         self._source: Path | None = None
         """The file from which the callback has resumed."""
@@ -95,7 +95,7 @@ class Checkpoints:
         if self._resuming is None:
             self._requested = checkpoint
         elif self._trainer.ckpt_path and self._trainer.strategy.restore_checkpoint_after_setup:
-            self.is_automatic = False  # only now does such a strategy show the script's choice
+            self._is_automatic = False  # only now does such a strategy show the script's choice
             self._source = None
         self._resumed = Origin.read(checkpoint.get(ORIGIN))
         if self._is_of_this_run(self._resumed) and internals.is_at_limit(self._trainer, checkpoint):
@@ -119,13 +119,13 @@ class Checkpoints:
             ]
             self._fresh.append((config.scheduler, config.scheduler.state_dict(), rates))
         has_choice = trainer.ckpt_path is not None and not self._has_that_of_another_node()
-        self.is_automatic = self._arguments.resume and not has_choice and trainer.global_step == 0
+        self._is_automatic = self._arguments.resume and not has_choice and trainer.global_step == 0
         notes = self._ask(partial(self._read_notes, resuming))
         noted = Origin.read(notes.get(ORIGIN))
-        if was_stopped_early(model) or (noted is not None and noted.is_completed):
+        if has_ended_stage(model) or (noted is not None and noted.is_completed):
             resuming.skip("the newest checkpoint", COMPLETED)
         elif self._arguments.resume:
-            if self.is_automatic:
+            if self._is_automatic:
                 self._resume_newest(resuming, notes)
             self._restore_weight_savers(resuming, notes)
         if self._resumed is not None:
@@ -165,7 +165,7 @@ class Checkpoints:
         for saver, _ in self._roots if self._source else ():
             if not saver.save_weights_only:  # a kill may come between a checkpoint and the notes
                 notes["callbacks"].pop(saver.state_key, None)
-        resuming.restore_noted_callbacks(notes)
+        resuming.restore_noted_callbacks(notes, noted)
         if any(config.reduce_on_plateau for config in self._trainer.lr_scheduler_configs):
             resuming.restore_schedulers(notes, noted)
         self._source = self._source or self._folders.notes_in(self._own[0])
@@ -217,7 +217,7 @@ class Checkpoints:
         trainer = self._trainer
         if (resuming := self._resuming) is None:  # the callback was added during ``fit``
             return
-        is_restart = self._source is not None or (self.is_automatic and member.joined_at >= 0)
+        is_restart = self._source is not None or (self._is_automatic and member.joined_at >= 0)
         if is_restart and trainer.is_global_zero:
             resuming.report(self._source)
         origin = Origin(

@@ -91,7 +91,7 @@ class Fit:
     def begin(self, trainer: Any, state: dict[str, Any]) -> None:
         """Restore the session's ``state`` from a checkpoint, and hook into the trainer."""
         has_state = trainer.strategy.broadcast(bool(state))  # with ZeRO 3, only the first rank has
-        has_newer_state = self.member.restore_interrupted(is_wanted=self._checkpoints.is_automatic)
+        has_newer_state = self.member.restore_interrupted(has_choice=trainer.ckpt_path is not None)
         if has_state and not (has_newer_state or self._checkpoints.has_stale_state(self.member)):
             self.member.restore(state)
         if self.member.position is not None:

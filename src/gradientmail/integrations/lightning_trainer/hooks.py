@@ -13,9 +13,7 @@ from gradientmail.integrations.common.length import TotalSamples
 from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions, upgraded
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.integrations.lightning_trainer.data import (
-    Stream,
-)
+from gradientmail.integrations.lightning_trainer.data import Stream
 from gradientmail.integrations.lightning_trainer.fit import Fit, Preparation
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session

@@ -60,7 +60,7 @@ class Resuming(Restoration):
             shared |= flattened(f"scheduler.{number}", _floats_in(scheduler.state_dict()))
             local |= flattened(f"scheduler.{number}", scheduler.state_dict())
         weights = base_weights(model, is_fresh=is_fresh)
-        self.job = Job(optimizer_digest(trainer.optimizers), shared, weights)
+        self.job = Job(optimizer_digest(trainer.optimizers), shared, weights, trainer.world_size)
         settings = trainer.strategy.broadcast(shared | local)
         super().__init__(settings, state_digest(trainer.optimizers))
         self.tensors = LocalTensors(module, model)
@@ -86,7 +86,7 @@ class Resuming(Restoration):
         trainer = self._trainer
         if self.tensors.inherit(origin.trained):
             self.attempt("buffers", lambda: self.tensors.restore(checkpoint["state_dict"]))
-        self.restore_noted_callbacks(checkpoint)
+        self.restore_noted_callbacks(checkpoint, origin)
         obstacle = self.change(origin, "optimizer", "adapter")
         if not trainer.strategy.lightning_restore_optimizer:
             obstacle = SHARDED
@@ -100,13 +100,16 @@ class Resuming(Restoration):
         self.attempt("step count", partial(self._load_loop, checkpoint, origin, is_dealt=is_dealt))
         self.attempt("callbacks", partial(self._load_callbacks, checkpoint, origin))
 
-    def restore_noted_callbacks(self, saved: Checkpoint) -> None:
+    def restore_noted_callbacks(self, saved: Checkpoint, origin: Origin) -> None:
         """Restore the best scores, and the checks without improvement, from either kind of file."""
         for callback in self._noted():
             if state := saved.get("callbacks", {}).get(callback.state_key):
+                change = ""
                 if callback in self._trainer.early_stopping_callbacks:
                     state = state | {"patience": callback.patience}
-                self.attempt(type(callback).__name__, partial(_load_state, callback, state))
+                    change = self.change(origin, "optimizer", "adapter")
+                load = partial(_load_state, callback, state)
+                self.attempt(type(callback).__name__, load, unless=change)
 
     def restore_schedulers(self, saved: Checkpoint, origin: Origin) -> None:
         """Restore the schedulers and the learning rates from a checkpoint or the notes."""

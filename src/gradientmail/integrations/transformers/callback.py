@@ -11,12 +11,7 @@ from functools import cache, wraps
 from pathlib import Path
 from typing import Any
 
-from transformers import (
-    PrinterCallback,
-    ProgressCallback,
-    Trainer,
-    TrainerCallback,
-)
+from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback
 
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.integrations.common.counting import Count
@@ -25,10 +20,7 @@ from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions, upgraded
 from gradientmail.integrations.common.wrapping import Method
 from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.checkpoints import (
-    Checkpoints,
-    misleading,
-)
+from gradientmail.integrations.transformers.checkpoints import Checkpoints, misleading
 from gradientmail.integrations.transformers.saved import Saved
 from gradientmail.integrations.transformers.training import Training
 from gradientmail.mailbox.base import Mailbox

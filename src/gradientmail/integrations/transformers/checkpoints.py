@@ -18,7 +18,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import get_last_checkpoint
 
 from gradientmail.events.reporting import logger
-from gradientmail.integrations.common.membership import Membership, was_stopped_early, was_trained
+from gradientmail.integrations.common.membership import Membership, has_ended_stage, was_trained
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions, run_id_in
 from gradientmail.integrations.common.origin import Origin
@@ -85,15 +85,15 @@ class Checkpoints:
         self.is_loaded_here = False
         """Whether the callback has loaded a checkpoint, and not the trainer."""
         model = exchanged_model(trainer)
-        self.is_later_stage = was_stopped_early(model)
+        self.is_later_stage = has_ended_stage(model)
         self._resuming = Resuming(trainer, is_fresh=loaded is None and not was_trained(model))
         self.job = self._resuming.job
 
-        has_choice = bool(loaded or requested)
-        is_wanted = not has_choice or self._is_of_another_node(requested or self._resumed)
+        self._has_choice = bool(loaded or requested)
+        is_wanted = not self._has_choice or self._is_of_another_node(requested or self._resumed)
         self._is_automatic = is_wanted and arguments.resume and internals.can_resume(trainer)
         if saved := (self._own_newest() if self._is_automatic else None) or requested:
-            self._load(saved, is_requested=has_choice)
+            self._load(saved, is_requested=self._has_choice)
         if self._resumed is not None:
             self._resuming.tensors.inherit(self._resumed.origin.trained)
         if self._is_of_another_node(self._resumed):  # it may delete its best checkpoint any time
@@ -125,7 +125,7 @@ class Checkpoints:
     def begin(self, member: Membership) -> None:
         """After joining, restore the session's state, and say what was resumed."""
         trainer = self._trainer
-        has_newer_state = member.restore_interrupted(is_wanted=self._is_automatic)
+        has_newer_state = member.restore_interrupted(has_choice=self._has_choice)
         if self._path is not None and not has_newer_state:
             self._restore_session(member, self._path)
         if member.position is None:

@@ -1,7 +1,8 @@
 """Every private name of transformers that the callback uses, and the checks for them.
 
-``Trainer`` has no public way to tell a callback its trainer or its checkpoint, to call it before a
-checkpoint is written, to load the best checkpoint again, or to begin its logs at another step.
+``Trainer`` has no public way to tell a callback its trainer or its checkpoint, to take batches from
+it, to call it before a checkpoint is written, to load the best checkpoint again, or to begin its
+logs at another step.
 """
 
 import inspect
@@ -14,6 +15,7 @@ from gradientmail.events.reporting import logger
 from gradientmail.runtime.private_names import find_missing, require
 
 TESTED = "4.51 to 5.27"
+GET_BATCH_SAMPLES = "get_batch_samples"
 SAVE_CHECKPOINT = "_save_checkpoint"
 LOAD_BEST_MODEL = "_load_best_model"
 LOG_BASELINES = {
@@ -38,7 +40,7 @@ def calling_trainer(kind: type) -> tuple[Any, str | None]:
 
 def check(trainer: Any) -> None:
     """Raise ``GradientMailError`` if the trainer lacks what every training needs."""
-    require(trainer, [SAVE_CHECKPOINT], "transformers", TESTED)
+    require(trainer, [GET_BATCH_SAMPLES, SAVE_CHECKPOINT], "transformers", TESTED)
 
 
 def can_resume(trainer: Any) -> bool:

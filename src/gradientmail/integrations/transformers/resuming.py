@@ -74,7 +74,8 @@ class Resuming(Restoration):
         for callback in trainer.callback_handler.callbacks:  # the patience of early stopping, say
             if isinstance(callback, ExportableState):
                 load = partial(_load_callback, callback, saved)
-                self.attempt(type(callback).__name__, load, unless=other_metric)
+                obstacle = other_metric or change("optimizer")
+                self.attempt(type(callback).__name__, load, unless=obstacle)
 
     def _load_counts(self, saved: Saved) -> None:
         vars(self._trainer.state).update({name: saved.state[name] for name in COUNTS})
@@ -135,7 +136,8 @@ def _job_of(trainer: Any, *, is_fresh: bool) -> Job:
     settings |= model_settings(trainer.model)
     schedule = [str(args.lr_scheduler_type), args.warmup_steps, vars(args).get("warmup_ratio")]
     summary = digest([optimizer_digest([trainer.optimizer]), schedule])
-    return Job(summary, settings, base_weights(trainer.model, is_fresh=is_fresh))
+    weights = base_weights(trainer.model, is_fresh=is_fresh)
+    return Job(summary, settings, weights, devices=args.world_size * max(args.n_gpu, 1))
 
 
 def _local_settings(trainer: Any, *, is_fresh: bool) -> Settings:

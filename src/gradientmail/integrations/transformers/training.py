@@ -8,9 +8,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
-from transformers import (
-    ProgressCallback,
-)
+from transformers import ProgressCallback
 
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.streams import StreamFeed
@@ -20,10 +18,7 @@ from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.best import load_best
-from gradientmail.integrations.transformers.checkpoints import (
-    Checkpoints,
-    exchanged_model,
-)
+from gradientmail.integrations.transformers.checkpoints import Checkpoints, exchanged_model
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
 from gradientmail.loops.position import has_end
@@ -89,7 +84,7 @@ class Training:
         self._has_length = self.member.position is not None
         checkpoints.begin(self.member)
         self._has_result = checkpoints.has_result(self.member)
-        wrap(trainer, "get_batch_samples", self._get_batch_samples, undo)
+        wrap(trainer, internals.GET_BATCH_SAMPLES, self._get_batch_samples, undo)
         wrap(trainer, "training_step", self._training_step, undo)
         wrap(trainer, "compute_loss", self._compute_loss, undo)
         wrap(trainer, "log", self._log, undo)
@@ -213,9 +208,7 @@ class Training:
 
     def end(self) -> None:
         """Detach without writing a commit: the trainer may have loaded its best checkpoint."""
-        if (
-            self.member.session is not None
-        ):  # the steps of its checkpoint have left it nothing to do
+        if self.member.session is not None:  # its checkpoint has left it no steps to make
             tell_of_rest(self.member.session)
         self.detach()
         if self._has_length and not self.member.stop_signal:
