@@ -8,6 +8,7 @@ from argparse import Namespace
 from collections import defaultdict
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 import transformers as hf
@@ -133,6 +134,20 @@ def test_lightning_resumes_without_unpickling_objects():
     lightning(WithObjects(dies_at=12))
     assert lightning(WithObjects()).adam_steps[0] == 12
     assert not Path("trace").exists()
+
+
+def test_lightning_resumes_an_optimizer_whose_learning_rate_comes_from_numpy():
+    class WithCosine(WithAdam):
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), 0.01)
+
+        def on_train_batch_end(self, *_):
+            self.optimizers().param_groups[0]["lr"] = 0.01 * np.cos(self.global_step / 36)
+
+    lightning(WithCosine(dies_at=12))
+    second = lightning(WithCosine())
+    assert second.adam_steps[0] == 12
+    assert second.rates[0] == pytest.approx(0.01 * np.cos(12 / 36))
 
 
 class Overfitting(WithAdam):

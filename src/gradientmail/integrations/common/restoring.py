@@ -1,5 +1,6 @@
 """Restores a checkpoint part by part, skips whatever fails or no longer applies, and reports it."""
 
+import struct
 import sys
 import zipfile
 from collections import OrderedDict
@@ -19,6 +20,8 @@ from gradientmail.integrations.common.settings import KERNEL_OPTIONS
 COMPLETED = "it belongs to an earlier training stage"
 NOT_ON_ALL_RANKS = "another rank cannot read it"
 SHARDED = "a sharded checkpoint is loaded only if the script asks for it"
+NUMPY_SCALARS = ("numpy._core.multiarray.scalar", "numpy.core.multiarray.scalar")
+"""What the pickle of a NumPy scalar calls, in NumPy 2 and 1."""
 
 
 class Restoration:
@@ -71,8 +74,8 @@ class Restoration:
 class _Omitted:
     """Stands in for a pickled object, without running any of its code."""
 
-    def __init__(self, *_: object) -> None:
-        pass
+    def __init__(self, *arguments: Any) -> None:
+        self.arguments = arguments
 
     def __setstate__(self, _: object) -> None:
         pass
@@ -85,8 +88,16 @@ class _OmittedDict(_Omitted):
         return OrderedDict({_Omitted(): None})
 
 
-def _placeholder(name: str) -> type:
+def _number(dtype: _Omitted, data: bytes) -> object:
+    """Read a pickled NumPy scalar, such as a learning rate from ``np.cos``, as a Python number."""
+    layout = {"f4": "f", "f8": "d", "i4": "i", "i8": "q"}.get(dtype.arguments[0])
+    return struct.unpack(layout, data)[0] if layout else _Omitted()
+
+
+def _placeholder(name: str) -> Callable[..., object]:
     """Choose the placeholder for a pickled global, without importing its module."""
+    if name in NUMPY_SCALARS:
+        return _number
     module, _, attribute = name.rpartition(".")
     kind = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
     return _OmittedDict if isinstance(kind, type) and issubclass(kind, dict) else _Omitted
