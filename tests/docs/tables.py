@@ -86,7 +86,7 @@ def events() -> str:
     """A table for each level, the highest first."""
     by_level = defaultdict(list)
     for kind in subclasses(gm.events, gm.events.Event):
-        if not summary(kind).startswith("No longer raised"):
+        if not summary(kind).startswith("No longer "):
             by_level[kind.level].append((f"`{kind.__name__}`", summary(kind)))
     return "\n\n".join(
         f"### Level `{logging.getLevelName(level)}`\n\n{table(('event', 'meaning'), rows)}"
