@@ -1,5 +1,6 @@
 """The best state of a run, and its end, as the commands see them."""
 
+import threading
 from pathlib import Path
 
 import numpy as np
@@ -97,6 +98,28 @@ def test_a_run_that_its_script_has_ended_is_finished(cli):
     assert status.status == 0
     assert "the run is finished" in status.out
     assert cli("verify run").status == 0
+    assert Path("run/rounds/0000000006.json").read_text("utf-8") == '{"sealed":true}'
+    assert cli("list run --json").json[0]["round"] == gm.align(new_model(), "run") == 5
+    for command in ("export run model.safetensors", "report run", "fork run second"):
+        assert cli(command).status == 0
+
+
+def test_a_run_can_be_ended_before_its_first_round_and_from_a_callback(cli):
+    ended = threading.Event()
+
+    def end_at_renewal(event):
+        if isinstance(event, gm.events.LeaseRenewed) and sessions and not ended.is_set():
+            sessions[0].end_run()
+            ended.set()
+
+    sessions = []
+    with gm.Session(new_model(), "run", callbacks=[end_at_renewal], lease_every=0.05) as session:
+        sessions.append(session)
+        assert ended.wait(60)
+    assert Path("run/rounds/0000000000.json").exists()
+    assert "the run is finished" in cli("status run").out
+    for command in ("verify run", "export run model.safetensors", "delete run --yes"):
+        assert cli(command).status == 0
 
 
 def test_verify_finds_a_commit_after_the_end(cli):

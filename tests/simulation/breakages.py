@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
+from tests.simulation.endings import BY_LENGTH, ON_REQUEST
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge import Merge
@@ -28,7 +29,7 @@ from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.run import Run
 from gradientmail.session.lifecycle import Lifecycle
-from gradientmail.syncer import deltas
+from gradientmail.syncer import best, deltas, last_round
 from gradientmail.syncer import round as round_module
 from gradientmail.syncer.closing import collecting, election, sweeping
 from gradientmail.syncer.closing.collecting import Collector
@@ -40,8 +41,9 @@ from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.retention import Retention
 from gradientmail.syncer.watch import roster
+from gradientmail.syncer.watch.ending import Ending
 from gradientmail.syncer.watch.roster import Roster
-from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike, ending_plan
+from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike
 from gradientmail.testing.simulated import Connection
 from gradientmail.timing.controller import capacity_of
 from gradientmail.verification.reading import memory
@@ -426,6 +428,28 @@ def leaves_before_the_last_round(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lifecycle, "_await_last_round", _nothing)
 
 
+def trusts_the_gate_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A leaving node seals nothing, although a closer may not know that the end is due."""
+
+    async def seal(ending: Ending) -> None:
+        ending._note_barred(ending._progress.next_round)
+
+    monkeypatch.setattr(Ending, "seal", seal)
+
+
+def never_waits_for_an_open_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    decide = last_round.decide
+    monkeypatch.setattr(
+        last_round,
+        "decide",
+        lambda facts: last_round.State.OVER if facts.is_gate_open else decide(facts),
+    )
+
+
+def names_a_swept_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(best, "replace", lambda offer, **_: offer)
+
+
 def sweeps_the_best_state(monkeypatch: pytest.MonkeyPatch) -> None:
     async def no_round(*_: object) -> int:
         return -1
@@ -471,9 +495,20 @@ LONG = Plan(
     lease_timeout=120.0,
 )
 GONE = plan(replace(TWO, quorum_size=3), 3, at(12.0, "crash", 2, 1.0, again=False), seconds=200.0)
+KILLED_AT_THE_GATE = replace(BY_LENGTH, strikes=(Strike(0, 3, "crash after", "gates"),))
+UNAWARE_CLOSER = replace(ON_REQUEST, faults=(*ON_REQUEST.faults, at(8.0, "pause", 0, 40.0)))
+LONG_EVALUATIONS = Plan(
+    replace(FAST, keep_every=1000),
+    (NodePlan("steady"), NodePlan("busy", step_seconds=0.5, evaluation_seconds=30.0)),
+    seconds=50.0,
+    evaluate_every=20,
+)
 
 BREAKAGES = [
-    Breakage("leaves before the end", leaves_before_the_last_round, "end", ending_plan(3)),
+    Breakage("leaves before the end", leaves_before_the_last_round, "end", BY_LENGTH),
+    Breakage("trusts the gate alone", trusts_the_gate_alone, "end", UNAWARE_CLOSER),
+    Breakage("ignores an open gate", never_waits_for_an_open_round, "end", KILLED_AT_THE_GATE),
+    Breakage("names a swept state", names_a_swept_state, "deletes", LONG_EVALUATIONS),
     Breakage("sweeps the best state", sweeps_the_best_state, "deletes", plan(evaluate_every=1)),
     Breakage("commits without put-if-absent", commits_over_a_record, "told", RACE),
     Breakage("sweeps one round too early", sweeps_a_round_early, "deletes", TAKEOVER),

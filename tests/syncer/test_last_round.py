@@ -1,13 +1,17 @@
 """A finished run has one last round, and every node leaves with it."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
+from tests.simulation.endings import BY_LENGTH, ON_REQUEST
 from tests.syncer.worlds import World, model_of, same, train_until
 
 import gradientmail as gm
+from gradientmail.events import StopIgnored
 from gradientmail.exchange import layout
-from gradientmail.testing.plans import ending_plan
+from gradientmail.syncer.last_round import Facts, State, decide
+from gradientmail.testing.plans import Strike, ending_plan
 from gradientmail.testing.schedules import simulate
 from gradientmail.testing.virtual_time import run_virtual
 
@@ -88,7 +92,7 @@ def test_one_node_ends_the_run_for_all(total):
 
         async def end_early():
             await asking.train(20)
-            asking.node.end_run()
+            await asking.life.end_run()
             await finish(asking)
 
         await asyncio.gather(end_early(), finish(other))
@@ -121,6 +125,68 @@ def test_an_early_stop_ends_neither_the_other_nodes_nor_the_run():
         await again.close()
 
     run_virtual(main)
+
+
+def test_end_run_returns_only_once_the_request_is_stored():
+    async def main():
+        world = World(gm.DiLoCo.auto())
+        (node,) = await joined(world, "a")
+        node.mailbox.connected = False
+        with pytest.raises(gm.MailboxUnavailable, match="not stored"):
+            await node.life.end_run()
+        node.mailbox.connected = True
+        await node.life.end_run()
+        await node.kill()
+        (again,) = await joined(world, "a")
+        assert again.learner.outlook().stopping
+        await again.close()
+
+    run_virtual(main)
+
+
+def test_a_loop_is_warned_at_once_when_its_steps_can_no_longer_be_committed():
+    async def main():
+        world = World(gm.DiLoCo.auto(total_samples=400))
+        first, second = await joined(world, "ab")
+        await asyncio.gather(finish(first), train_until(second, lambda: second.handoff.stands_by))
+        await second.train(3)
+        (warning,) = (event for event in second.events if isinstance(event, StopIgnored))
+        assert warning.is_over
+        assert not any(isinstance(event, StopIgnored) for event in first.events)
+        await second.close()
+
+    run_virtual(main)
+
+
+@pytest.mark.parametrize(
+    ("true", "state"),
+    [
+        ("is_over others_train others_close", State.OVER),
+        ("has_its_length others_train others_close", State.AWAIT_STEPS),
+        ("has_its_length others_train others_close is_overdue", State.SHUT_GATE),
+        ("has_its_length others_close", State.SHUT_GATE),
+        ("has_its_length is_gate_open others_close", State.AWAIT_COMMIT),
+        ("has_its_length is_gate_open others_close is_overdue", State.SEAL),
+        ("has_its_length is_gate_open", State.SEAL),
+        ("others_train others_close", State.AWAIT_STEPS),
+        ("others_train others_close is_overdue", State.SEAL),
+        ("", State.SEAL),
+    ],
+)
+def test_what_a_leaving_node_does(true, state):
+    assert decide(Facts(*(name in true.split() for name in Facts._fields))) is state
+
+
+@pytest.mark.parametrize("how", ["crash before", "crash after", "pause after", "lost after"])
+@pytest.mark.parametrize("node", [0, 1], ids=["closer", "follower"])
+@pytest.mark.parametrize("plan", [BY_LENGTH, ON_REQUEST], ids=["length", "request"])
+@pytest.mark.one_case
+def test_a_fault_at_any_store_call_around_the_end_leaves_one_result(plan, node, how):
+    calls = simulate(plan).calls_from_end[node]
+    assert calls > 5
+    for call in range(1, calls + 1):
+        struck = replace(plan, strikes=(Strike(node, call, how, "ending"),))
+        assert simulate(struck).violations == (), call
 
 
 @pytest.mark.parametrize("first_seed", range(0, 200, 5))

@@ -23,11 +23,19 @@ class TakenOut(Event):
 
 @event_class(WARNING)
 class StopIgnored(Event):
-    """This node trains on long after ``session.stopping`` has turned true."""
+    """This node trains on long after ``session.stopping`` turned true, or after the last round."""
 
     steps: int
+    is_over: bool = False
+    """Whether the run has had its last round, so that further steps are discarded."""
 
     def __str__(self) -> str:
+        if self.is_over:
+            return (
+                "the run has had its last round, so this node's further steps are never "
+                "committed, and close() discards them. Leave the training loop when "
+                "session.stopping is true. To train on, use gradientmail fork --set total_samples=N"
+            )
         return (
             f"this node is still training {self.steps} steps after the run was asked to stop. "
             "Leave the training loop when session.stopping is true"

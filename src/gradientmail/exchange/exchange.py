@@ -33,6 +33,8 @@ LISTED_ROUNDS = 32
 deleted key, so a listing from round 0 would slow down as the run grows."""
 OPEN_GATE = b'{"shut":false}'
 SHUT_GATE = b'{"shut":true}'
+SEAL = b'{"sealed":true}'
+"""Takes the place of a round's record, so that the run ends before that round."""
 CREATE_ATTEMPTS = 5
 """A write is tried this many times if the store says that the key exists but returns no object."""
 
@@ -68,7 +70,7 @@ class Exchange:
         return None
 
     async def round(self, number: int) -> RoundRecord | None:
-        """The record of a round, None before it is committed.
+        """The record of a round; None before it is committed, and if it is sealed.
 
         If the object is not a valid round record, raises ``ProtocolError`` naming the key.
         """
@@ -109,14 +111,16 @@ class Exchange:
     async def rounds_from(self, number: int) -> list[int]:
         """List the rounds that have a key in the mailbox, from ``number`` upward.
 
-        The result is sorted. It includes rounds whose record is invalid.
+        The result is sorted. It includes a sealed round, and those whose record is invalid.
         """
         after = layout.round_key(number - 1) if number else ""
         keys = await self.mailbox.list(layout.ROUNDS, after=after)
         found = (layout.parse_round_key(key) for key in keys)
         return sorted(listed for listed in found if listed is not None)
 
-    async def _read_record[R](self, key: str, limit: int, decode: Callable[[bytes], R]) -> R | None:
+    async def _read_record[R](
+        self, key: str, limit: int, decode: Callable[[bytes], R | None]
+    ) -> R | None:
         data = await get_at_most(self.mailbox, key, limit)
         try:
             return None if data is None else decode(bytes(data))
@@ -126,16 +130,22 @@ class Exchange:
                 advice += ". If it is another program's file, pass another address"
             raise ProtocolError(f"{key} cannot be read: {error}. {advice}") from None
 
-    async def commit(self, record: RoundRecord) -> RoundRecord:
-        """Create the round's record; return the stored record, which may be another node's.
+    async def commit(self, record: RoundRecord) -> RoundRecord | None:
+        """Create the round's record; return the stored one, or None if the round is sealed.
 
-        If an existing record names the same payloads, this commit has landed. Either an earlier
-        attempt succeeded and its answer was lost, or another node committed the same bytes.
+        The stored record may be another node's. If it names the same payloads, this commit has
+        landed: an earlier attempt's answer was lost, or another node committed the same bytes.
         """
         key = layout.round_key(record.round)
         data = record.to_bytes()
         _round_record(data)  # raise now: a stored record that nobody can read would block the run
-        return await self._create(key, data, lambda: self.round(record.round)) or record
+
+        async def read() -> RoundRecord | bytes | None:
+            found = await self.round(record.round)
+            return SEAL if found is None and await self.is_sealed(record.round) else found
+
+        stored = await self._create(key, data, read) or record
+        return stored if isinstance(stored, RoundRecord) else None
 
     async def _create[R](
         self, key: str, data: bytes, read: Callable[[], Awaitable[R | None]]
@@ -227,8 +237,17 @@ class Exchange:
         return await self.is_shut(number)
 
     async def is_shut(self, number: int) -> bool:
-        """Whether the run has ended before round ``number``."""
+        """Whether the gate of round ``number`` is shut."""
         return await self._read_small(layout.gate_key(number)) == SHUT_GATE
+
+    async def seal(self, number: int) -> bool:
+        """Seal round ``number`` unless it has a record. Return whether it is sealed."""
+        is_created = await self.mailbox.put_if_absent(layout.round_key(number), SEAL)
+        return is_created or await self.is_sealed(number)
+
+    async def is_sealed(self, number: int) -> bool:
+        """Whether a seal has taken the place of the record of round ``number``."""
+        return await self._read_small(layout.round_key(number)) == SEAL
 
     # Removal
 
@@ -244,9 +263,9 @@ class Exchange:
 
 
 @lru_cache(maxsize=8)
-def _round_record(data: bytes) -> RoundRecord:
+def _round_record(data: bytes) -> RoundRecord | None:
     """Decode a round's record once for all nodes of a process: it may list a thousand learners."""
-    return RoundRecord.from_bytes(data)
+    return None if data == SEAL else RoundRecord.from_bytes(data)
 
 
 def _learner_of(claim: Buffer) -> str | None:

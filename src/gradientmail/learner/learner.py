@@ -14,10 +14,10 @@ from time import perf_counter, thread_time
 from typing import NamedTuple
 
 from gradientmail.backend.base import Parameters
-from gradientmail.events import StopIgnored
 from gradientmail.learner.aligning import Aligner
 from gradientmail.learner.handoff import Handoff, PublishPlan, SnapshotBuffer, Version
-from gradientmail.learner.snapshots import OVERRUN_STEPS, Snapshots
+from gradientmail.learner.overrun import Overrun
+from gradientmail.learner.snapshots import Snapshots
 from gradientmail.learner.step_time import LoopLoad, LoopMeter, StepTime
 from gradientmail.run import Fragment, Run
 from gradientmail.timing.due import NEVER, SnapshotTimer
@@ -89,8 +89,7 @@ class Learner:
             carries=carry > 0,
         )
         self.aligner = Aligner(parameters, run, handoff, self.snapshots, name=name, carry=carry)
-        self._ended_at: float | None = None
-        """The step at which the run was first found ended; infinity after the warning."""
+        self._overrun = Overrun(handoff)
         self._began = now()
         self._busy = 0.0
         """The seconds that all calls of ``act`` have taken."""
@@ -139,6 +138,7 @@ class Learner:
             if handoff.arrivals or handoff.repairs or handoff.failure is not None:
                 handoff.news = True
                 return True
+            self._overrun.check(self.counts.step)
             self.plan()
         return self.counts.step >= self._act_at
 
@@ -163,7 +163,7 @@ class Learner:
                 self.note_wait(self._now() - began)
                 with self._handoff.copying():
                     self.take_news()
-            self._check_overrun()
+            self._overrun.check(self.counts.step)
             self.plan()
         self._busy = self._busy + self._now() - entered
         self.aligner.waited = 0.0
@@ -190,16 +190,6 @@ class Learner:
             seed=self.seed,
             rate_factor=self.snapshots.rate_factor.at(self.counts.step),
         )
-
-    def _check_overrun(self) -> None:
-        if not self._handoff.has_ended():
-            self._ended_at = None
-        elif self._ended_at is None:
-            self._ended_at = self.counts.step
-        elif self.counts.step - self._ended_at >= OVERRUN_STEPS:
-            overrun = int(self.counts.step - self._ended_at)
-            self._ended_at = NEVER
-            self._handoff.announce(StopIgnored(steps=overrun))
 
     def steps_to_count(self) -> float:
         """The steps until ``act`` is next due, at least 1. News can make it due earlier."""
@@ -232,7 +222,7 @@ class Learner:
         if plan.round != old_plan.round:
             handoff.wake()
         timed_at = NEVER if self.step_time.is_settled else step + 1
-        self._act_at = min(due, self.snapshots.waits_at(), timed_at)
+        self._act_at = min(due, self.snapshots.waits_at(), timed_at, self._overrun.warns_at)
 
     def take_news(self) -> None:
         """Make the requested repairs and apply new commits. If the loop failed, raise its error."""

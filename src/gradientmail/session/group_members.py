@@ -75,7 +75,7 @@ class FollowingMember:
         """Keep the signal for the leader's next ping."""
         self._rank.part.signal = signal
 
-    def end_run(self) -> None:
+    def end_run(self, *, waits: bool = False) -> None:
         """Do nothing, since the leader speaks for all ranks."""
 
     def stop_early(self) -> None:
@@ -162,9 +162,9 @@ class LeadingMember:
         """Note the signal. The ranks learn of it at their next meeting."""
         self._host.hurry(signal)
 
-    def end_run(self) -> None:
+    def end_run(self, *, waits: bool = False) -> None:
         """Ask all nodes to end the run. The ranks learn of it at their next meeting."""
-        self._host.end_run()
+        self._host.end_run(waits=waits)
 
     def stop_early(self) -> None:
         """Note that the training chooses to end before the run, and will close."""

@@ -22,7 +22,7 @@ from gradientmail.learner.learner import Learner, Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.runtime import open_sessions
-from gradientmail.runtime.loop_thread import LoopThread
+from gradientmail.runtime.loop_thread import LoopThread, is_background_thread
 from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.arguments import (
     average_statistics,
@@ -269,10 +269,13 @@ class Host:
         """Note a signal of ``stop_on``."""
         self._life.hurry(signal)
 
-    def end_run(self) -> None:
-        """Ask all nodes to end the run."""
-        self.handoff.length.is_cut_short = True
-        self.thread.notify(self.node.end_run)
+    def end_run(self, *, waits: bool = False) -> None:
+        """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
+        if waits and not is_background_thread():  # a callback would wait for its own thread
+            at_once(self._life.end_run())
+        else:
+            self.handoff.length.is_cut_short = True
+            self.thread.notify(self.node.end_run)
 
     def stop_early(self) -> None:
         """Note that the training chooses to end before the run, and will close."""

@@ -13,6 +13,7 @@ from random import Random
 from typing import Any, cast
 
 from gradientmail.clock import Clock, MonotonicClock, Offload, inline
+from gradientmail.errors import MailboxUnavailable
 from gradientmail.events import (
     Callback,
     Closing,
@@ -76,6 +77,20 @@ class Lifecycle:
             self._signalled_at = min(self._signalled_at, self._machine.clock.now())
         self.learner.hurry(signal)
 
+    async def end_run(self) -> None:
+        """Request the run's end, and wait until that is stored, or raise ``MailboxUnavailable``."""
+        call = self._machine.call
+        self.handoff.length.is_cut_short = True
+        task = await call(inline(self.node.end_run), None)
+        began = self._machine.clock.now()
+        while not task.done():
+            if self._machine.clock.now() - began > self.limited(self.handoff.patience):
+                raise MailboxUnavailable(
+                    "the request to end the run is not stored yet, so the other nodes train on. "
+                    "This node keeps trying until it has left"
+                )
+            await call(asyncio.wait([task], timeout=0.2), None)
+
     def _hurried_seconds(self) -> tuple[float, float]:
         """After a signal, the time for the rounds, and for each of the two calls that follow."""
         stop_timeout = self.node.settings.stop_timeout
@@ -105,9 +120,9 @@ class Lifecycle:
             warn(gave_up)
         if not gave_up or handoff.unreadable >= 0:
             failed = await self._load_newest(warn)
-        is_ending = self.stops_early or self.node.watch.ending.is_due
-        if is_ending and not (gave_up or failed or learner.signal or handoff.stands_by):
-            await self._await_last_round()
+        is_ending = self.stops_early or handoff.length.is_reached or self.node.watch.ending.is_due
+        if is_ending and not (gave_up or failed or learner.signal or handoff.is_out):
+            await self._await_last_round(warn)
             failed = await self._load_newest(warn)
         learner.settle()
         if failed is not None:
@@ -126,17 +141,21 @@ class Lifecycle:
         self.learner.take_news()
         return failed
 
-    async def _await_last_round(self) -> None:
+    async def _await_last_round(self, warn: Callback) -> None:
         """Wait until the run is over, while commits come and no signal does."""
         learner = self.learner
         call = self._machine.call
         now = self._machine.clock.now
-        task = await call(inline(self.node.see_run_out, stops_early=self.stops_early), None)
+        ends_run = self.handoff.length.is_cut_short
+        starting = inline(self.node.see_run_out, stops_early=self.stops_early, ends_run=ends_run)
+        task = await call(starting, None)
         seen = learner.rounds_seen
         last_commit_at = now()
-        while (
-            not (task.done() or learner.signal) and now() - last_commit_at < self.handoff.patience
-        ):
+        while not (task.done() or learner.signal):
+            if now() - last_commit_at > self.handoff.patience:
+                error = f"the run's end was not confirmed within {self.handoff.patience:g} s"
+                warn(TaskFailed(task="end", error=error, repeated=False))
+                return
             await call(asyncio.wait([task], timeout=0.2), None)
             learner.take_news()
             if learner.rounds_seen != seen:

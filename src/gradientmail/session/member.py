@@ -107,8 +107,8 @@ class Member(Protocol):
         """Note a signal of ``stop_on``. It only sets a flag."""
         ...
 
-    def end_run(self) -> None:
-        """Ask all nodes to end the run."""
+    def end_run(self, *, waits: bool = False) -> None:
+        """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
         ...
 
     def stop_early(self) -> None:

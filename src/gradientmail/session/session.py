@@ -508,11 +508,14 @@ class Session:
 
     @property
     def stopping(self) -> bool:
-        """Whether to leave the training loop. If you stay, ``step`` still works.
+        """Whether to leave the training loop.
 
         It is true after a signal of ``stop_on``, when ``progress`` is 1, after any node's
         ``end_run``, once the model holds the round at which ``gradientmail stop`` ends the run, and
         while that command has this node out.
+
+        If you stay, ``step`` still works. Commits keep those steps until a node has left with the
+        finished run's result. Later steps are discarded, with a warning.
         """
         return self._member.outlook.stopping
 
@@ -575,13 +578,17 @@ class Session:
         within a few rounds. All leave with the same model. To train on later, fork the run. In a
         group, only the first rank's call counts.
 
+        It returns once the request is in the mailbox, so the run ends even if this node then dies.
+        Only in an event callback, it returns at once.
+
         Raises:
+            MailboxUnavailable: the request is not stored after as long as ``close`` would wait.
             SessionClosed: the session has been closed.
 
         """
         if not self._is_closed_by_loop:
             self._check_open()
-            self._member.end_run()
+            self._member.end_run(waits=True)
 
     def close(self) -> None:
         """Leave the run: wait for this node's rounds in flight, then load the newest commit.

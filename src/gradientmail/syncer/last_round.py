@@ -1,12 +1,104 @@
-"""What a node does about its run's end, once its own last rounds are committed.
+"""How a leaving node ends a run whose end is due, once its own last rounds are committed.
 
 It has given up its lease by then. So no round waits for it, and nodes that leave together do not
 wait for each other.
+
+Waiting only lets the other nodes hand in their last steps. However long or short it is, all nodes
+get one result, since a node leaves only in the state ``OVER`` (``watch/ending.py``).
 """
+
+from enum import Enum, auto
+from typing import NamedTuple
 
 from gradientmail.exchange import layout
 from gradientmail.syncer.context import Context
 from gradientmail.timing import waits
+
+MOST_PERIODS = 2
+"""A leaving node waits for the other nodes' steps for at most this many periods."""
+
+
+class Facts(NamedTuple):
+    """What a leaving node knows of the next round at one moment."""
+
+    is_over: bool
+    """Whether the round is sealed, or its gate is shut."""
+    has_its_length: bool
+    """Whether the commits hold ``total_samples``, so that no closer skips the gate."""
+    is_gate_open: bool
+    others_train: bool
+    """Whether another learner holds a lease, and ``MOST_PERIODS`` have not passed."""
+    others_close: bool
+    """Whether another learner or a merger holds a lease."""
+    is_overdue: bool
+    """Whether this node has waited for the round for longer than it should take."""
+
+
+class State(Enum):
+    """What a leaving node does next. It starts over with each new commit."""
+
+    AWAIT_STEPS = auto()
+    SHUT_GATE = auto()
+    AWAIT_COMMIT = auto()
+    SEAL = auto()
+    OVER = auto()
+
+
+def decide(facts: Facts) -> State:
+    """A node shuts the gate if that stops every closer. Otherwise it seals the round."""
+    if facts.is_over:
+        return State.OVER
+    if facts.is_gate_open:
+        return State.AWAIT_COMMIT if facts.others_close and not facts.is_overdue else State.SEAL
+    if facts.others_train and not facts.is_overdue:
+        return State.AWAIT_STEPS
+    return State.SHUT_GATE if facts.has_its_length else State.SEAL
+
+
+async def await_last_round(context: Context) -> None:
+    """Gather the facts for ``decide`` and act on its answer, until the run is over."""
+    watch = context.watch
+    ending = watch.ending
+    last_awaited = watch.next_round + MOST_PERIODS * len(context.run.fragments)
+    awaited = watch.next_round
+    began = context.clock.now()
+    while True:
+        if not ending.is_over:
+            await watch.refresh_leases()
+        if watch.roster.others and not ending.is_over:
+            await watch.list_snapshots(watch.next_round)
+        if awaited != watch.next_round:
+            awaited = watch.next_round
+            began = context.clock.now()
+        facts = Facts(
+            is_over=ending.is_over,
+            has_its_length=ending.has_its_length,
+            is_gate_open=ending.is_gate_open,
+            others_train=bool(watch.roster.others) and awaited <= last_awaited,
+            others_close=bool(watch.roster.others or watch.roster.merger_beats()),
+            is_overdue=context.clock.now() - began > _patience(context),
+        )
+        match decide(facts):
+            case State.AWAIT_STEPS | State.AWAIT_COMMIT:
+                await context.clock.sleep(watch.poll)
+            case State.SHUT_GATE:
+                await ending.shut_gate()
+            case State.SEAL:
+                await ending.seal()
+            case State.OVER:
+                return
+
+
+def _patience(context: Context) -> float:
+    """The seconds that the next round may take.
+
+    Learners that send nothing get only the longest grace. They may be evaluating, for any time.
+    """
+    watch = context.watch
+    durations = context.measurements.slowest()
+    if watch.ending.is_gate_open or watch.snapshots.others_in(watch.next_round):
+        return waits.takeover(durations)
+    return waits.longest_grace(durations) + durations.stretch
 
 
 async def mark_early_stop(context: Context) -> None:
@@ -16,43 +108,3 @@ async def mark_early_stop(context: Context) -> None:
     await context.exchange.mailbox.put_if_absent(key, b"{}")
     marks = filter(layout.is_run_key, await context.exchange.keys(layout.EARLY_STOPS))
     await context.exchange.delete(mark for mark in marks if mark < key)
-
-
-async def await_last_round(context: Context) -> None:
-    """Let the other learners hand in their last steps, then shut the run. Its end must be due."""
-    watch = context.watch
-    ending = watch.ending
-    await _await_others(context)
-    while not ending.is_over:
-        if ending.shut_round is None or ending.shut_round < watch.next_round:
-            await ending.shut()
-        elif watch.roster.others or watch.roster.merger_beats():  # one may commit the open round
-            await context.clock.sleep(watch.poll)
-        else:
-            return
-
-
-async def _await_others(context: Context) -> None:
-    """Wait while other learners send snapshots, but for two periods at most.
-
-    One that sends none gets the longest grace. It may be evaluating, which can take any time.
-    """
-    watch = context.watch
-    last_round = watch.next_round + 2 * len(context.run.fragments)
-    busy_round = None
-    busy_at = 0.0
-    while not watch.ending.is_over and watch.next_round <= last_round:
-        await watch.refresh_leases()
-        if not watch.roster.others:
-            return
-        await watch.list_snapshots(watch.next_round)
-        durations = context.measurements.slowest()
-        patience = waits.longest_grace(durations) + durations.stretch
-        if watch.snapshots.others_in(watch.next_round):
-            patience = waits.takeover(durations)
-        if busy_round != watch.next_round:
-            busy_round = watch.next_round
-            busy_at = context.clock.now()
-        if context.clock.now() - busy_at > patience:
-            return
-        await context.clock.sleep(watch.poll)

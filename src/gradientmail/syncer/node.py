@@ -103,23 +103,25 @@ class Node:
         records = await asyncio.gather(*map(self.exchange.readable_round, unknown))
         return known | {record.round: record for record in records if record}
 
-    def end_run(self) -> None:
-        """Ask all nodes to end the run, in the background."""
+    def end_run(self) -> asyncio.Task[None]:
+        """Ask all nodes to end the run. The task ends once the request is stored."""
 
         async def work() -> None:
             request = self.watch.ending.request
-            while not await self.context.attempt("end", request, self.watch.next_round):
-                pass
+            while not self.watch.ending.is_requested:
+                await self.context.attempt("end", request, self.watch.next_round)
 
-        self.presence.tasks.start_finite(work())
+        return self.presence.tasks.start_finite(work())
 
-    def see_run_out(self, *, stops_early: bool) -> asyncio.Task[None]:
+    def see_run_out(self, *, stops_early: bool, ends_run: bool) -> asyncio.Task[None]:
         """Take no more part in the rounds. The task ends once this node knows the last of them."""
 
         async def work() -> None:
             self.presence.stop_closing.set()
             await self._closer_ended.wait()
             try:
+                if ends_run:  # its request may still be on its way
+                    await self.end_run()
                 await self.presence.give_up_lease()
                 if stops_early:
                     await mark_early_stop(self.context)

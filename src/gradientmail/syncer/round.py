@@ -119,10 +119,10 @@ async def close_round(
     ours = record_of(context, collected, step, stored)
     if not await parts.identity.confirm(progress.history.get(number - 1)):
         return  # the run was deleted, and the mailbox holds another one
-    if not await context.watch.ending.admits(number):  # a node has left with the run's result
+    record = await context.watch.ending.commit(ours)
+    if record is None:  # a node has left with the run's result
         await context.exchange.delete(sorted(_payload_keys(ours)))
         return
-    record = await context.exchange.commit(ours)
     if progress.next_round == number:
         progress.advance(record)
     if unused := _payload_keys(ours) - _payload_keys(record):  # another closer was first

@@ -4,13 +4,14 @@ import asyncio
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import batched, cycle, repeat
 from signal import SIGTERM
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.data.grant_queue import GrantQueue, Source
-from gradientmail.errors import LearnerReplaced
+from gradientmail.errors import LearnerReplaced, MailboxUnavailable
 from gradientmail.events import Event, LearnerLost, RoundCommitted, TaskFailed, TookOver
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation
@@ -112,6 +113,8 @@ class Life:
 
         It is None after a crash, a pause or a disconnection, and once the process has ended.
         """
+        self.busy_until = 0.0
+        """The time at which the node's newest evaluation ends."""
         self.peers: Sequence[Life] = ()
         """All lives of the plan."""
         self.fault_free = not plan.faults and not plan.strikes
@@ -129,6 +132,12 @@ class Life:
         """When the last pause or disconnection ended; infinite while one lasts."""
         self._leaving_since: dict[int, float] = {}
         """When each process began to leave, by its number."""
+        self._ends_run_after: float | None = None
+        """If the node is to call ``end_run``, the seconds for which it evaluates before that."""
+        self._warned: set[int] = set()
+        """The processes that have warned, while leaving, that they may lack the run's result."""
+        self.idle_seconds = 0.0
+        """How long a new process waits between joining and its first step."""
 
     @property
     def own(self) -> NodePlan:
@@ -208,6 +217,10 @@ class Life:
             for row in model.values.values():
                 put(row, [math.nan, *row.tolist()[1:]])
 
+    def end_run(self, after_seconds: float) -> None:
+        """Have the node evaluate, and then end the run. If it dies first, its restart does so."""
+        self._ends_run_after = after_seconds
+
     def stop_training(self) -> None:
         """Stop training, but stay in the run."""
         self.is_training = False
@@ -244,7 +257,11 @@ class Life:
         strikes = [strike for strike in planned if strike.node == self.number]
         work = StrikingWork(strikes)
         mailbox = StrikingMailbox(
-            view, strikes, crash=self._crash_and_restart, pause=self._pause_and_resume
+            view,
+            strikes,
+            crash=self._crash_and_restart,
+            pause=self._pause_and_resume,
+            is_ending=self.recording.is_finished,
         )
         if process == 1:
             self.calls = mailbox
@@ -293,11 +310,18 @@ class Life:
             self.node = node
             self._joined = process
         batches = _batches(node.deal(DATA)) if self.plan.deals_data else repeat(None)
-        while process > self._told_to_leave and not node.handoff.length.is_reached:
+        if self.idle_seconds:
+            await node.clock.sleep(self.idle_seconds)
+        overrun = 0
+        while process > self._told_to_leave:
+            overrun += node.handoff.length.is_reached
+            if overrun > self.own.overrun_steps:
+                break
             if self.is_training:
                 next(batches)
                 await node.train(1)
-                self._evaluate_if_due(node)
+                await self._evaluate_if_due(node)
+                await self._end_run_if_told(node)
             else:
                 await node.clock.sleep(1.0)
                 node.learner.take_news()
@@ -308,19 +332,38 @@ class Life:
             self._report("progress", f"left with rounds {missed} in flight")
         self._check_settled(node, missed)
         was_hurried = node.learner.signal or node.handoff.is_out
-        if node.handoff.length.is_reached and not (missed or was_hurried):
+        if node.handoff.length.is_reached and not (
+            missed or was_hurried or process in self._warned
+        ):
             self.recording.results.append((self.own.name, node.learner.rounds_seen))
 
-    def _evaluate_if_due(self, node: SimulatedNode) -> None:
+    async def _end_run_if_told(self, node: SimulatedNode) -> None:
+        if self._ends_run_after is None:
+            return
+        await self._stay_busy(node, self._ends_run_after)
+        with suppress(MailboxUnavailable):  # it tries again after the next step
+            await node.life.end_run()
+            self._ends_run_after = None
+            if layout.END not in self.recording.objects:
+                self._report("end", "end_run has returned, but the request is not stored")
+
+    async def _stay_busy(self, node: SimulatedNode, seconds: float) -> None:
+        """Make no steps for a while. No round is owed meanwhile."""
+        if seconds:
+            self.busy_until = asyncio.get_running_loop().time() + seconds / self.own.clock_rate
+            await node.clock.sleep(seconds)
+
+    async def _evaluate_if_due(self, node: SimulatedNode) -> None:
         step = node.learner.counts.step
         if self.plan.evaluate_every and step % self.plan.evaluate_every == 0:
             evaluation = Evaluation(
                 name="eval_loss",
-                value=(step * 7 % 23) + 100 / step,  # so that the best state is often an old one
+                value=step * 7 % 23 + 100 / step - self.number,  # the best is often an old one
                 learner=self.own.name,
                 round=node.learner.rounds_seen,
                 at=node.clock.wall(),
             )
+            await self._stay_busy(node, self.own.evaluation_seconds)
             node.node.evaluations.add([evaluation])
 
     # Checks
@@ -371,6 +414,8 @@ class Life:
                     self._report("lives", f"took the role of {name}, which is alive")
             case TaskFailed() if not self._is_explained(event, node, process):
                 self._report("tasks", f"{event.task}: {event.error}")
+            case TaskFailed(task="end" | "fetch", repeated=False):
+                self._warned.add(process)
             case _:
                 pass
 
@@ -392,7 +437,7 @@ class Life:
         """Whether the error was injected, or a fault made a leaving node run out of time."""
         if INJECTED in failure.error:
             return True
-        is_timeout = not failure.repeated and failure.task in ("fetch", "lease")
+        is_timeout = not failure.repeated and failure.task in ("fetch", "lease", "end")
         if not is_timeout or process not in self._leaving_since:
             return False
         was_hindered = self._hindered_until >= self._leaving_since[process]
@@ -408,8 +453,13 @@ class Life:
         loop = asyncio.get_running_loop()
         loop.call_soon(self._tasks[0].cancel)
         self.healthy_since = None
-        if self.is_training:  # no restart once all nodes are leaving
-            loop.call_later(1.0, self.start)
+        # No restart once all nodes are leaving.
+        if self.is_training and math.isfinite(self.plan.restart_seconds):
+            loop.call_later(self.plan.restart_seconds, self._restart)
+
+    def _restart(self) -> None:
+        if not self.alive():
+            self.start()
 
     def _pause_and_resume(self) -> None:
         self.pause()

@@ -3,6 +3,7 @@
 Plans are immutable. The same plan gives the same sequence of writes and deletes on every machine.
 """
 
+import math
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
@@ -16,7 +17,7 @@ type BasicFault = Literal[
     "crash", "pause", "partition", "outage", "leave", "twin", "vandal", "not_finite"
 ]
 type FurtherFault = Literal["signal", "merger", "taken_out"]
-type FaultKind = BasicFault | FurtherFault
+type FaultKind = BasicFault | FurtherFault | Literal["end_run"]
 
 BASIC_FAULTS = get_args(BasicFault.__value__)
 """The kinds that ``faulty_plan`` draws. Another one would change the plans of all its seeds."""
@@ -42,6 +43,7 @@ class Fault:
     * ``merger``: a merger with the node's kind of link runs for ``seconds``, and is killed.
     * ``taken_out``: ``gradientmail stop --node`` names the node. It trains on for ``seconds``,
       leaves, and is let in again.
+    * ``end_run``: the node evaluates for ``seconds``, and then calls ``end_run``.
     """
 
     at_seconds: float
@@ -57,6 +59,8 @@ type CallStrike = Literal["lost before", "lost after", "crash before", "crash af
 type WorkStrike = Literal["work before", "work after"]
 """Whether a background job raises ``MemoryError`` before or after it has done its work."""
 type StrikeKind = CallStrike | WorkStrike
+type Counted = Literal["all", "ending", "gates"]
+"""Which store calls a strike counts: all, those once the run's end is due, or writes of gates."""
 
 CALL_STRIKES = get_args(CallStrike.__value__)
 WORK_STRIKES = get_args(WorkStrike.__value__)
@@ -69,6 +73,7 @@ class Strike:
     node: int
     number: int
     how: StrikeKind
+    among: Counted = "all"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +85,9 @@ class NodePlan:
     step_seconds: float = 1.0
     clock_rate: float = 1.0
     connection: Connection = PERFECT
+    overrun_steps: int = 0
+    """The steps that the node makes after it has seen the run's end."""
+    evaluation_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +131,14 @@ class Plan:
     """Whether the nodes share one data set through a cursor."""
     evaluate_every: int | None = None
     """The steps from one evaluation of a node to its next; None if the nodes store none."""
+    restart_seconds: float = 1.0
+    """The time from a strike's crash to the node's restart; infinite for none before the end."""
+
+    @property
+    def has_end(self) -> bool:
+        """Whether the run ends, by its length or on request."""
+        is_requested = any(fault.kind == "end_run" for fault in self.faults)
+        return is_requested or self.algorithm.total_samples is not None
 
     def settings(self, name: str, number: int) -> Settings:
         """The settings of the node with this number."""
@@ -168,12 +184,63 @@ def random_plan(seed: int) -> Plan:
     return with_random_formats(plan, seed)
 
 
+ENDING_ALGORITHMS = (
+    DiLoCo.auto(fragments=2),
+    DiLoCo(sync_every=2, fragments=1, flush_on_close=True),
+    DiLoCo(sync_every=4, fragments=2, quorum_size=2),
+    DiLoCo(sync_every=4, fragments=2, overlap_steps=0, flush_on_close=True),
+    DiLoCo(sync_every=4, fragments=2, commit_dtype="F32", full_every=2, flush_on_close=True),
+)
+ENDING_FAULTS = ("crash", "pause", "partition", "outage", "leave", "signal", "twin", "merger")
+
+
 def ending_plan(seed: int) -> Plan:
-    """Draw a plan as ``random_plan`` does, whose run reaches its length amid the faults."""
-    plan = random_plan(seed)
-    steps = sum(plan.seconds / node.step_seconds for node in plan.nodes)
-    total = 1 + round(Random(f"length {seed}").uniform(0.2, 0.8) * steps * SAMPLES_A_STEP)
-    return replace(plan, algorithm=replace(plan.algorithm, total_samples=total))
+    """Draw a plan of a few rounds, whose run reaches its length, or is ended by a node, or both.
+
+    Nodes may overrun the end, or evaluate through it. Soon after the end is due, one store call of
+    the first node goes wrong. That node is usually the closer.
+    """
+    random = Random(f"ending {seed}")
+    count = random.choice((2, 2, 2, 3))
+    seconds = 8.0
+    link = Connection(latency_seconds=0.05, jitter_seconds=random.choice((0.0, 0.3)))
+    nodes = tuple(
+        NodePlan(
+            name=f"n{number}",
+            joins_at=float(number),
+            step_seconds=random.choice((1.0, 1.0, 2.0)),
+            connection=link,
+            overrun_steps=random.choice((0, 0, 1, 8)),
+            evaluation_seconds=random.choice((0.0, 0.0, 6.0)),
+        )
+        for number in range(count)
+    )
+
+    def fault(kind: FaultKind) -> Fault:
+        at_seconds = random.uniform(0.0, seconds)
+        return Fault(at_seconds, kind, random.randrange(count), random.choice((0.0, 3.0, 20.0)))
+
+    faults = [fault(random.choice(ENDING_FAULTS)) for _ in range(random.choice((0, 0, 1)))]
+    total = random.choice((None, random.randrange(1, 12) * SAMPLES_A_STEP))
+    if total is None or random.random() < 0.2:
+        faults.append(fault("end_run"))
+    how = random.choice(CALL_STRIKES)
+    strike = Strike(0, random.randrange(1, 45), how, "ending")
+    if total is not None and random.random() < 0.4:
+        strike = Strike(0, random.choice((1, 2)), how, "gates")
+    return Plan(
+        algorithm=replace(random.choice(ENDING_ALGORITHMS), total_samples=total),
+        nodes=nodes,
+        faults=tuple(faults),
+        strikes=(strike,),
+        seconds=seconds,
+        seed=seed,
+        poll_interval=1.0,
+        lease_every=6.0,
+        lease_timeout=15.0,
+        evaluate_every=random.choice((None, 3)),
+        restart_seconds=random.choice((1.0, math.inf)),
+    )
 
 
 def with_several_rounds_a_step(plan: Plan) -> Plan:

@@ -9,7 +9,7 @@ from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import read_cursor
 from gradientmail.exchange.evaluations import EvaluationLog
-from gradientmail.exchange.exchange import OPEN_GATE, SHUT_GATE, Exchange
+from gradientmail.exchange.exchange import OPEN_GATE, SEAL, SHUT_GATE, Exchange
 from gradientmail.exchange.fields import canonical
 from gradientmail.exchange.records import (
     Beat,
@@ -32,7 +32,7 @@ def read_back(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> None:
 def _as_understood(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> bytes:
     """Decode an object with the nodes' reader for its key, and encode the result."""
     if layout.parse_round_key(key) is not None:
-        return expect_key(RoundRecord.from_bytes(data), key).to_bytes()
+        return SEAL if data == SEAL else expect_key(RoundRecord.from_bytes(data), key).to_bytes()
     if layout.parse_snapshot_key(key) is not None:
         return expect_key(SnapshotRecord.from_bytes(data), key).to_bytes()
     if layout.parse_claim_key(key) is not None:

@@ -16,7 +16,7 @@ from gradientmail.clock import at_once
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
 from gradientmail.exchange.cursors import Cursor, read_cursor
-from gradientmail.exchange.exchange import SHUT_GATE, Exchange
+from gradientmail.exchange.exchange import SEAL, SHUT_GATE, Exchange
 from gradientmail.exchange.layout import BlobKey
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
@@ -156,9 +156,17 @@ class RecordingMailbox(MemoryMailbox):
         self.violations.append(Violation(invariant, key, f"{detail} (at {self._now():.3f} s)"))
 
     def is_finished(self) -> bool:
-        """Whether the commits hold the run's ``total_samples``."""
+        """Whether the commits hold the run's ``total_samples``, or a node has requested the end."""
+        if layout.END in self._objects:
+            return True
         total = self.run.algorithm.total_samples if self.run else None
         return bool(total and self.records and self.records[-1].samples_so_far >= total)
+
+    def _has_ended(self) -> bool:
+        """Whether no further round can be committed."""
+        number = len(self.records)
+        is_shut = self._objects.get(layout.gate_key(number)) == SHUT_GATE
+        return is_shut or self._objects.get(layout.round_key(number)) == SEAL
 
     # Every operation that changes something
 
@@ -343,6 +351,10 @@ class RecordingMailbox(MemoryMailbox):
         if number != len(self.records) or self.run is None or self._commits is None:
             self.report("records", key, f"round {len(self.records)} comes next")
             return
+        if data == SEAL:
+            if not self.is_finished():
+                self.report("end", key, "it is sealed, but the run's end is not due")
+            return
         record = RoundRecord.from_bytes(data)
         if self._objects.get(layout.gate_key(number)) == SHUT_GATE:
             self.report("end", key, "its gate is shut")
@@ -359,6 +371,8 @@ class RecordingMailbox(MemoryMailbox):
         for needed in self._payloads_of(record, is_newest=True):
             if needed not in self._objects:
                 self.report("order", key, f"{needed} is not there yet")
+        for needed in sorted(self._payloads_of_best(record) - self._objects.keys()):
+            self.report("deletes", key, f"its best state needs {needed}, which is gone")
         if self.run.algorithm.full_every:
             at_once(self._commits.check_kept(self.run.fragments[fragment], number))
         old = self._states.get(fragment)
@@ -416,6 +430,13 @@ class RecordingMailbox(MemoryMailbox):
             keys.add(chain[record.whole - 1].theta.key)
         return keys
 
+    def _payloads_of_best(self, record: RoundRecord) -> set[str]:
+        """The keys that it takes to read the best state that ``record`` names."""
+        assert self.run is not None
+        end = record.best.round + 1 if record.best else 0
+        commits = self.records[max(end - len(self.run.fragments), 0) : end]
+        return {key for commit in commits for key in self._payloads_of(commit, is_newest=False)}
+
     # Checks of deletes
 
     def _check_delete(self, key: str) -> None:
@@ -447,14 +468,12 @@ class RecordingMailbox(MemoryMailbox):
             used = key in {ref.key for ref in run.manifest.init}
             return "the run begins with it" if used else None
         if blob.index > last:
-            return "its round is open"
+            return None if self._has_ended() else "its round is open"
         if blob.kind == "snapshot":
             return None
         versions = self.records[run.schedule.fragment(blob.index) :: len(run.fragments)]
         older = [versions[version - 1] for version in run.older_versions(len(versions))]
-        if best := self.records[-1].best:
-            older += [record for record in versions if record.round <= best.round][-1:]
-        needed: set[str] = set()
+        needed = self._payloads_of_best(self.records[-1])
         for record in versions[-2:]:
             needed |= self._payloads_of(record, is_newest=True)
         for record in older:

@@ -22,7 +22,7 @@ from gradientmail.session.lifecycle import Machine
 from gradientmail.session.merger import Merger
 from gradientmail.testing.faults import INJECTED
 from gradientmail.testing.lives import BUFFERS, MOST_A_STEP, Life
-from gradientmail.testing.plans import Fault, NodePlan, Plan, long_plan, random_plan
+from gradientmail.testing.plans import Fault, NodePlan, Plan, ending_plan, long_plan, random_plan
 from gradientmail.testing.recording import RecordingMailbox
 from gradientmail.testing.simulated import SimulatedStore
 from gradientmail.testing.striking import vandalism
@@ -51,6 +51,8 @@ class Outcome:
     """Writes and deletes that took effect."""
     calls: tuple[int, ...]
     """For each node, the number of store calls of its first process, without repeated polls."""
+    calls_from_end: tuple[int, ...]
+    """How many of those calls were made once the run's end was due."""
     work: tuple[int, ...]
     """For each node, the number of background jobs that its first process ran after joining."""
     most_objects: int
@@ -98,7 +100,7 @@ class Simulation:
                 raise result
         if not any(life.alive() for life in self.lives):
             self.lives[0].start()
-        if self.plan.algorithm.total_samples:
+        if self.plan.has_end:
             await self._check_end()
         elif await self._next_commits(len(self.recording.records) + 2):
             self._check_old_beats()
@@ -114,7 +116,10 @@ class Simulation:
         return Outcome(
             rounds=len(recording.records),
             operations=recording.operations,
-            calls=tuple(life.calls.count if life.calls else 0 for life in self.lives),
+            calls=tuple(life.calls.counts["all"] if life.calls else 0 for life in self.lives),
+            calls_from_end=tuple(
+                life.calls.counts["ending"] if life.calls else 0 for life in self.lives
+            ),
             work=tuple(life.work.count if life.work else 0 for life in self.lives),
             most_objects=recording.most_objects,
             most_beats=recording.most_beats,
@@ -169,6 +174,8 @@ class Simulation:
                         self._planted_bytes += len(data)
             case "not_finite":
                 life.insert_nan()
+            case "end_run":
+                life.end_run(fault.seconds)
             case "merger":
                 settings = self.plan.settings(f"merge--{len(self.store.views)}", fault.node)
                 view = self.store.view(life.own.connection)
@@ -240,7 +247,8 @@ class Simulation:
             if self.recording.is_finished():
                 return
             open_round = len(self.recording.records)
-            waited = self._now() - max(min(healthy), self.recording.committed_at)
+            busy_until = max(life.busy_until for life in self.lives)
+            waited = self._now() - max(min(healthy), busy_until, self.recording.committed_at)
             if waited > self.bound_seconds() and open_round != reported_round:
                 reported_round = open_round
                 detail = f"not committed for {waited:.0f} s"
@@ -259,13 +267,28 @@ class Simulation:
         return True
 
     async def _check_end(self) -> None:
-        """Wait until all nodes have left the finished run, and check that they have one result."""
+        """Let all nodes leave the finished run, restart one, and check that they have one result.
+
+        The restarted node waits so long that it could close a round from the stored snapshots.
+        """
         for life in self.lives:
-            await life.ended()
+            if self.plan.algorithm.total_samples is None and not self.recording.is_finished():
+                life.end_run(0.0)  # the node that was to request the end may be gone for good
+        await self._await_exits()
+        first = self.lives[0]
+        first.idle_seconds = 4 * self.plan.poll_interval
+        first.start()
+        await self._await_exits()
+        if not self.recording.results:
+            self.recording.report("end", "all nodes", "none has left with the result")
         last = len(self.recording.records) - 1
         for name, held in self.recording.results:
             if held != last:
                 self.recording.report("end", name, f"has left with round {held}, not {last}")
+
+    async def _await_exits(self) -> None:
+        while running := [life for life in self.lives if life.alive()]:
+            await running[0].ended()
 
     def _check_old_beats(self) -> None:
         """Check that a long-running closer has swept the beats of long-dead learners."""
@@ -347,7 +370,13 @@ def main(
     )
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=100, help="how many seeds")
-    parser.add_argument(
+    kind = parser.add_mutually_exclusive_group()
+    kind.add_argument(
+        "--endings",
+        action="store_true",
+        help="simulate runs that reach their length, or that a node ends",
+    )
+    kind.add_argument(
         "--long",
         action="store_true",
         help="simulate runs of hours, in which learners die or pause for a long time",
@@ -358,8 +387,8 @@ def main(
         command = f"{parser.prog} --long"
     else:
         require_zstandard()
-        plan_of = random_plan
-        command = parser.prog
+        plan_of = ending_plan if chosen.endings else random_plan
+        command = f"{parser.prog} --endings" if chosen.endings else parser.prog
     failed = 0
     rounds = 0
     operations = 0

@@ -5,7 +5,8 @@ import hashlib
 import json
 import math
 from array import array
-from collections.abc import Awaitable, Callable, Iterable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from random import Random
 from typing import override
 
@@ -18,7 +19,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.run import Run
 from gradientmail.testing.faults import INJECTED
-from gradientmail.testing.plans import CALL_STRIKES, WORK_STRIKES, Strike
+from gradientmail.testing.plans import CALL_STRIKES, WORK_STRIKES, Counted, Strike
 
 
 class StrikingMailbox(WrappedMailbox):
@@ -34,24 +35,37 @@ class StrikingMailbox(WrappedMailbox):
         *,
         crash: Callable[[], None],
         pause: Callable[[], None],
+        is_ending: Callable[[], bool],
     ) -> None:
         """A "crash" strike calls ``crash``, and a "pause" strike calls ``pause``."""
         super().__init__(inner)
-        self.count = 0
+        self.counts = Counter[Counted]()
         self._strikes = {
-            strike.number: strike.how for strike in strikes if strike.how in CALL_STRIKES
+            (strike.among, strike.number): strike.how
+            for strike in strikes
+            if strike.how in CALL_STRIKES
         }
+        self._is_ending = is_ending
         self._crash = crash
         self._pause = pause
         self._used_keys: set[str] = set()
+
+    def _kinds_of(self, call: Call) -> Iterator[Counted]:
+        yield "all"
+        if self._is_ending():
+            yield "ending"
+        if call.operation == "put_if_absent" and call.key.startswith(layout.GATES):
+            yield "gates"
 
     @override
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         if call.operation == "get" and call.key in self._used_keys:
             return await act()
         self._used_keys.add(call.key)
-        self.count += 1
-        how = self._strikes.pop(self.count, None)
+        how = None
+        for among in self._kinds_of(call):
+            self.counts[among] += 1
+            how = self._strikes.pop((among, self.counts[among]), how)
         if how is None:
             return await act()
         what, _, when = how.partition(" ")

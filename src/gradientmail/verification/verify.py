@@ -107,6 +107,8 @@ class Verification:
         run = await self._run(keys)
         numbers = [number for number in map(layout.parse_round_key, keys) if number is not None]
         last = await self._last_readable(numbers)
+        if numbers[-1:] == [last + 1] and await self._exchange.is_sealed(last + 1):
+            numbers.pop()
 
         # The payloads of the rounds from ``first_unswept`` on must still exist.
         first_unswept = 0

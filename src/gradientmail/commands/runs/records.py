@@ -43,7 +43,7 @@ async def newest_round(exchange: Exchange, run: Run) -> int:
     await progress.find_end()
     newest = progress.next_round - 1  # the newest valid record; damaged ones may follow it
     for number in await exchange.rounds_from(newest + 1):
-        if number - newest - 1 > LONGEST_GAP:
+        if number - newest - 1 > LONGEST_GAP or await exchange.is_sealed(number):
             break
         newest = number
     return newest

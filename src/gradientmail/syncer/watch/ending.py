@@ -1,14 +1,20 @@
 """Gives a run one last round.
 
-A run's end is *due* once its commits hold ``total_samples``, or a node has asked for it. From then
-on each round has a *gate*: an object that is created once, either open or shut. The closer opens
-the gate before it commits. A node that leaves shuts the first gate that is not open yet. Only one
-of the two can create it, so all nodes agree on the last round, whatever their timing is.
+A run's end is *due* once its commits hold ``total_samples``, or a node has requested it. The run is
+*over* once its next round can no longer be committed. A leaving node brings that about by creating
+one object, in a race with the closer that only one of them can win (``last_round.py``):
+
+* It shuts the round's *gate*. Once the commits hold ``total_samples``, every closer creates that
+  object, as open, before it commits.
+* Or it *seals* the round: it takes the key of the round's record. That also stops a closer that has
+  passed the gate, or knows of no request. Version 0.7.0 takes a seal for a damaged record, so the
+  gate is preferred.
 """
 
 from gradientmail.clock import Signal
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
 from gradientmail.syncer.watch.progress import Progress
 
@@ -22,54 +28,79 @@ class Ending:
         self._progress = progress
         self._changed = changed
         self.is_requested = False
-        """Whether a node has ended the run before its length."""
-        self.shut_round: int | None = None
-        """The round whose gate is known to be shut."""
+        """Whether the mailbox holds a node's request to end the run."""
+        self._barred_round: int | None = None
+        """The round that is known to be sealed, or to have a shut gate."""
+        self._open_round: int | None = None
+        """The round whose gate this node has found open when it tried to shut it."""
 
     @property
-    def is_due(self) -> bool:
-        """Whether the next round needs an open gate."""
+    def has_its_length(self) -> bool:
+        """Whether the commits hold ``total_samples``. Every closer of the next round knows that."""
         latest = self._progress.latest
         samples = self._run.manifest.samples if latest is None else latest.samples_so_far
         total = self._run.algorithm.total_samples
-        return self.is_requested or (total is not None and samples >= total)
+        return total is not None and samples >= total
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the nodes should stop training."""
+        return self.is_requested or self.has_its_length
+
+    @property
+    def is_gate_open(self) -> bool:
+        """Whether a closer is known to have passed the next round's gate."""
+        return self._open_round == self._progress.next_round
 
     @property
     def is_over(self) -> bool:
         """Whether the run's last round is committed."""
-        return self.shut_round == self._progress.next_round
+        return self._barred_round == self._progress.next_round
 
     def note_request(self) -> None:
-        """A node has asked for the end."""
+        """The mailbox holds a request for the end."""
         if not self.is_requested:
             self.is_requested = True
             self._changed.set()
 
     async def request(self) -> None:
         """End the run for all nodes. They find the request when they list the leases."""
-        self.note_request()
         await self._exchange.mailbox.put_if_absent(layout.END, b"{}")
+        self.note_request()
 
     async def poll(self) -> None:
-        """Look at the next round's gate, if it may be shut."""
-        round_number = self._progress.next_round
-        if self.is_due and not self.is_over and await self._exchange.is_shut(round_number):
-            self._note_shut(round_number)
+        """If the end is due, look whether the run is over."""
+        number = self._progress.next_round
+        if not self.is_due or self.is_over:
+            return
+        if await self._exchange.is_shut(number) or await self._exchange.is_sealed(number):
+            self._note_barred(number)
 
-    async def admits(self, round_number: int) -> bool:
-        """Whether the next round may be committed. If the end is due, this opens its gate."""
-        if self.is_due and await self._exchange.create_gate(round_number, shut=False):
-            self._note_shut(round_number)
-            return False
-        return True
+    async def commit(self, record: RoundRecord) -> RoundRecord | None:
+        """Commit a round as ``Exchange.commit`` does, through its gate. None if the run is over."""
+        is_shut = self.is_due and await self._exchange.create_gate(record.round, shut=False)
+        stored = None if is_shut else await self._exchange.commit(record)
+        if stored is None:
+            self._note_barred(record.round)
+        return stored
 
-    async def shut(self) -> None:
-        """Admit no more rounds. Those whose gates are open may still be committed."""
-        round_number = self._progress.next_round
-        while not await self._exchange.create_gate(round_number, shut=True):
-            round_number += 1
-        self._note_shut(round_number)
+    async def shut_gate(self) -> None:
+        """Shut the next round's gate, unless a closer has passed it."""
+        number = self._progress.next_round
+        if await self._exchange.create_gate(number, shut=True):
+            self._note_barred(number)
+        else:
+            self._open_round = number
 
-    def _note_shut(self, round_number: int) -> None:
-        self.shut_round = round_number
+    async def seal(self) -> None:
+        """Seal the next round. If a closer has committed it, read its record instead."""
+        number = self._progress.next_round
+        if await self._exchange.seal(number):
+            self._note_barred(number)
+        else:
+            await self._progress.read_next()
+
+    def _note_barred(self, round_number: int) -> None:
+        self._barred_round = round_number
+        self.is_requested |= not self.has_its_length  # no listing may have shown the request yet
         self._changed.set()

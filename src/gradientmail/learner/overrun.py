@@ -1,0 +1,40 @@
+"""Warns a loop that trains on although ``session.stopping`` is true."""
+
+from gradientmail.events import StopIgnored
+from gradientmail.learner.handoff import Handoff
+from gradientmail.learner.snapshots import OVERRUN_STEPS
+from gradientmail.timing.due import NEVER
+
+
+class Overrun:
+    """Commits keep such steps until the run is over. From then on, the first one draws a warning.
+
+    Used on the training thread.
+    """
+
+    def __init__(self, handoff: Handoff) -> None:
+        self._handoff = handoff
+        self._ended_at: int | None = None
+        """The step at which the run was first found ended."""
+        self._knows_of_end = handoff.length.is_reached
+        """Whether the run was found over, or ``RunResumed`` has warned when the node joined."""
+        self.warns_at: float = NEVER
+        """The step at which the next warning is due."""
+
+    def check(self, step: int) -> None:
+        """Warn if that is due. Call it after a step has taken the news."""
+        handoff = self._handoff
+        if not handoff.has_ended():
+            self._ended_at = None
+            self.warns_at = NEVER
+            return
+        if self._ended_at is None:
+            self._ended_at = step
+            self.warns_at = step + OVERRUN_STEPS
+        is_over = handoff.stands_by and not handoff.is_out
+        if is_over and not self._knows_of_end:
+            self._knows_of_end = True
+            self.warns_at = step + 1  # a loop that leaves after this step has done nothing wrong
+        if step >= self.warns_at:
+            self.warns_at = NEVER
+            handoff.announce(StopIgnored(steps=step - self._ended_at, is_over=is_over))
