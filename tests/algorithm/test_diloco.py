@@ -39,6 +39,8 @@ DEFAULTS: dict[str, Any] = {
     "cut_tensors": None,
     "rate_factor": None,
     "fine_tuning": None,
+    "best_metric": None,
+    "best_mode": "min",
 }
 
 NO_COUNTS: list[Any] = [0, -1, True, False, 1.0, 2.5, "3", math.nan, math.inf, [], 2**53 + 1]
@@ -58,6 +60,8 @@ NO_FRACTIONS: list[Any] = [
 BAD: dict[str, list[Any]] = {
     "fine_tuning": [0, 1, "yes", True],  # a plain DiLoCo chooses nothing
     "rate_factor": [0, "auto", *(x for x in NO_FRACTIONS if x is not None)],
+    "best_metric": ["", 1, True],
+    "best_mode": ["highest", None, "max"],
     "sync_every": NO_COUNTS,
     "fragments": [*NO_COUNTS, 101],
     "in_flight": [*NO_COUNTS, 9],

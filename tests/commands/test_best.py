@@ -76,6 +76,34 @@ def test_an_evaluation_after_the_last_round_can_be_the_best(cli):
     assert "round 59, with eval_loss 0.4" in cli("export run best.safetensors --best").out
 
 
+def test_an_evaluation_after_close_survives_a_restart(cli):
+    train({4: 0.5}, steps=10)
+    with session_of(new_model()) as session:
+        gm.align(held := new_model(), "run")
+    session.log_evaluation({"eval_loss": 0.1})
+    train({}, steps=30)
+    assert "round 9, with eval_loss 0.1" in cli("export run best.safetensors --best").out
+    assert_equal(load_file("best.safetensors"), held)
+
+
+@pytest.mark.parametrize(
+    ("names", "options", "chosen"),
+    [
+        (["test_loss", "val_kl_loss", "val_loss"], {}, ("val_loss", 1)),
+        (["test_loss", "val_b_loss", "val_a_loss"], {}, ("val_b_loss", 1)),
+        (["val_loss", "wer"], {"best_metric": "wer"}, ("wer", 1)),
+        (["val_loss", "f1"], {"best_metric": "f1", "best_mode": "max"}, ("f1", 3)),
+    ],
+)
+def test_the_validation_loss_or_the_option_selects_the_best_state(cli, names, options, chosen):
+    with session_of(new_model(), **options) as session:
+        for value in (2, None, 1, None, 3, None, 2, None):
+            session.step(samples=1, metrics=value and dict.fromkeys(names, value))
+    session_of(new_model()).close()  # a node without the option follows the run
+    best = cli("status run --json").json["status"]["best"]
+    assert (best["name"], best["value"]) == chosen
+
+
 @pytest.mark.parametrize(("losses", "options"), [({}, {}), ({10: 0.5}, {"keep_every": 0})])
 def test_without_a_best_state_export_says_what_it_takes(cli, losses, options):
     train(losses, steps=20, **options)

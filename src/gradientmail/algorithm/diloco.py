@@ -105,6 +105,9 @@ class DiLoCo:
     fine_tuning: whether a new run of ``DiLoCo.auto`` fine-tunes a pretrained model, which decides
         the defaults of ``merge`` and ``rate_factor``. Default: detected from the initial weights.
         It has no effect on an existing run.
+    best_metric: the name of the evaluation metric that selects the run's best state. Default: the
+        validation loss. A node that joins follows the run.
+    best_mode: "min", or "max" if a higher ``best_metric`` is better.
     """
 
     sync_every: _FilledInt = _UNSET
@@ -133,6 +136,8 @@ class DiLoCo:
     cut_tensors: bool | None = None
     rate_factor: float | str | None = None
     fine_tuning: bool | None = None
+    best_metric: str | None = None
+    best_mode: str = "min"
 
     __setstate__ = set_fields
 
@@ -205,6 +210,8 @@ class DiLoCo:
             raise ValueError(
                 f"fine_tuning={self.fine_tuning} chooses other options, so pass it to DiLoCo.auto"
             )
+        if self.best_mode == "max" and self.best_metric is None:
+            raise ValueError("best_mode='max' needs a best_metric, such as 'eval_accuracy'")
         if (self.sync_warmup or 0) > LARGEST_SYNC_WARMUP:
             raise ValueError(
                 f"sync_warmup={self.sync_warmup!r} must be at most {LARGEST_SYNC_WARMUP}"
@@ -269,6 +276,8 @@ class DiLoCo:
             names.add("keep_every")
         if self.rate_factor is None:
             names.add("rate_factor")
+        if self.best_metric is None:
+            names.update(("best_metric", "best_mode"))
         return names
 
 
@@ -299,6 +308,8 @@ _CHECKS: dict[str, checks.OptionCheck] = {
     "cut_tensors": checks.optional_flag,
     "rate_factor": checks.positive_or(SQRT, None),
     "fine_tuning": checks.optional_flag,
+    "best_metric": checks.optional_name,
+    "best_mode": checks.one_of("min", "max"),
 }
 
 _DEFAULTS = {option.name: option.default for option in fields(DiLoCo)}

@@ -86,6 +86,13 @@ def text(name: str, value: object) -> str:
     return value
 
 
+def optional_name(name: str, value: object) -> str | None:
+    """Check for a string that is not empty, or None."""
+    if value is None or (isinstance(value, str) and value):
+        return value
+    raise ValueError(f"{name}={value!r} is neither a name nor None")
+
+
 def option_names(name: str, value: object) -> tuple[str, ...] | None:
     """Check for the list that ``DiLoCo.auto`` makes, or None."""
     if value is None:

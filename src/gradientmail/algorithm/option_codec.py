@@ -31,6 +31,8 @@ FEATURES = {
     "cut_tensors": "0.6.0",
     "rate_factor": "0.7.0",
     "fine_tuning": "0.8.0",
+    "best_metric": "0.8.0",
+    "best_mode": "0.8.0",
 }
 """The options that a node must know if a run uses them, and the release that added each."""
 

@@ -19,6 +19,7 @@ from gradientmail.exchange.records import ROUND_LIMIT, is_metric
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
 
+SPLITS = frozenset({"held", "heldout", "eval", "val", "valid", "validation", "test"})
 MOST_NEWEST = 128
 MOST_IN_BATCH = 2048
 OUTLINE_POINTS = 100
@@ -71,15 +72,24 @@ def newest(evaluations: Iterable[Evaluation]) -> list[Evaluation]:
 
 def is_held_out_loss(name: str) -> bool:
     """Whether a metric is named like ``held_out``, ``eval_loss``, ``val/loss`` or ``test_loss``."""
-    words = set(re.findall("[a-z]+", name.lower()))
-    splits = {"held", "heldout", "eval", "val", "valid", "validation", "test"}
-    return words == {"held", "out"} or ("loss" in words and not words.isdisjoint(splits))
+    words = _words(name)
+    return words == {"held", "out"} or ("loss" in words and not words.isdisjoint(SPLITS))
+
+
+def loss_rank(name: str) -> tuple[bool, bool]:
+    """Sorts ``val_loss`` before a term of it, such as ``val_kl_loss``, and that before a test's."""
+    words = _words(name)
+    return "test" in words, not words <= {"loss", "out", "epoch", *SPLITS}
+
+
+def _words(name: str) -> set[str]:
+    return set(re.findall("[a-z]+", name.lower()))
 
 
 def held_out_losses(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
     """The values of the held-out loss that was measured most often, oldest first."""
     counts = Counter(evaluation.name for evaluation in evaluations)
-    names = sorted(filter(is_held_out_loss, counts))
+    names = sorted(filter(is_held_out_loss, counts), key=loss_rank)
     chosen = max(names, key=lambda name: counts[name], default=None)
     return sorted((found for found in evaluations if found.name == chosen), key=_recency)
 

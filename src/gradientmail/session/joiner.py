@@ -160,6 +160,7 @@ class Joiner:
             parameters.apply(parameters.stage(version.arrays))
         starting = inline(TrainingNode, self.presence, context, self._handoff, parameters)
         node = await self._on_loop(starting)
+        await self._on_loop(node.evaluations.recall())
         learner = make_learner(
             parameters,
             run,

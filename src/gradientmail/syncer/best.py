@@ -1,7 +1,8 @@
-"""Chooses the state that a run keeps as its best, by the held-out loss.
+"""Chooses the state that a run keeps as its best, by ``best_metric`` or the validation loss.
 
 A node offers its best evaluation in each snapshot, until the run has a better one. The closer
-names the choice in each record, and no sweep deletes that state. Nothing is uploaded for it.
+names the choice in each record, and no sweep deletes that state. Nothing is uploaded for it. A node
+that joins also offers the stored evaluations of the newest commits, such as one after ``close``.
 
 An evaluation is usually of a node's own model, which no other node has. What the run keeps is the
 commit that this model held. If the evaluation took so long that this commit is gone, it keeps the
@@ -11,25 +12,40 @@ nearest one that is left.
 from collections.abc import Iterable
 from dataclasses import replace
 
-from gradientmail.exchange.evaluations import Evaluation, is_held_out_loss
+from gradientmail.exchange.evaluations import Evaluation, is_held_out_loss, loss_rank
 from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.run import Run
 
 
-def offers_in(evaluations: Iterable[Evaluation]) -> list[Best]:
-    """The finite held-out losses among ``evaluations``, each for the round that was measured."""
+def offers_in(run: Run, evaluations: Iterable[Evaluation]) -> list[Best]:
+    """The finite values that may select the best state, each for the round that was measured."""
+    if run.rules.keep_every == 0:
+        return []
+    metric = run.algorithm.best_metric
     return [
         Best(found.round, found.name, found.value, found.round, found.learner, found.model)
         for found in evaluations
-        if found.value is not None and is_held_out_loss(found.name)
+        if found.value is not None
+        if (found.name == metric if metric else is_held_out_loss(found.name))
     ]
 
 
-def better(known: Best | None, offers: Iterable[Best]) -> Best | None:
-    """The offer with the lowest loss, if it beats ``known``. The first metric stays the measure."""
+def recent_offers(run: Run, latest: RoundRecord | None, stored: Iterable[Evaluation]) -> list[Best]:
+    """The offers among ``stored`` evaluations whose commits the mailbox still holds."""
+    oldest = (latest.round if latest else -1) - len(run.fragments)
+    return offers_in(run, (found for found in stored if found.round >= oldest))
+
+
+def better(run: Run, known: Best | None, offers: Iterable[Best]) -> Best | None:
+    """The best of ``known`` and the ``offers``. Of two metrics of equal rank, the first counts."""
+    sign = -1 if run.algorithm.best_mode == "max" else 1
     best = known
     for offer in offers:
-        if best is None or (offer.name == best.name and offer.value < best.value):
+        if (
+            best is None
+            or loss_rank(offer.name) < loss_rank(best.name)
+            or (offer.name == best.name and sign * offer.value < sign * best.value)
+        ):
             best = offer
     return best
 
@@ -37,7 +53,7 @@ def better(known: Best | None, offers: Iterable[Best]) -> Best | None:
 def best_after(run: Run, latest: RoundRecord | None, offers: Iterable[Best]) -> Best | None:
     """The run's best state, among those that the mailbox holds after the ``latest`` commit."""
     known = latest.best if latest else None
-    best = better(known, offers)
+    best = better(run, known, offers)
     if best is None or best is known:
         return best
     last = latest.round if latest else -1

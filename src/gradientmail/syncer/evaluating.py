@@ -5,15 +5,17 @@ A snapshot may miss its round, and the one after a long evaluation often does.
 
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
 
 from gradientmail.clock import Flag, wait_any, wait_or_sleep
+from gradientmail.errors import GradientMailError
 from gradientmail.events import TaskFailed
 from gradientmail.events.reporting import in_words
 from gradientmail.exchange.curves import LOSS
 from gradientmail.exchange.evaluations import MOST_IN_BATCH, Evaluation, EvaluationLog
 from gradientmail.exchange.records import Best, Metrics
 from gradientmail.learner.handoff import Outgoing
-from gradientmail.syncer.best import better, offers_in
+from gradientmail.syncer.best import better, offers_in, recent_offers
 from gradientmail.syncer.context import Context
 
 PAUSE_POLLS = 60
@@ -30,6 +32,7 @@ class Evaluations:
     def __init__(self, context: Context, leaving: Flag) -> None:
         """Once ``leaving`` is set, ``run`` stores the rest at once, and returns."""
         self._context = context
+        self._log = EvaluationLog(context.exchange.mailbox, context.exchange.run_id)
         self._waiting = deque[Evaluation](maxlen=MOST_IN_BATCH)
         self._added = Flag()
         self._leaving = leaving
@@ -43,8 +46,16 @@ class Evaluations:
         """This node's best evaluation, if it beats the run's."""
         latest = self._context.watch.progress.latest
         known = latest.best if latest else None
-        best = better(known, filter(None, [self._best]))
+        best = better(self._context.run, known, filter(None, [self._best]))
         return None if best is known else best
+
+    async def recall(self) -> None:
+        """Offer the stored evaluations that no snapshot may have carried. The store may fail it."""
+        run = self._context.run
+        latest = self._context.watch.progress.latest
+        if latest is not None and run.rules.keep_every != 0:
+            with suppress(GradientMailError, OSError):
+                self._note_best(recent_offers(run, latest, await self._log.summary()))
 
     def _is_out(self) -> bool:
         learner = self._context.learner
@@ -52,17 +63,16 @@ class Evaluations:
         parts = (record.part_of(learner) for record in watch.progress.history.values())
         return learner in watch.roster.out or any(part.scale == 0 for part in parts if part)
 
-    def _note_best(self, evaluations: Iterable[Evaluation]) -> None:
-        if self._context.run.rules.keep_every != 0:
-            latest = self._context.watch.progress.latest
-            known = better(latest.best if latest else None, filter(None, [self._best]))
-            self._best = better(known, offers_in(evaluations))
+    def _note_best(self, offers: Iterable[Best]) -> None:
+        latest = self._context.watch.progress.latest
+        candidates = filter(None, [self._best, *offers])
+        self._best = better(self._context.run, latest.best if latest else None, candidates)
 
     def add(self, evaluations: Iterable[Evaluation]) -> None:
         """Queue evaluations. Those of the node's own model count only if its steps are merged."""
         is_out = self._is_out()
         counted = [found for found in evaluations if found.is_of_commit or not is_out]
-        self._note_best(counted)
+        self._note_best(offers_in(self._context.run, counted))
         self._waiting.extend(counted)
         if self._waiting:
             self._added.set()
@@ -79,7 +89,7 @@ class Evaluations:
             if name != LOSS
         }
         if not self._is_out():
-            self._note_best(current.values())
+            self._note_best(offers_in(self._context.run, current.values()))
         before = current if self._step is None else self._regular
         self._regular = {name: evaluation for name, evaluation in current.items() if name in before}
         self._step = snapshot.local_step
@@ -92,7 +102,6 @@ class Evaluations:
     async def run(self) -> None:
         """Work until the node leaves. If the store refuses a batch, report that and drop it."""
         context = self._context
-        log = EvaluationLog(context.exchange.mailbox, context.exchange.run_id)
         began = context.clock.now()
         while True:
             await wait_any(self._added, self._leaving)
@@ -102,7 +111,7 @@ class Evaluations:
             self._waiting.clear()
             self._added.clear()
             try:
-                await log.append(batch)
+                await self._log.append(batch)
             except Exception as error:
                 context.announce(
                     TaskFailed(task="evaluation", error=in_words(error), repeated=False)

@@ -142,7 +142,7 @@ class Publisher:
         outgoing.ready()
         delta = make_delta(self._context, outgoing, spares_copy=self._origins.holds_snapshots)
         means: dict[str, float | None] = {}
-        for name, (total, count) in sorted(outgoing.metrics.items()):
+        for name, (total, count) in outgoing.metrics.items():
             mean = float(total) / count
             means[name] = mean if math.isfinite(mean) else None
         return replace(delta, metrics=tuple(means.items()))
@@ -222,7 +222,7 @@ class Publisher:
             schema_digest=self._context.run.digest,
             final=outgoing.final,
             payload=payload,
-            metrics=delta.metrics,
+            metrics=tuple(sorted(delta.metrics)),
             best=self._evaluations.offer(),
             rate_factor=outgoing.rate_factor if self._context.run.rules.sums else 1.0,
             run=self._context.exchange.run_id,

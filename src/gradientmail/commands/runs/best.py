@@ -7,18 +7,14 @@ from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.run import Run
-from gradientmail.syncer.best import best_after, offers_in
+from gradientmail.syncer.best import best_after, recent_offers
 
 BEST_HELP = "use the model with the lowest validation loss, as shown by status"
 
 
 def best_of(run: Run, latest: RoundRecord | None, stored: Sequence[Evaluation]) -> Best | None:
     """The record's best state, unless one of the newest was found better since."""
-    if run.rules.keep_every == 0:
-        return None
-    last = latest.round if latest else -1
-    recent = [found for found in stored if found.round >= last - len(run.fragments)]
-    return best_after(run, latest, offers_in(recent))
+    return best_after(run, latest, recent_offers(run, latest, stored))
 
 
 async def read_best(exchange: Exchange, run: Run) -> Best:

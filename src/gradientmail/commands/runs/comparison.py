@@ -10,7 +10,7 @@ from typing import NamedTuple
 from gradientmail.commands.runs.history import History
 from gradientmail.events.base import shown_seconds
 from gradientmail.exchange.curves import LOSS, mean_loss
-from gradientmail.exchange.evaluations import Evaluation, is_held_out_loss
+from gradientmail.exchange.evaluations import Evaluation, is_held_out_loss, loss_rank
 from gradientmail.exchange.records import RoundRecord
 
 LOSS_MEANS = 20
@@ -57,7 +57,7 @@ def compare(histories: Sequence[History], metric: str | None) -> Comparison:
     Raises ``ValueError`` if a run lacks that loss, or the times of its rounds.
     """
     shared = set.intersection(*map(_evaluated_names, histories))
-    metric = metric or min(filter(is_held_out_loss, shared), default=LOSS)
+    metric = metric or min(sorted(filter(is_held_out_loss, shared)), key=loss_rank, default=LOSS)
     curves = {name: [_curve(history, name) for history in histories] for name in (metric, LOSS)}
     runs = list(zip(histories, curves[metric], strict=True))
     for history, curve in runs:
