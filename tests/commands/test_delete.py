@@ -13,13 +13,26 @@ from tests.commands.histories import evaluate, history, lease, plant
 from tests.promises.test_recorded_programs import every_run
 
 import gradientmail as gm
-from gradientmail.commands.runs import removal
+from gradientmail.commands.runs import liveness, removal
 from gradientmail.exchange import layout
 
 
 def files(folder="run"):
     found = (path for path in Path(folder).rglob("*") if path.is_file())
     return {str(path.relative_to(folder)) for path in found}
+
+
+@pytest.fixture(autouse=True)
+def pauses(monkeypatch):
+    """The command does not sleep. It calls the next of these functions instead, if there is one."""
+    actions = []
+
+    async def pause():
+        if actions:
+            actions.pop(0)()
+
+    monkeypatch.setattr(liveness, "_pause", pause)
+    return actions
 
 
 @pytest.fixture
@@ -42,20 +55,22 @@ def test_nothing_is_left_of_a_run_of_a_release(recorded, cli):
 def test_nothing_is_left_of_any_kind_of_object(cli):
     history(2, live="")
     evaluate({1: 2.0})
-    lease("killed", ago=200)
+    lease("killed", ago=0)
     marker = layout.Marker("a_1f", 1, "shard 1.tar")
     keys = [
         *(layout.END, layout.SCALE, layout.WANTED, f"{layout.UPLOADS}001", layout.JOBS + "a" * 32),
         *(layout.start_key(0), layout.sample_key("a" * 32), layout.seed_key(7, "a")),
         *(layout.catalog_key(0), layout.cursor_key("a" * 32, 3, "past"), layout.gate_key(2)),
         *(layout.stop_key("round", 5), layout.out_key("a"), layout.swept_key(1)),
-        *(layout.unit_key("u"), layout.unit_key("u", 1), layout.done_key("u")),
+        *(layout.unit_key("u", 1), layout.done_key("u")),
         *(layout.marker_key(marker), layout.unit_start_key(marker), layout.arrival_key("go", "a")),
         layout.note_key(layout.Note("a", "1f", "a_1f", "read", marker)),
         f".tmp/elsewhere-1-{'a' * 16}",
     ]
     for key in keys:
         plant(key, b"")
+    plant(layout.unit_key("u"), b"a")
+    plant(layout.done_key("of a fork"), b"-1")
     assert cli("delete run --yes").status == 0
     assert not Path("run").exists()
 
@@ -69,6 +84,9 @@ def test_other_files_and_the_runs_below_stay(recorded, cli):
         plant(name, b"my notes")
     for folder in layout.FOLDERS:
         plant(f"{folder}readme.txt", b"my notes")
+    for name in ("units/__init__.py", "seeds/42/done", "queue/done/job-17"):
+        plant(name, b"")
+    plant("queue/done/results.csv", b"step,loss")
     others = files() - before
     assert cli("delete run --yes").status == 0
     assert files() == others
@@ -83,11 +101,14 @@ def test_a_folder_without_a_run_is_left_alone(recorded, cli):
 
 
 @pytest.mark.parametrize("name", ["a", "merge--1"])
-def test_a_run_with_a_live_node_is_refused(name, cli):
+@pytest.mark.parametrize("sign", ["heartbeat", "claim"])
+def test_a_run_with_a_live_node_is_refused_whatever_its_clock_says(name, sign, cli, pauses):
     history(2, live="")
-    lease(name, ago=100)
+    lease(name, ago=10**5)
     plant(layout.out_key(name), b"{}")
-    before = files()
+    key = layout.beat_key(name, 2) if sign == "heartbeat" else layout.claim_key(3, 1)
+    pauses += [lambda: None] * 100 + [lambda: plant(key, b"{}")]
+    before = files() | {key}
     ended = cli("delete run --yes")
     assert (ended.status, f": {name}." in ended.err, files()) == (1, True, before)
 
@@ -106,7 +127,9 @@ def test_without_a_terminal_nothing_is_deleted(recorded, cli):
     assert (ended.status, "--yes" in ended.err, files()) == (2, True, before)
 
 
-def test_a_node_that_joins_while_the_question_is_open_saves_the_run(recorded, cli, monkeypatch):
+def test_a_node_that_joins_while_the_question_is_open_saves_the_run(
+    recorded, typed, cli, monkeypatch
+):
     async def agree_slowly(*_):
         lease("late")
         return True

@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import sys
 import time
-from pathlib import Path
 
 from gradientmail.commands.base import (
     FAULTY,
@@ -16,18 +15,17 @@ from gradientmail.commands.base import (
     redraw,
     table,
 )
+from gradientmail.commands.runs.liveness import Liveness
 from gradientmail.commands.runs.removal import remove_folders, remove_run
 from gradientmail.commands.runs.summary import (
     HEADINGS,
     cells_of,
     holds_run,
-    read_alive,
     read_summary,
 )
 from gradientmail.errors import GradientMailError
 from gradientmail.events.base import shown_learners, shown_seconds
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.mailbox.urls import path_of
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -57,36 +55,38 @@ async def run(arguments: argparse.Namespace) -> int:
         raise GradientMailError(
             f"there is no run in {url}; gradientmail list shows the runs in its subfolders"
         )
-    if not arguments.yes:
-        await _refuse_live_nodes(exchange, url)
-        if not await _confirm(exchange, url):
-            print("nothing was deleted")
-            return FAULTY
-    await _refuse_live_nodes(exchange, url)  # one may have joined while the question was open
+    if not (arguments.yes or (sys.stdin is not None and sys.stdin.isatty())):
+        raise ValueError(
+            "cannot ask for confirmation without a terminal: pass --yes to delete the run"
+        )
+    liveness = Liveness(exchange)
+    _refuse(await liveness.watch(_tell_of_wait), url)
+    if not (arguments.yes or await _confirm(exchange, url)):
+        print("nothing was deleted")
+        return FAULTY
+    _refuse(await liveness.newly_alive(), url)  # one may have joined while the question was open
     with progress_line():
         await remove_run(exchange.mailbox, _show_progress)
-    if folder := path_of(url):
-        await asyncio.to_thread(remove_folders, Path(folder))
+    await remove_folders(exchange.mailbox, url)
     print(f"{url}: the run is deleted")
     return FINE
 
 
-async def _refuse_live_nodes(exchange: Exchange, url: str) -> None:
-    alive = await read_alive(exchange, time.time())
+def _tell_of_wait(nodes: list[str], seconds: float) -> None:
+    text = f"waiting up to {shown_seconds(seconds)} for a heartbeat of {shown_learners(nodes)}"
+    print(text, file=sys.stderr, flush=True)
+
+
+def _refuse(alive: list[str], url: str) -> None:
     if alive:
         raise GradientMailError(
-            f"{url} has live nodes: {shown_learners(list(alive))}. Stop them first, for example "
-            "with gradientmail stop. If they were killed, try again in "
-            f"{shown_seconds(max(alive.values()))}"
+            f"{url} has live nodes: {shown_learners(alive)}. Stop them first, for example with "
+            "gradientmail stop"
         )
 
 
 async def _confirm(exchange: Exchange, url: str) -> bool:
-    """Show the run, and ask. Raises ``ValueError`` without a terminal."""
-    if sys.stdin is None or not sys.stdin.isatty():
-        raise ValueError(
-            "cannot ask for confirmation without a terminal: pass --yes to delete the run"
-        )
+    """Show the run, and ask."""
     now = time.time()
     cells = cells_of(await read_summary(exchange, now), now)
     print(*table([("run", *HEADINGS), (url, *cells)]), sep="\n", file=sys.stderr)

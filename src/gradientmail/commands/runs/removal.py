@@ -1,5 +1,6 @@
 """Removes what a run has written, in an order that may be interrupted at any point."""
 
+import asyncio
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -9,18 +10,29 @@ from pathlib import Path
 
 from gradientmail.errors import GradientMailError, ProtocolError
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import RESERVED, Mailbox, get_at_most
 from gradientmail.mailbox.filesystem.cautions import RUN_FOLDERS
 from gradientmail.mailbox.filesystem.staging import NO_LINKS, OWN_NAME
+from gradientmail.mailbox.ssh.store import SshMailbox
+from gradientmail.mailbox.urls import path_of
+from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.verification.reading import read_concurrently
 
 BATCH = 1000
 """Keys in one call of ``delete``. A call that fails is repeated whole."""
-FREELY_NAMED = (layout.UNITS, layout.SEEDS, layout.BARRIERS)
-"""In these folders, a user's file may have a name like that of a run's object."""
-NOTHING_OR_ID = re.compile(rb"[a-z0-9-]*")
-"""Matches the content of a run's objects in those folders."""
-LONGEST_ID = 64
+CONTENTS = {
+    layout.QUEUE_DONE: re.compile(rb"-?[0-9]*"),
+    layout.QUEUE: re.compile(rb"[a-z0-9-]*"),
+    layout.UNITS: re.compile(rb"[a-z0-9-]+"),
+    layout.SEEDS: re.compile(rb""),
+    layout.BARRIERS: re.compile(rb""),
+}
+"""In these folders, a user's file may be named like a run's object, so its content must match too.
+The first prefix that fits a key applies."""
+LONGEST_CONTENT = 64
+NAMING_ROUNDS = 1000
+"""The nodes of a run are looked up in this many of its newest records."""
 
 
 async def remove_run(mailbox: Mailbox, on_progress: Callable[[int, int], None]) -> None:
@@ -39,7 +51,8 @@ async def remove_run(mailbox: Mailbox, on_progress: Callable[[int, int], None]) 
 
     rest = [key for key in keys if key != first_round]
     # The initial payloads come last, since they identify the remains if round 0 could not be put.
-    rest.sort(key=lambda key: key.startswith(layout.BLOBS_INIT))
+    # Objects with free names come first, since other objects prove that they are the run's.
+    rest.sort(key=lambda key: (key.startswith(layout.BLOBS_INIT), not _is_freely_named(key), key))
     deleted = 0
     for batch in batched(rest, BATCH):
         await mailbox.delete(batch)
@@ -48,34 +61,69 @@ async def remove_run(mailbox: Mailbox, on_progress: Callable[[int, int], None]) 
     await mailbox.delete([first_round])
 
 
+def _is_freely_named(key: str) -> bool:
+    return key.startswith(tuple(CONTENTS))
+
+
 async def _written_keys(mailbox: Mailbox) -> list[str]:
     """The keys of the run's objects, without the manifest's."""
-    keys: list[str] = []
-    for folder in layout.FOLDERS:
-        named = filter(layout.is_run_key, await mailbox.list(folder))
-        if folder in FREELY_NAMED:
-            checks = read_concurrently(named, partial(_holds_nothing_or_id, mailbox))
-            keys += [key async for key, is_written in checks if is_written]
+    named = [key for folder in layout.FOLDERS for key in await mailbox.list(folder)]
+    named = list(filter(layout.is_run_key, named))
+    keys = [key for key in named if not _is_freely_named(key)]
+    reads = read_concurrently(filter(_is_freely_named, named), partial(_fitting_content, mailbox))
+    contents = {key: content async for key, content in reads if content is not None}
+    has_seeds = any(map(layout.parse_seed_key, contents))
+    nodes = await _node_names(mailbox, keys) if has_seeds else set[str]()
+    for key, content in contents.items():
+        # An empty file proves nothing, so the run must know the node or the unit that it names.
+        if seed := layout.parse_seed_key(key):
+            is_written = seed[1] in nodes
+        elif key.startswith(layout.QUEUE_DONE) and not content:
+            is_written = layout.UNITS + key.removeprefix(layout.QUEUE_DONE) in contents
         else:
-            keys += named
+            is_written = True
+        if is_written:
+            keys.append(key)
     return keys
 
 
-async def _holds_nothing_or_id(mailbox: Mailbox, key: str) -> bool:
+async def _fitting_content(mailbox: Mailbox, key: str) -> bytes | None:
+    """The content of a freely named object; None if no run writes such content there."""
     try:
-        content = await get_at_most(mailbox, key, LONGEST_ID)
+        content = bytes(await get_at_most(mailbox, key, LONGEST_CONTENT) or b"")
     except ProtocolError:  # it is larger
-        return False
-    return NOTHING_OR_ID.fullmatch(bytes(content or b"")) is not None
+        return None
+    pattern = next(pattern for prefix, pattern in CONTENTS.items() if key.startswith(prefix))
+    return content if pattern.fullmatch(content) else None
 
 
-def remove_folders(root: Path) -> None:
+async def _node_names(mailbox: Mailbox, keys: list[str]) -> set[str]:
+    """The nodes that hold a lease, or have contributed to one of the newest rounds."""
+    rounds = [number for number in map(layout.parse_round_key, keys) if number is not None]
+    names = {learner for learner, _ in layout.beats_among(keys)}
+    records = read_concurrently(rounds[-NAMING_ROUNDS:], Exchange(mailbox).readable_round)
+    async for _, record in records:
+        if record is not None:
+            names.update(part.learner for part in record.participants)
+    return names
+
+
+async def remove_folders(mailbox: Mailbox, url: str) -> None:
     """Remove a deleted run's unfinished writes, and those of its folders that are empty."""
+    own = sorted({*RUN_FOLDERS, *layout.FOLDERS}, key=len, reverse=True)
+    deepest_first = [*own, f"{RESERVED}/{NO_LINKS}", RESERVED, ""]
+    store = mailbox.inner if isinstance(mailbox, WrappedMailbox) else mailbox
+    if isinstance(store, SshMailbox):
+        await store.remove_folders(deepest_first)
+    elif root := path_of(url):
+        await asyncio.to_thread(_remove_local_folders, Path(root), deepest_first)
+
+
+def _remove_local_folders(root: Path, names: list[str]) -> None:
     for path in (root / RESERVED).glob("*"):
         if OWN_NAME.fullmatch(path.name):
             with suppress(OSError):
                 path.unlink()
-    deepest_first = sorted({*RUN_FOLDERS, *layout.FOLDERS}, key=len, reverse=True)
-    for name in (*deepest_first, f"{RESERVED}/{NO_LINKS}", RESERVED, ""):
+    for name in names:
         with suppress(OSError):
             (root / name).rmdir()

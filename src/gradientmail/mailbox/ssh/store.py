@@ -137,6 +137,10 @@ class SshMailbox:
         """Validate all ``keys``, then remove their objects and any folders left empty."""
         await self._run("short", self._writer.delete, [name_of("", key) for key in keys])
 
+    async def remove_folders(self, names: Sequence[str], /) -> None:
+        """Remove all unfinished writes, then the empty folders among ``names``; "" is the root."""
+        await self._run("short", self._writer.remove_folders, names)
+
     async def folders(self, prefix: str, /) -> Sequence[str]:
         """The names of the folders directly in ``prefix``, which is empty or ends in ``/``."""
         if not may_begin_a_key("", prefix):

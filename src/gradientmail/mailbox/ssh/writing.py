@@ -16,7 +16,7 @@ from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import RESERVED, Abandoned
 from gradientmail.mailbox.filesystem.cautions import RUN_FOLDERS
 from gradientmail.mailbox.filesystem.permissions import GROUP_FOLDER_BITS
-from gradientmail.mailbox.filesystem.staging import NO_LINKS, TemporaryNames
+from gradientmail.mailbox.filesystem.staging import NO_LINKS, OWN_NAME, TemporaryNames
 from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.connection import SshConnection
 from gradientmail.mailbox.ssh.folder import RemoteFolder, folders_above
@@ -119,6 +119,23 @@ class Writer:
                     (found,) = connection.ask(sftp.lstat(folder.path(key)))
                     if not (found.attributes and found.attributes.is_folder):
                         folder.check(reply, "deleting", key)
+
+    def remove_folders(self, connection: Connection, names: Sequence[str]) -> None:
+        """Remove all temporary files, and then those of these folders that are empty."""
+        folder = self._folder
+        temporary = [
+            sftp.unlink(folder.path(key))
+            for key, _ in entries(connection, folder, [f"{RESERVED}/"])
+            if OWN_NAME.fullmatch(key.rpartition("/")[2])
+        ]
+        paths = [folder.path(name).removesuffix("/") for name in names]
+        found = connection.ask(*map(sftp.lstat, paths))
+        folders = [  # some servers' rmdir also removes files
+            path
+            for path, reply in zip(paths, found, strict=True)
+            if reply.attributes and reply.attributes.is_folder
+        ]
+        connection.ask(*temporary, *map(sftp.rmdir, folders))
 
     @contextmanager
     def _removing(self, connection: SshConnection, source: str) -> Generator[None]:
