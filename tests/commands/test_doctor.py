@@ -366,6 +366,7 @@ def test_the_json_has_the_expected_keys(cli):
     [{"sync_every": 400}, {"fragments": 5}, {"poll": 60.0}, {"nodes": 2}, {"delta_dtype": "F4"}],
 )
 def test_each_saving_lowers_the_bill(change):
+    """Nodes ask when they expect an object, so only polls that approach a round's length save."""
     usual = Workload(nodes=4, parameters=350_000_000, fragments=10)
     dollars = [
         sum(monthly_dollars(x, Prices()).values()) for x in (replace(usual, **change), usual)
@@ -380,6 +381,7 @@ def test_each_saving_lowers_the_bill(change):
         ("--params 7B --nodes 32 --uplink 1e5", [99, 99, 94], "arithmetic"),
         ("--uplink 1e4 --sync-every 90", [90] * 3, ""),
         ("--params 1B --uplink 1e4 --poll 1", [72, 72, 72], "polls"),
+        # Rounds may take a twelfth of a loop's time (MOST_OVERHEAD), which 16 steps would exceed.
         ("--params 1B --uplink 1e4", [24, 24, 24], "overhead"),
         ("--params 4M --uplink 10 --step-seconds 2", [24, 5, 4], "delay"),
     ],

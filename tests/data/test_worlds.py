@@ -265,7 +265,9 @@ def test_nodes_train_through_an_outage_and_are_dealt_to_again():
     ungranted = []
     _, repeats = (fleet := Fleet(10**6, total_samples=5000)).run(story)
     dropped = sum(loop.node.learner.counts.dropped_among(0, 5000) for loop in fleet.loops)
-    assert repeats < 0.01 + 4 * dropped / 5000  # those examples are dealt again
+    # No commit holds the steps that the outage dropped, so their examples must be dealt again.
+    # The limit of 1% applies to all other repeats.
+    assert repeats < 0.01 + 4 * dropped / 5000
     assert min(ungranted) > 0
     assert ungranted == [loop.ungranted for loop in fleet.loops]
 

@@ -78,6 +78,8 @@ def test_a_round_takes_few_requests_per_node(nodes: int, round_seconds: float, s
     print({operation: round(count / share, 2) for operation, count in total.items()})
     assert rounds in (steps // 5, steps // 5 - 1)
     assert total["list"] / share <= 1.25
+    # Besides a round's 8 reads a node, the closer looks for the snapshot of a node that leaves
+    # (``quiet_pause``). Otherwise that node would wait a whole round.
     assert total["get"] / share <= 9
     assert total["put_if_absent"] / share <= 5.2
     assert cost(total) / share <= QUARTER
