@@ -120,7 +120,7 @@ class Writer:
                     if not (found.attributes and found.attributes.is_folder):
                         folder.check(reply, "deleting", key)
 
-    def remove_folders(self, connection: Connection, names: Sequence[str]) -> None:
+    def remove_folders(self, connection: SshConnection, names: Sequence[str]) -> None:
         """Remove all temporary files, and then those of these folders that are empty."""
         folder = self._folder
         temporary = [
