@@ -143,11 +143,12 @@ class DiLoCo:
 
     @classmethod
     def auto(cls, **options: Any) -> Self:
-        """What a run without options has, with ``options`` changed.
+        """Return the default options of a run, with ``options`` overriding them.
 
-        A new run chooses its formats, fragments and merge by the model, and flushes at ``close``.
-        It keeps choosing its period, unless you pass ``sync_every``, ``sync_warmup`` or
-        ``overlap_steps``. A node that joins compares only ``options`` with those of the run.
+        A new run chooses its dtypes, fragments and merge rule to suit the model, and flushes at
+        ``close``. It keeps adapting its sync interval, unless you pass ``sync_every``,
+        ``sync_warmup`` or ``overlap_steps``. When a node joins an existing run, only the
+        ``options`` that you passed must match.
         """
         defaults: dict[str, Any] = {"flush_on_close": True, "merge": Spectral()}
         if options.get("full_every"):
@@ -223,10 +224,10 @@ class DiLoCo:
         return self.outer_momentum * min(1.0, commits / warmup) if warmup else self.outer_momentum
 
     def to_json(self, *, has_buffers: bool = False) -> dict[str, Any]:
-        """The options as the manifest of a new run holds them; ``from_json`` reads them back.
+        """Return the options as stored in a new run's manifest; ``from_json`` reads them back.
 
-        ``has_buffers`` says that the run averages buffers, whose changes then stay in F32. A
-        version of the library that could not follow these options refuses to read them.
+        Pass ``has_buffers`` if the run averages buffers, whose updates then stay in F32. A version
+        of the library that does not support these options refuses to read them.
         """
         options = _values(self) | _warmups_of_new_run(self)
         if self.rate_factor == 1:

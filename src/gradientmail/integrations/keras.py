@@ -115,8 +115,8 @@ class GradientMailCallback(keras.callbacks.Callback):
     merged model.
 
     Args:
-        mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
-        total_samples: the length of a new run. With ``"trainer"``, the nodes share the steps that
+        mailbox: the run's mailbox: a folder, ``s3://bucket/prefix``, or a store.
+        total_samples: the length of a new run. With ``"trainer"``, the nodes split the steps that
             the creator's ``fit`` would make alone. Without ``batch_size``, a node then joins after
             its first batch, which shows the size.
         learning_rate: a function from the run's progress, 0 to 1, to the optimizer's rate. The run

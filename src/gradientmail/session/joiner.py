@@ -1,7 +1,7 @@
-"""How a node joins a run, or creates it: for sessions, the merger and the simulator.
+"""How a node joins or creates a run. Shared by sessions, the merger and the simulator.
 
-``join`` runs on the training thread, and waits only through ``Machine.call``. In a session that
-blocks the thread, so that it needs no event loop.
+``join`` runs on the training thread, and awaits only ``Machine.call``. In a session that call
+blocks, so the training thread needs no event loop.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -72,7 +72,7 @@ def _do_nothing() -> None:
 
 
 class Joiner:
-    """Makes one node. If that fails or is cancelled, ``presence.leave`` cleans up."""
+    """Sets up one node. If that fails or is cancelled, call ``presence.leave`` to clean up."""
 
     def __init__(
         self,
@@ -107,8 +107,10 @@ class Joiner:
         self._memory = Memory(self._pool.take)
         self._overflow = self._memory
         self._at_hand: dict[int, Payload] = {}
-        """By fragment, parameters that this node need not download. The cache finds a payload
-        only while something refers to it."""
+        """By fragment, the payloads that this node need not download.
+
+        The payload cache holds only weak references, so these keep them alive.
+        """
 
     async def join(
         self,
@@ -188,7 +190,7 @@ class Joiner:
     # Before the first write
 
     async def _prepare(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
-        """Check that this node can take part in such a run, and choose its scratch folder."""
+        """Check that this node supports the run's dtypes, and choose its scratch folder."""
         self._check_formats(fragments, algorithm)
         if not self._machine.has_disk:
             return
@@ -213,7 +215,10 @@ class Joiner:
     async def _await_creator(
         self, parameters: Parameters, fragments: Sequence[Fragment]
     ) -> Manifest | None:
-        """Wait for the run, and upload or get its initial parameters; None to create it."""
+        """Wait while another node creates the run; return None if this node should create it.
+
+        Meanwhile, help to upload the initial parameters, or prefetch them.
+        """
         search = Search(max(fragment.theta.nbytes for fragment in fragments))
         upload = None
         await self._on_loop(self.presence.hold_lease())
@@ -246,7 +251,7 @@ class Joiner:
     async def _prefetch(
         self, key: str, parameters: Parameters, fragments: Sequence[Fragment]
     ) -> None:
-        """Get an initial payload that the creator has uploaded, from the model if it has it."""
+        """Get an uploaded initial payload, from the local model if that has the same weights."""
         blob = layout.parse_blob_key(key)
         if blob is None or blob.index >= len(fragments):
             return
@@ -290,7 +295,7 @@ class Joiner:
         )
 
     async def _create(self, draft: Draft) -> Manifest:
-        """Create the run, on the loop. Return its manifest, which may be that of a faster node."""
+        """Create the run and return its manifest, which is another node's if that won the race."""
         stored, payloads = await create_run(
             self._exchange, self._payloads, draft, self._settings, self._clock, self._announce
         )
@@ -315,7 +320,7 @@ class Joiner:
     # Once there is a run
 
     async def _read_run(self, run: Run, parameters: Parameters | None) -> Context:
-        """Get the run's newest records and parameters, from the model if it has them."""
+        """Load the run's latest records and parameters, reusing the model's if they match."""
         self._check_formats(run.fragments, run.algorithm)
         arithmetic = arithmetic_for(self._backend, run.schema, run.algorithm)
         if self._settings.is_billed is None:  # only a store that has answered knows its address
@@ -341,7 +346,7 @@ class Joiner:
         return context
 
     async def _read_records(self, run: Run, observe: Observe) -> Watch:
-        """Find the run's newest records, on the loop."""
+        """Find the run's latest records. Runs on the background thread."""
         self._exchange.run_id = run.manifest.run_id
         listeners = Listeners(self._announce, observe, self.presence.renewer.look_for_own)
         identity = self.presence.identity
@@ -353,7 +358,7 @@ class Joiner:
     async def _download(
         self, run: Run, watch: Watch, arithmetic: Backend, observe: Observe
     ) -> Context:
-        """Download the run's newest parameters into the handoff's anchors, on the loop."""
+        """Download the latest parameters into the handoff. Runs on the background thread."""
         chains = Chains(
             run, self._exchange, self._payloads, lambda: arithmetic, self._machine.offload
         )
@@ -417,7 +422,7 @@ class Joiner:
     async def _take_from_model(
         self, parameters: Parameters, fragment: Fragment, keys: list[str]
     ) -> bool:
-        """Keep a copy of the model's fragment if one of ``keys`` names it; return whether so."""
+        """Copy the model's fragment, and keep it if its hash is among ``keys``; return if so."""
         recognizing = self._payloads.recognize(self._copy(parameters, fragment), keys)
         return await self._hold(fragment, recognizing)
 

@@ -23,12 +23,11 @@ from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
 
 REPLACEMENTS = 4
-"""A node tries this many times to replace an unusable snapshot of its own in the mailbox. There is
-a limit because a store may ignore deletes."""
+"""The maximum attempts to replace this node's own unusable snapshot. A store may ignore deletes."""
 
 
 class Publisher:
-    """Moves snapshots from the handoff to the mailbox. Used on the loop's thread."""
+    """Moves snapshots from the handoff to the mailbox. Used on the background thread."""
 
     def __init__(
         self,
@@ -57,7 +56,7 @@ class Publisher:
         """The last round whose anchor was paged in."""
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Upload each snapshot that the learner posts, until cancelled."""
         while True:
             woken = self._woken.next
             changed = self._context.watch.changed.next
@@ -154,7 +153,7 @@ class Publisher:
         return await context.payloads.seal(unsealed, key_of)
 
     async def _send(self, outgoing: Outgoing, sealed: Sealed, delta: DeltaPayload) -> None:
-        """Make one attempt to store the delta and its record; give notice if they are too late."""
+        """Make one attempt to upload the delta and its record, or report that they are too late."""
         context = self._context
         if context.watch.next_round > outgoing.round:
             await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
@@ -184,7 +183,7 @@ class Publisher:
         return record, sent.payload
 
     def _note_published(self, round_number: int, record: bytes | None, payload: Payload) -> None:
-        """Spare this node the downloads of its own snapshot, and expect the commit."""
+        """Cache this node's snapshot so that it is not downloaded again, and expect the commit."""
         context = self._context
         # All deltas of a flush would take as much memory as the model, unless they are quantized.
         rounds_ahead = round_number - context.watch.next_round
@@ -196,7 +195,7 @@ class Publisher:
         context.watch.note_published(round_number)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
-        """Tell the closer that a round has closed before this link was done, so it can adapt."""
+        """Tell the closer that this upload missed its round, so that it can lengthen the period."""
         context = self._context
         ref = record.payload
         last_round = context.watch.next_round - 1

@@ -26,7 +26,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.integrations.common.membership import Membership, Plan
+from gradientmail.integrations.common.membership import Membership, TrainerPlan
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.session.ranks import link, rendezvous
 
@@ -311,7 +311,7 @@ def test_spawn_reports_the_rank_that_failed_first(culprit, tmp_path, monkeypatch
 
 def a_trainer_of_rank_one_ends(folder, error):
     arguments = CallbackOptions.checked(folder, "samples", None, {"algorithm": lockstep(), **QUICK})
-    member = Membership(arguments, net(), Plan(10, 1, 1), ranks=2)
+    member = Membership(arguments, net(), TrainerPlan(10, 1, 1), ranks=2)
     if dist.get_rank() == 0:
         step_on(member.session)
     if error is not None:

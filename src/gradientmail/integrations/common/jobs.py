@@ -1,7 +1,8 @@
-"""Distinguishes a job that is restarted after its run's end from another job at that address.
+"""Distinguishes a restart of a finished job from a different job that reuses its mailbox.
 
-The first saves the run's result. The second would train nothing and save the old model as its own,
-so it must fail. Each job that takes part in a run therefore records its description there.
+A restart should just save the run's result. A different job would train nothing and save the old
+model as its own, so it must fail. Each job that takes part in a run therefore records a description
+of itself there.
 """
 
 import json
@@ -14,7 +15,7 @@ from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 
 ROUNDING = 0.1
-"""Two batch sizes may round the samples of the same epochs up to this share apart."""
+"""The relative difference in sample counts that rounding to different batch sizes can explain."""
 
 type Settings = dict[str, str]
 """Values by dotted name, such as ``{"optimizer.0.lr": "0.001"}``."""
@@ -22,7 +23,7 @@ type Settings = dict[str, str]
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What a script trains, and how. Only what both of two jobs state is compared."""
+    """Describes what a script trains, and how. Only fields that both jobs have are compared."""
 
     digest: str
     """A digest of the optimizer's settings. Version 0.7.0 recorded nothing else."""
@@ -55,7 +56,7 @@ def _differ(*counts: float) -> bool:
 
 
 def changes(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:
-    """Describe each setting that differs. Library versions add settings, so a new one is none."""
+    """Describe each changed setting. New settings are ignored, since library upgrades add some."""
     return [
         f"{name} is {value} instead of {before[name]}"
         for name, value in now.items()

@@ -1,4 +1,4 @@
-"""A trainer's part in a run, whatever the framework: joining, counting, state, metrics, leaving."""
+"""The framework-independent part of a callback: joining, counting, state, metrics, leaving."""
 
 import signal
 import threading
@@ -25,7 +25,7 @@ from gradientmail.integrations.common.counting import counter_for
 from gradientmail.integrations.common.jobs import ROUNDING, Job
 from gradientmail.integrations.common.length import Steps, TrainerSession, warn_if_short
 from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning, run_id_in
-from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.watching import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample, base_weights
 from gradientmail.loops.position import RunPosition
@@ -34,15 +34,15 @@ from gradientmail.runtime import stop_signals, workers
 from gradientmail.session.session import Session, member_of
 
 _joined = threading.local()
-"""``last`` is a weak reference to the ``Membership`` that has joined last on this thread."""
+"""``last`` is a weak reference to the ``Membership`` that joined most recently on this thread."""
 _models = weakref.WeakKeyDictionary[nn.Module, bool]()
-"""The models that this process has trained, and whether that has ended a training stage."""
+"""The models that this process has trained, and whether their last ``fit`` ended a stage."""
 _interrupted = weakref.WeakKeyDictionary[nn.Module, tuple[object, dict[str, Any]]]()
-"""For a model whose training Ctrl-C has ended, the node's place and its session's state."""
+"""For each model interrupted by Ctrl-C: its mailbox and node name, and its session's state."""
 
 
-class Plan(NamedTuple):
-    """What a trainer would do alone."""
+class TrainerPlan(NamedTuple):
+    """The steps and batch sizes that a trainer would use on one machine."""
 
     steps: float
     """The optimizer's steps; −1 or infinity if they are unknown."""
@@ -54,13 +54,13 @@ class Plan(NamedTuple):
 
 
 class Membership:
-    """The session of one ``fit`` call. Every rank of the trainer makes the same calls."""
+    """Manages the session of one ``fit`` call. All ranks of the trainer make the same calls."""
 
     def __init__(
         self,
         arguments: CallbackOptions,
         model: nn.Module,
-        plan: Plan,
+        plan: TrainerPlan,
         *,
         ranks: int,
         sharing: int = 1,
@@ -87,27 +87,27 @@ class Membership:
         self._metrics: dict[str, float] = {}
         self._samples: int | Tensor = 0
         self._step_samples = 0
-        """About the samples of all ranks in the last step; 0 before the first."""
+        """The approximate samples of all ranks in the last step; 0 before the first."""
         self._own_steps = 0
         self._own_samples = 0
         """The samples of this rank since it joined."""
         self._gathered_at: float | None = None
         """The session's progress when the ranks last added up their samples."""
         self._commit: WeightSample | None = None
-        """A sample of the weights that ``close`` has left in the model."""
+        """A sample of the model's weights right after ``close``."""
         self.closed_at: int | None = None
-        """The round of that commit."""
+        """The round of the last commit that ``close`` loaded."""
         self._is_stopped_early = False
         self._has_told_of_rest = False
-        """Whether the closing session has said that the run is unfinished."""
+        """Whether the session has already warned that the run is unfinished."""
         self.is_completed = False
-        """Whether this ``is_stage``, and has made all its steps before the run's end."""
+        """Whether this is a stage (``is_stage``) that finished its steps before the run ended."""
         self.last_progress = 0.0
         """The run's progress when the session closed."""
         self.shows_progress = False
-        """Whether to print the run's progress now and then."""
+        """Whether to print the run's progress periodically."""
         self.stop_signal: int | None = None
-        """The signal of ``stop_on`` that ends the training, on all ranks."""
+        """The ``stop_on`` signal that ends training. It is the same on all ranks."""
 
         step_samples = plan.batch_size * plan.accumulation * self._readers
         steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples)
@@ -122,14 +122,14 @@ class Membership:
             job=partial(_after_joining, job, model, WeightSample(model)) if job else None,
         )
         self.session: TrainerSession | None = session
-        """The open session; None after the training."""
+        """The open session; None after training."""
         self._evaluated: TrainerSession | None = session
-        """The session that gets the trainer's evaluations. The last comes after its ``close``."""
+        """The session that receives evaluation results, the last of them after ``close``."""
         self.joined_at = session.rounds_seen
         self._length = session.length
         self._unit = session.count
         self.position: RunPosition | None = None
-        """Where the run is; None if it has no length."""
+        """The run's position in the trainer's plan; None if the run has no length."""
         if session.progress is not None:
             known_samples = step_samples if self._unit == "trainer" else 0
             self.position = RunPosition(session, plan.steps, known_samples)
@@ -159,19 +159,19 @@ class Membership:
 
     @property
     def is_stage(self) -> bool:
-        """Whether the trainer plans only a part of the run, judging by this rank's steps."""
+        """Whether the trainer plans only a part of the run's length, judging by this rank."""
         step_samples = self._own_samples * self._readers / max(self._own_steps, 1)
         is_short = 0 < self._plan.steps * step_samples < (1 - ROUNDING) * self._length
         return is_short and not self.arguments.is_planned
 
-    def stamped(self, origin: Origin) -> Origin:
-        """``origin``, with the round that the model holds now."""
+    def stamped(self, origin: CheckpointOrigin) -> CheckpointOrigin:
+        """Return ``origin`` with the round that the model holds now."""
         held = self.closed_at if self.session is None else self.session.rounds_seen
         is_commit = self.closed_at is not None
         return replace(origin, round=held, is_commit=is_commit, is_completed=self.is_completed)
 
-    def is_current(self, origin: Origin | None) -> bool:
-        """Whether the run has had no commit since that checkpoint of it."""
+    def is_current(self, origin: CheckpointOrigin | None) -> bool:
+        """Whether the run has had no commit since the checkpoint with this ``origin``."""
         session = self.session
         return session is not None and origin is not None and origin.round == session.rounds_seen
 
@@ -180,8 +180,8 @@ class Membership:
         """Whether the open session's run is finished."""
         return self.session is not None and self.session.progress == 1
 
-    def is_result(self, origin: Origin) -> bool:
-        """Whether the run is finished, and that checkpoint of it holds its last commit."""
+    def is_result(self, origin: CheckpointOrigin) -> bool:
+        """Whether the run is finished, and the checkpoint of ``origin`` holds its last commit."""
         return self.is_finished and origin.is_commit and self.is_current(origin)
 
     def scale_rates(self, optimizer: Any, undo: ExitStack) -> None:
@@ -191,7 +191,7 @@ class Membership:
             scale_rates(optimizer, lambda: session.rate_factor, undo)
 
     def _end_predecessor(self) -> None:
-        """End a session that an interrupted trainer has left open in this node's place.
+        """End a session that an interrupted trainer left open with this mailbox and node name.
 
         The new session would replace it anyway, and the old one would log that as an error.
         """
@@ -200,7 +200,7 @@ class Membership:
             last.abandon()
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Load a saved state. If it is unusable or from another run, warn and keep the commit."""
+        """Load a saved state. If it is unusable, warn and keep the run's weights."""
         try:
             if self.session is not None:
                 self.session.load_state_dict(state)
@@ -212,9 +212,9 @@ class Membership:
             )
 
     def restore_interrupted(self, *, has_choice: bool) -> bool:
-        """Restore the steps that Ctrl-C left unpublished, as in a notebook; False if none.
+        """Restore the unpublished steps of a ``fit`` that Ctrl-C interrupted; False if none.
 
-        They are dropped if the script ``has_choice`` of a checkpoint.
+        They are dropped if the script has chosen a checkpoint (``has_choice``).
         """
         if self._model is None or self._model not in _interrupted:
             return False
@@ -245,7 +245,7 @@ class Membership:
             self._advice.see_batch(batch, feed)
 
     def see_rate(self, rate: float) -> None:
-        """Note the rate of a schedule that began at 0 and ignores the run."""
+        """Record the learning rate of a schedule that started at 0 and ignores the run."""
         if self._advice is not None:
             self._advice.see_rate(rate, self._plan.steps * self._step_samples)
 
@@ -288,12 +288,12 @@ class Membership:
         return "tokens" if isinstance(counted, Tensor) else "samples"
 
     def check_evaluated_weights(self) -> None:
-        """Note whether the model holds the commit. Call it at an evaluation's first batch."""
+        """Record whether the model holds the last commit. Call at an evaluation's first batch."""
         if self._evaluated is not None and self._commit is not None:
             self._evaluated.note_weights(are_commit=self._commit.is_unchanged())
 
     def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
-        """Pass on an evaluation from before ``abandon``."""
+        """Store an evaluation's results in the run, unless ``abandon`` was called."""
         pass_evaluation(self._evaluated, metrics)
 
     @property
@@ -302,7 +302,7 @@ class Membership:
         return bool(self.session and self._options.get("stop_on") and not self.stop_signal)
 
     def check_signal(self, device: torch.device) -> None:
-        """Update ``stop_signal`` between two steps, where the ranks of a session do not meet."""
+        """Update ``stop_signal`` on all ranks between steps, with an all-reduce of its own."""
         if not self.awaits_signal:
             return
         own = stop_signals.caught(self._options["stop_on"])
@@ -311,7 +311,7 @@ class Membership:
             signal.raise_signal(self.stop_signal)  # so that this rank's session hurries too
 
     def maximum(self, value: int, device: torch.device) -> int:
-        """The largest ``value`` of all ranks."""
+        """Return the maximum of ``value`` over all ranks. A collective call."""
         if self._ranks == 1:
             return value
         largest = torch.tensor(value, device=device)
@@ -371,7 +371,7 @@ class Membership:
         return metrics
 
     def _pass_on(self, announce: Announcer, event: Event) -> None:
-        """Give an event to the user's callbacks, except advice to restart after a wanted stop."""
+        """Forward an event to the user's callbacks, except restart advice after an early stop."""
         if not (self._is_stopped_early and isinstance(event, RunUnfinished)):
             announce(event)
 
@@ -388,7 +388,7 @@ def was_trained(model: nn.Module) -> bool:
 
 
 def has_ended_stage(model: nn.Module) -> bool:
-    """Whether the next call for ``model`` is a new training stage, and no restart.
+    """Whether the next ``fit`` of ``model`` is a new training stage rather than a restart.
 
     It is if the last call stopped early, or made all its steps without planning the whole run.
     """
@@ -396,7 +396,7 @@ def has_ended_stage(model: nn.Module) -> bool:
 
 
 def _after_joining(job: Job, model: nn.Module, before: WeightSample, session: Session) -> Job:
-    """A script that has loaded the run's own result has no other base model."""
+    """Return ``job``, ignoring trained weights if the script loaded the run's own result."""
     if session.rounds_seen >= 0 and before.is_unchanged():
         return replace(job, weights=base_weights(model, is_fresh=False))
     return job

@@ -8,7 +8,7 @@ from gradientmail.integrations.common.jobs import Settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Origin:
+class CheckpointOrigin:
     """Describes the ``fit`` call that saved a checkpoint. Only runs with a length record it."""
 
     run: str

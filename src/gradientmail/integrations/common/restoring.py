@@ -14,14 +14,14 @@ import torch
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.jobs import Settings, changes
-from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.settings import KERNEL_OPTIONS
 
 COMPLETED = "it belongs to an earlier training stage"
 NOT_ON_ALL_RANKS = "another rank cannot read it"
 SHARDED = "a sharded checkpoint is loaded only if the script asks for it"
 NUMPY_SCALARS = ("numpy._core.multiarray.scalar", "numpy.core.multiarray.scalar")
-"""What the pickle of a NumPy scalar calls, in NumPy 2 and 1."""
+"""The function that a pickled NumPy scalar calls, in NumPy 2 and in NumPy 1."""
 
 
 class Restoration:
@@ -34,15 +34,15 @@ class Restoration:
         self._skipped: dict[str, list[str]] = {}
         """The parts that were skipped, by reason."""
 
-    def change(self, origin: Origin, *topics: str) -> str:
-        """Describe a setting under ``topics`` that differs from a checkpoint's; empty if none."""
+    def change(self, origin: CheckpointOrigin, *topics: str) -> str:
+        """Describe a setting under ``topics`` that differs from the checkpoint's, if any."""
         if not origin.settings and "optimizer" in topics:
             return "" if origin.optimizer == self.optimizer_digest else "its settings have changed"
         relevant = {name: value for name, value in self.settings.items() if name.startswith(topics)}
         return next(iter(changes(relevant, origin.settings)), "")
 
     def attempt(self, part: str, load: Callable[[], object], *, unless: str = "") -> bool:
-        """Call ``load``, ``unless`` there is a reason not to. Return whether it has succeeded."""
+        """Call ``load`` unless ``unless`` gives a reason to skip it; return whether it worked."""
         if unless:
             self.skip(part, unless)
             return False

@@ -1,4 +1,4 @@
-"""Gives a Lightning trainer the node's folders, and resumes it from its newest checkpoint."""
+"""Gives a Lightning trainer per-node checkpoint folders, and resumes from the latest one."""
 
 import os
 from collections.abc import Callable
@@ -14,13 +14,13 @@ import torch
 from gradientmail.integrations.common.jobs import Job
 from gradientmail.integrations.common.membership import (
     Membership,
-    Plan,
+    TrainerPlan,
     has_ended_stage,
     was_trained,
 )
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions
-from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.restoring import (
     COMPLETED,
     NOT_ON_ALL_RANKS,
@@ -31,21 +31,21 @@ from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.resuming import (
     Checkpoint,
-    Resuming,
+    LightningResuming,
     callback_settings,
 )
 from gradientmail.loops.position import has_end
 
 ORIGIN = "gradientmail"
-"""The entry of a checkpoint that holds its ``Origin``."""
+"""The entry of a checkpoint that holds its ``CheckpointOrigin``."""
 RATES = ("lr", "initial_lr")
 
 
-class Checkpoints:
-    """The checkpoints of one ``fit``. All ranks make the same calls, in the order of this class."""
+class LightningCheckpoints:
+    """Manages the checkpoints of one ``fit``. All ranks call its methods, in the order listed."""
 
     def __init__(self, trainer: Any, module: Any, arguments: CallbackOptions) -> None:
-        """Call it in ``setup``: a saver takes its best files back only if it has their folder."""
+        """Call it in ``setup``: a ``ModelCheckpoint`` restores state only for its own folder."""
         self._trainer = trainer
         self._arguments = arguments
         self._folders = NodeFolders(arguments, self._ask)
@@ -56,18 +56,18 @@ class Checkpoints:
         self._own: list[Path] = []
         """The folders that the node has claimed."""
         self._callback_settings = callback_settings(trainer)
-        self._resuming: Resuming | None = None
-        self._origin: Callable[[], Origin] | None = None
-        """Returns the origin of a checkpoint that is saved now."""
+        self._resuming: LightningResuming | None = None
+        self._origin: Callable[[], CheckpointOrigin] | None = None
+        """Returns the metadata for a checkpoint that is saved now."""
         self._requested: Checkpoint = {}
         """The script's checkpoint. Lightning loads its optimizers after ``on_fit_start``."""
         self._is_automatic = False
         """Whether the script leaves resuming to the callback."""
         self._source: Path | None = None
         """The file from which the callback has resumed."""
-        self._resumed: Origin | None = None
+        self._resumed: CheckpointOrigin | None = None
         self._has_counters = False
-        """Whether the trainer's loop goes on from a checkpoint."""
+        """Whether the trainer's loop counters were restored from a checkpoint."""
         self._fresh: list[tuple[Any, dict[str, Any], list[dict[str, Any]]]] = []
         """Each scheduler, with its state and its optimizer's rates before any checkpoint."""
         self.job: Job | None = None
@@ -97,19 +97,19 @@ class Checkpoints:
         elif self._trainer.ckpt_path and self._trainer.strategy.restore_checkpoint_after_setup:
             self._is_automatic = False  # only now does such a strategy show the script's choice
             self._source = None
-        self._resumed = Origin.read(checkpoint.get(ORIGIN))
+        self._resumed = CheckpointOrigin.read(checkpoint.get(ORIGIN))
         if self._is_of_this_run(self._resumed) and internals.is_at_limit(self._trainer, checkpoint):
             del checkpoint["loops"]
         self._has_counters = "loops" in checkpoint
 
     def resume(self, model: Any) -> None:
-        """In ``on_fit_start``, load the node's newest checkpoint if the script has chosen none.
+        """In ``on_fit_start``, load the node's latest checkpoint unless the script chose one.
 
-        It also replaces another node's, which the script has merely found in a shared folder.
+        It also replaces another node's checkpoint that the script merely found in a shared folder.
         """
         trainer = self._trainer
         is_fresh = trainer.ckpt_path is None and not was_trained(model)
-        resuming = Resuming(trainer, model, self._callback_settings, is_fresh=is_fresh)
+        resuming = LightningResuming(trainer, model, self._callback_settings, is_fresh=is_fresh)
         self._resuming = resuming
         self.job = resuming.job
         for config in trainer.lr_scheduler_configs:
@@ -121,7 +121,7 @@ class Checkpoints:
         has_choice = trainer.ckpt_path is not None and not self._has_that_of_another_node()
         self._is_automatic = self._arguments.resume and not has_choice and trainer.global_step == 0
         notes = self._ask(partial(self._read_notes, resuming))
-        noted = Origin.read(notes.get(ORIGIN))
+        noted = CheckpointOrigin.read(notes.get(ORIGIN))
         if has_ended_stage(model) or (noted is not None and noted.is_completed):
             resuming.skip("the newest checkpoint", COMPLETED)
         elif self._arguments.resume:
@@ -132,7 +132,7 @@ class Checkpoints:
             resuming.tensors.inherit(self._resumed.trained)
         self._requested = dict[str, Any]()
 
-    def _read_notes(self, resuming: Resuming) -> Checkpoint:
+    def _read_notes(self, resuming: LightningResuming) -> Checkpoint:
         for path in filter(Path.exists, map(self._folders.notes_in, self._own)):
             try:
                 notes = read_safely(path)
@@ -141,14 +141,14 @@ class Checkpoints:
                 resuming.skip(path.name, error)
         return {}
 
-    def _resume_newest(self, resuming: Resuming, notes: Checkpoint) -> None:
-        """Restore the newest whole checkpoint, and then what the notes know of the time since."""
+    def _resume_newest(self, resuming: LightningResuming, notes: Checkpoint) -> None:
+        """Restore the latest full checkpoint, and then any newer state from the notes."""
         paths = self._ask(self._newest_first)
         if not paths:
             resuming.skip("optimizer", "no checkpoint of this node")
         for path in paths:
             checkpoint = self._read(resuming, path)
-            origin = Origin.read(checkpoint.get(ORIGIN))
+            origin = CheckpointOrigin.read(checkpoint.get(ORIGIN))
             if origin is not None and self._is_of_this_run(origin):
                 self._requested.pop("loops", None)
                 self._requested.update(optimizer_states=[], lr_schedulers=[])
@@ -159,7 +159,7 @@ class Checkpoints:
                 break
             if checkpoint:
                 resuming.skip(path.name, "it has only weights, or is of another run")
-        noted = Origin.read(notes.get(ORIGIN))
+        noted = CheckpointOrigin.read(notes.get(ORIGIN))
         if noted is None or not paths:
             return
         for saver, _ in self._roots if self._source else ():
@@ -170,8 +170,8 @@ class Checkpoints:
             resuming.restore_schedulers(notes, noted)
         self._source = self._source or self._folders.notes_in(self._own[0])
 
-    def _restore_weight_savers(self, resuming: Resuming, notes: Checkpoint) -> None:
-        """A file of weights alone lacks the best score, so a saver would overwrite that file."""
+    def _restore_weight_savers(self, resuming: LightningResuming, notes: Checkpoint) -> None:
+        """Restore the best scores of weights-only savers, so they keep their best files."""
         for saver, _ in self._roots:
             state = notes.get("callbacks", {}).get(saver.state_key)
             if state and saver.save_weights_only:
@@ -195,7 +195,7 @@ class Checkpoints:
         }
         return sorted(times, key=times.__getitem__, reverse=True)
 
-    def _read(self, resuming: Resuming, path: Path) -> Checkpoint:
+    def _read(self, resuming: LightningResuming, path: Path) -> Checkpoint:
         """Return an empty dict unless all ranks can read the file."""
         checkpoint: Checkpoint = {}
         reason: str | Exception = NOT_ON_ALL_RANKS
@@ -209,18 +209,18 @@ class Checkpoints:
         return {}
 
     def has_stale_state(self, member: Membership) -> bool:
-        """After joining, whether commits have replaced the steps of the callback's own choice."""
+        """Whether newer commits have superseded the automatically chosen checkpoint."""
         return self._source is not None and not member.is_current(self._resumed)
 
-    def begin_saving(self, member: Membership, plan: Plan) -> None:
-        """After joining a run with a length, fit the trainer to ``plan`` and to its folders."""
+    def begin_saving(self, member: Membership, plan: TrainerPlan) -> None:
+        """After joining a run with a length, adapt the trainer to ``plan`` and set up saving."""
         trainer = self._trainer
         if (resuming := self._resuming) is None:  # the callback was added during ``fit``
             return
         is_restart = self._source is not None or (self._is_automatic and member.joined_at >= 0)
         if is_restart and trainer.is_global_zero:
             resuming.report(self._source)
-        origin = Origin(
+        origin = CheckpointOrigin(
             run=self._folders.run_of(member),
             folder="",
             optimizer=resuming.optimizer_digest,
@@ -282,8 +282,8 @@ class Checkpoints:
         savers = (saver for saver, _ in self._roots)
         return any(any(Path(saver.dirpath).glob(f"*{saver.FILE_EXTENSION}")) for saver in savers)
 
-    def _rewind_schedules(self, member: Membership, plan: Plan) -> None:
-        """The saved ones count other steps. The script's own will catch up with the run."""
+    def _rewind_schedules(self, member: Membership, plan: TrainerPlan) -> None:
+        """Reset schedulers that were saved under another plan. They then catch up with the run."""
         session = member.session
         is_automatic = self._trainer.lightning_module.automatic_optimization
         if not (session and has_end(session, plan.steps) and is_automatic):
@@ -312,7 +312,7 @@ class Checkpoints:
         """End the ``fit``. The savers keep the node's folders, since their best files are there."""
         self._undo.close()
 
-    def _is_of_this_run(self, origin: Origin | None) -> bool:
+    def _is_of_this_run(self, origin: CheckpointOrigin | None) -> bool:
         return origin is not None and origin.run == self._folders.run
 
     def _ask(self, question: Callable[[], Any]) -> Any:

@@ -1,4 +1,4 @@
-"""One call of ``Trainer.fit`` as a node: its preparation, and its time in the run."""
+"""One ``Trainer.fit`` call as a node: the setup before joining, and training in the run."""
 
 import math
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer import run as lightning_run
 from gradientmail.integrations.lightning_trainer.averaging import RunAverage, run_averages
-from gradientmail.integrations.lightning_trainer.checkpoints import Checkpoints
+from gradientmail.integrations.lightning_trainer.checkpoints import LightningCheckpoints
 from gradientmail.integrations.lightning_trainer.data import (
     Loaders,
     WrappingStreams,
@@ -24,7 +24,7 @@ from gradientmail.runtime import stop_signals, workers
 
 
 class Preparation:
-    """What must be in place from ``setup`` on, before the node joins, until ``teardown``."""
+    """The changes to a trainer that last from ``setup``, before joining, until ``teardown``."""
 
     def __init__(
         self, trainer: Any, module: Any, arguments: CallbackOptions, callback: object
@@ -32,13 +32,13 @@ class Preparation:
         self.arguments = arguments
         # The loaders' workers start before ``on_train_start``.
         workers.shield(arguments, stop_signals.checked(arguments.session.get("stop_on", ())))
-        self.checkpoints = Checkpoints(trainer, module, arguments)
+        self.checkpoints = LightningCheckpoints(trainer, module, arguments)
         self.wrapping = WrappingStreams(trainer, callback)
         if not arguments.deal:
             self.wrapping.withdraw()
 
     def close(self) -> None:
-        """Leave the trainer as it was."""
+        """Undo the changes to the trainer."""
         workers.release(self.arguments)
         self.wrapping.withdraw()
         self.checkpoints.close()
@@ -52,7 +52,7 @@ class Fit:
         self._wrapping = preparation.wrapping
         self._plan = lightning_run.plan_of(trainer)
         self._undo = ExitStack()
-        """Takes back what the training has changed in the trainer."""
+        """Undoes the changes to the trainer."""
         self._undo.callback(self._wrapping.withdraw)
         self._schedules: tuple[RunSchedule, ...] = ()
         self._averages: tuple[RunAverage, ...] = ()
@@ -64,7 +64,7 @@ class Fit:
         self._stepped = False
         self._has_trained = False
         self._is_validated = False
-        """Whether the training has ended with a validation of the commit."""
+        """Whether training ended with a validation of the merged model."""
         self._outdated = frozenset[int]()
         """The ``id`` of each ``ModelCheckpoint`` that saved the last step before the commit."""
         self._preempted_at: int | None = None
@@ -105,7 +105,7 @@ class Fit:
         self._follow_run(trainer, self._undo)
 
     def _follow_run(self, trainer: Any, undo: ExitStack) -> None:
-        """If the run has a length, let it decide the data, the epochs and the learning rate."""
+        """If the run has a length, shard the data and make epochs and schedulers follow it."""
         session = self.member.session
         position = self.member.position
         if session is None or position is None:
@@ -125,7 +125,7 @@ class Fit:
         self._averages = tuple(run_averages(trainer, position))
 
     def begin_epoch(self, callback: object) -> None:
-        """Go on to the run's epoch, and deal its data."""
+        """Advance to the run's epoch, and shard its data."""
         if self.member.session is None or self._loaders is None:
             return
         if self._epochs is not None:
@@ -134,7 +134,7 @@ class Fit:
         self._checkpoints.write_notes()
 
     def begin_batch(self, batch_idx: int) -> None:
-        """End the epoch with this batch if that completes the run's pass."""
+        """End the epoch with this batch if it completes the run's pass over the data."""
         if self._epochs is not None:
             self._epochs.begin_batch(batch_idx)
 
@@ -142,7 +142,7 @@ class Fit:
         self._stepped = True
 
     def unhook(self) -> None:
-        """Give the trainer its loaders, schedules and intervals back."""
+        """Restore the trainer's loaders, schedulers and intervals."""
         self._undo.close()
 
     def end_batch(self, trainer: Any, outputs: Any, batch: Any) -> None:
@@ -202,7 +202,7 @@ class Fit:
             logger.log_metrics(self.member.metrics(), step=internals.logging_step(trainer))
 
     def begin_validation(self, trainer: Any, pl_module: Any) -> None:
-        """Agree on the batches after which to check for a signal: ranks may have unequal shares."""
+        """Agree on how many batches all ranks have, since checking for a signal is collective."""
         self._is_validated = self.member.session is None and not self.member.stop_signal
         self._metrics_before = dict(trainer.callback_metrics)
         if self.member.awaits_signal:
@@ -211,14 +211,14 @@ class Fit:
             self._common_batches = -self.member.maximum(-known, pl_module.device)
 
     def end_validation_batch(self, trainer: Any, pl_module: Any) -> None:
-        """After a signal, save now. The validation goes on, as other callbacks need its metrics."""
+        """After a signal, save now. Validation continues, as other callbacks need its metrics."""
         self._common_batches -= 1
         if self.member.awaits_signal and (trainer.world_size == 1 or self._common_batches >= 0):
             self.member.check_signal(pl_module.device)
             self._save_if_preempted(trainer)
 
     def end_validation(self, trainer: Any) -> None:
-        """Pass on what this validation has logged."""
+        """Store the metrics that this validation logged in the run."""
         before = self._metrics_before
         after = trainer.callback_metrics
         logged = {name: value for name, value in after.items() if value is not before.get(name)}
@@ -233,7 +233,7 @@ class Fit:
                     internals.save_now(trainer, saver)
 
     def end_epoch(self, trainer: Any) -> None:
-        """Save a broken-off epoch before the hooks of its end change anything: they run again."""
+        """Save an interrupted epoch before its end hooks run, since they run again on resume."""
         if self._epochs is not None:
             self._epochs.end_epoch()
         if self.member.stop_signal and internals.is_inside_epoch(trainer):  # the epoch is to go on
@@ -291,10 +291,11 @@ class Fit:
 
 
 def _put_timer_first_if_needed(trainer: Any) -> None:
-    """With both kinds of savers, make the callback know the last batch of ``max_time`` as such.
+    """Move the ``Timer`` callback first if there are savers both by steps and by epochs.
 
-    Otherwise it could not close before the epoch's end. The trainer is going through the old list,
-    so the timer still starts after the joining.
+    This callback then recognizes the last batch before ``max_time``, and can close before the
+    epoch's end. The trainer is still iterating over the old list, so the timer starts after
+    joining.
     """
     inside = [internals.saves_inside_epochs(trainer, saver) for saver in internals.savers(trainer)]
     if any(inside) and not all(inside):

@@ -50,18 +50,18 @@ class LightningHooks:
         resume: bool = True,
         **options: Any,
     ) -> None:
-        """Keep the arguments; the node joins when the training starts.
+        """Keep the arguments; the node joins when training starts.
 
         Args:
-            mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
-            total_samples: the length of a new run. With ``"trainer"``, the nodes share the steps
+            mailbox: the run's mailbox: a folder, ``s3://bucket/prefix``, or a store.
+            total_samples: the length of a new run. With ``"trainer"``, the nodes split the steps
                 that the creator's trainer would make alone. A number is in the unit of ``count``.
             count: how to count a batch, unless ``total_samples`` is ``"trainer"``. ``"auto"``
                 counts labelled tokens if the batch has them, else samples. ``"samples"`` always
                 counts samples. A function gets the batch and returns its count.
             submodule: the attribute of the ``LightningModule`` that is the run's model, such as
                 ``"model"``. Default: the whole module.
-            deal: as in ``Session.batches``. Only a run with a length deals the data.
+            deal: as in ``Session.batches``. Data is sharded only if the run has a length.
             resume: whether to restore the optimizers and callbacks from this node's newest
                 checkpoint, if the script names none.
             options: passed to ``Session``.
@@ -80,10 +80,10 @@ class LightningHooks:
         """The session's state while no session is open: before joining, or after an exception."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state for a copy, which takes no part in a training that is under way.
+        """Return the state for a copy, which takes no part in the current ``fit`` call.
 
-        A running trainer sends one to each spawned worker of a data module. A worker needs no
-        options, so a lambda among them must not keep it from starting.
+        A running trainer pickles the callback for each spawned worker of a data module. Workers
+        need no options, so these are omitted: a lambda among them would fail to pickle.
         """
         state = vars(self) | dict.fromkeys(("_trainer", "_preparation", "_fit", "_member"))
         trainer = None if self._trainer is None else self._trainer()
@@ -101,12 +101,12 @@ class LightningHooks:
 
     @property
     def session(self) -> Session | None:
-        """The open session; None before and after the training."""
+        """The open session; None before and after training."""
         return self._member.session if self._member else None
 
     @property
     def stop_signal(self) -> int | None:
-        """The signal of ``stop_on`` that has ended the last training, if any."""
+        """The ``stop_on`` signal that ended the last ``fit`` call, if any."""
         return self._member.stop_signal if self._member else None
 
     @property
@@ -118,7 +118,7 @@ class LightningHooks:
 
     @staticmethod
     def stream(loader: Iterable[Any]) -> Iterable[Any]:
-        """Wrap the loader of a stream. The callback does that by itself, so this is optional."""
+        """Wrap an iterable loader for sharding. Optional: the callback does this itself."""
         return Stream(loader)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
@@ -153,7 +153,7 @@ class LightningHooks:
             self._preparation.checkpoints.see_loaded(checkpoint)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
-        """Name the run and the node in the checkpoint."""
+        """Record the run and the node in the checkpoint."""
         if self._preparation is not None:
             self._preparation.checkpoints.note_origin(checkpoint)
 
@@ -164,7 +164,7 @@ class LightningHooks:
             self._preparation.checkpoints.resume(model)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        """Leave the trainer as it was, also if no training has begun."""
+        """Undo the changes to the trainer, even if training never started."""
         self._end_preparation()
 
     def _end_preparation(self) -> None:
@@ -190,14 +190,14 @@ class LightningHooks:
         return module.get_submodule(self._submodule)
 
     def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
-        """Go on to the run's epoch, and deal its data."""
+        """Advance to the run's epoch, and shard its data."""
         if self._fit is not None:
             self._fit.begin_epoch(self)
 
     def on_train_batch_start(
         self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int
     ) -> None:
-        """End the epoch with this batch if that completes the run's pass."""
+        """End the epoch with this batch if it completes the run's pass over the data."""
         if self._fit is not None:
             self._fit.begin_batch(batch_idx)
 
@@ -216,7 +216,7 @@ class LightningHooks:
     def on_validation_batch_start(
         self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int, dataloader_idx: int = 0
     ) -> None:
-        """Note whose weights are validated. Other callbacks have swapped theirs in by now."""
+        """Record which weights are validated, now that other callbacks have swapped theirs in."""
         if self._fit is not None and batch_idx == 0:
             self._fit.member.check_evaluated_weights()
 
@@ -226,7 +226,7 @@ class LightningHooks:
             self._fit.end_validation_batch(trainer, pl_module)
 
     def on_validation_end(self, trainer: Any, pl_module: Any) -> None:
-        """Pass on what this validation has logged."""
+        """Store the metrics that this validation logged in the run."""
         if self._fit is not None:
             self._fit.end_validation(trainer)
 

@@ -1,4 +1,4 @@
-"""Restores what a run lacks from a checkpoint of Lightning, in ``on_fit_start``.
+"""Restores the node-local parts of a Lightning checkpoint, in ``on_fit_start``.
 
 A ``ModelCheckpoint`` may save only weights, or only when its metric improves. So the node also
 keeps *notes* beside its checkpoints: the current state of schedulers, early stopping and savers.
@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from gradientmail.integrations.common.jobs import Job, Settings
-from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.restoring import (
     SHARDED,
     Restoration,
@@ -44,11 +44,11 @@ def callback_settings(trainer: Any) -> Settings:
     return found
 
 
-class Resuming(Restoration):
-    """Reads the script's settings, and then restores what fits them. All ranks call it."""
+class LightningResuming(Restoration):
+    """Reads the script's settings, and restores the parts that still match. Used on all ranks."""
 
     def __init__(self, trainer: Any, model: Any, callbacks: Settings, *, is_fresh: bool) -> None:
-        """The run exchanges ``model``, which ``is_fresh`` if the job has not trained it yet."""
+        """``model`` is the exchanged module. ``is_fresh`` means that it has not trained yet."""
         self._trainer = trainer
         self._schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         module = trainer.lightning_module
@@ -65,7 +65,7 @@ class Resuming(Restoration):
         super().__init__(settings, state_digest(trainer.optimizers))
         self.tensors = LocalTensors(module, model)
         self.has_counters = False
-        """Whether the trainer's loop goes on from the checkpoint."""
+        """Whether the trainer's loop counters were restored from the checkpoint."""
 
     def notes(self) -> Checkpoint:
         """Return the notes, under the keys of a checkpoint."""
@@ -81,7 +81,7 @@ class Resuming(Restoration):
     def _noted(self) -> list[Any]:
         return [*internals.savers(self._trainer), *self._trainer.early_stopping_callbacks]
 
-    def restore(self, checkpoint: Checkpoint, origin: Origin, *, is_dealt: bool) -> None:
+    def restore(self, checkpoint: Checkpoint, origin: CheckpointOrigin, *, is_dealt: bool) -> None:
         """Restore each part of a whole checkpoint that still applies."""
         trainer = self._trainer
         if self.tensors.inherit(origin.trained):
@@ -100,8 +100,8 @@ class Resuming(Restoration):
         self.attempt("step count", partial(self._load_loop, checkpoint, origin, is_dealt=is_dealt))
         self.attempt("callbacks", partial(self._load_callbacks, checkpoint, origin))
 
-    def restore_noted_callbacks(self, saved: Checkpoint, origin: Origin) -> None:
-        """Restore the best scores, and the checks without improvement, from either kind of file."""
+    def restore_noted_callbacks(self, saved: Checkpoint, origin: CheckpointOrigin) -> None:
+        """Restore best scores and early stopping's wait count, from a checkpoint or the notes."""
         for callback in self._noted():
             if state := saved.get("callbacks", {}).get(callback.state_key):
                 change = ""
@@ -111,7 +111,7 @@ class Resuming(Restoration):
                 load = partial(_load_state, callback, state)
                 self.attempt(type(callback).__name__, load, unless=change)
 
-    def restore_schedulers(self, saved: Checkpoint, origin: Origin) -> None:
+    def restore_schedulers(self, saved: Checkpoint, origin: CheckpointOrigin) -> None:
         """Restore the schedulers and the learning rates from a checkpoint or the notes."""
         if self._schedulers:
             change = self.change(origin, "optimizer", "scheduler")
@@ -130,7 +130,9 @@ class Resuming(Restoration):
         for optimizer, own in zip(self._trainer.optimizers, rates, strict=True):
             set_rates(optimizer, own)
 
-    def _load_loop(self, checkpoint: Checkpoint, origin: Origin, *, is_dealt: bool) -> None:
+    def _load_loop(
+        self, checkpoint: Checkpoint, origin: CheckpointOrigin, *, is_dealt: bool
+    ) -> None:
         is_at_end = checkpoint["global_step"] >= origin.planned_steps
         if is_at_end or internals.is_at_limit(self._trainer, checkpoint):
             raise ValueError("it is at the trainer's limit")
@@ -140,7 +142,7 @@ class Resuming(Restoration):
         self._trainer.fit_loop.load_state_dict(intact(state))
         self.has_counters = True
 
-    def _load_callbacks(self, checkpoint: Checkpoint, origin: Origin) -> None:
+    def _load_callbacks(self, checkpoint: Checkpoint, origin: CheckpointOrigin) -> None:
         """Call the script's hooks. They may load a whole model, as weight averaging does."""
         trainer = self._trainer
         module = trainer.lightning_module
@@ -164,6 +166,6 @@ def _load_state(owner: Any, state: object) -> None:
 
 
 def _floats_in(values: Mapping[str, Any]) -> dict[str, float]:
-    """Select the fractions. Whole numbers count steps, workers or devices, which nodes choose."""
+    """Select the floats from −1 to 1. Other numbers count steps or devices, and vary by node."""
     floats = {name: value for name, value in values.items() if isinstance(value, float)}
     return {name: value for name, value in floats.items() if abs(value) <= 1}

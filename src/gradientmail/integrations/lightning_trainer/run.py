@@ -9,7 +9,7 @@ from numbers import Integral
 from typing import Any
 
 from gradientmail.events.reporting import logger
-from gradientmail.integrations.common.membership import Plan
+from gradientmail.integrations.common.membership import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.loops.position import RunPosition, has_end
 from gradientmail.loops.schedules import RunSchedule, can_follow
@@ -58,12 +58,12 @@ def take_schedules(
             yield RunSchedule(position, config.scheduler, math.ceil(length), advance)
 
 
-def plan_of(trainer: Any) -> Plan:
+def plan_of(trainer: Any) -> TrainerPlan:
     """Read the trainer's plan. If its first loader has no batch size, assume 1."""
     loader = internals.train_loaders(trainer)[0]
     parts = loader, getattr(loader, "batch_sampler", None)
     sizes = (getattr(part, "batch_size", None) for part in parts)
-    return Plan(
+    return TrainerPlan(
         steps=planned(trainer),
         batch_size=next((int(size) for size in sizes if isinstance(size, Integral)), 1),
         accumulation=int(trainer.accumulate_grad_batches),

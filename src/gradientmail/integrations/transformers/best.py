@@ -13,12 +13,15 @@ from gradientmail.exchange.records import Best
 from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import read_run
 from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.checkpoints import Checkpoints, exchanged_model
+from gradientmail.integrations.transformers.checkpoints import (
+    TransformersCheckpoints,
+    exchanged_model,
+)
 from gradientmail.integrations.transformers.saved import BEST, ask, has_best
 from gradientmail.session.align import align_to
 
 
-def load_best(trainer: Any, checkpoints: Checkpoints, member: Membership) -> None:
+def load_best(trainer: Any, checkpoints: TransformersCheckpoints, member: Membership) -> None:
     """Replace the trainer's best model with a better one from the same stage, if there is one."""
     if checkpoints.is_later_stage:
         return
@@ -50,7 +53,7 @@ def _beats_own(trainer: Any, value: float) -> bool:
     return value > own if trainer.args.greater_is_better else value < own
 
 
-def _load_best_in_folder(trainer: Any, checkpoints: Checkpoints) -> None:
+def _load_best_in_folder(trainer: Any, checkpoints: TransformersCheckpoints) -> None:
     """Load the best checkpoint of all nodes in a shared folder, since all save to one place."""
     for best in ask(partial(_better_ones, trainer, checkpoints)):
         vars(trainer.state).update(best)
@@ -62,7 +65,7 @@ def _load_best_in_folder(trainer: Any, checkpoints: Checkpoints) -> None:
             return
 
 
-def _better_ones(trainer: Any, checkpoints: Checkpoints) -> list[dict[str, Any]]:
+def _better_ones(trainer: Any, checkpoints: TransformersCheckpoints) -> list[dict[str, Any]]:
     """Return the ``BEST`` fields of all nodes, best first; empty if this node has the best."""
     own = vars(trainer.state)
     sign = -1 if trainer.args.greater_is_better else 1

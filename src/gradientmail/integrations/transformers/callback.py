@@ -20,9 +20,9 @@ from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions, upgraded
 from gradientmail.integrations.common.wrapping import Method
 from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.checkpoints import Checkpoints, misleading
+from gradientmail.integrations.transformers.checkpoints import TransformersCheckpoints, misleading
 from gradientmail.integrations.transformers.saved import Saved
-from gradientmail.integrations.transformers.training import Training
+from gradientmail.integrations.transformers.training import TrainCall
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 
@@ -30,20 +30,21 @@ PRINTERS = (PrinterCallback, ProgressCallback)
 
 
 class GradientMailCallback(TrainerCallback):
-    """Makes a ``Trainer``, with all its processes, a node of the run in ``mailbox``.
+    """Makes a ``Trainer``, with all its processes, one node of the run in ``mailbox``.
 
     It leaves the run after the last step, before the trainer evaluates and saves. The last
-    checkpoint therefore holds the newest commit. When the trainer chooses the best checkpoint, it
-    judges the last one by that commit's metrics. After a signal of ``stop_on`` it saves first.
+    checkpoint therefore holds the latest merged weights, and is ranked by their metrics when the
+    trainer chooses the best checkpoint. After a ``stop_on`` signal, the trainer saves before the
+    node leaves.
 
     Args:
-        mailbox: where the run is: a folder, ``s3://bucket/prefix``, or a store.
-        total_samples: the length of a new run. With ``"trainer"``, the nodes share the steps that
+        mailbox: the run's mailbox: a folder, ``s3://bucket/prefix``, or a store.
+        total_samples: the length of a new run. With ``"trainer"``, the nodes split the steps that
             the creator's trainer would make alone. A number is in the unit of ``count``.
         count: how to count a batch, unless ``total_samples`` is ``"trainer"``. ``"auto"`` counts
             labelled tokens if the batch has them, else samples. ``"samples"`` always counts
             samples. A function gets the batch and returns its count.
-        deal: as in ``Session.batches``. Only a run with a length deals the data.
+        deal: as in ``Session.batches``. Data is sharded only if the run has a length.
         resume: whether to restore the optimizer and the best metric from this node's newest
             checkpoint, if the script names none.
         options: passed to ``Session``.
@@ -52,9 +53,9 @@ class GradientMailCallback(TrainerCallback):
 
     _member: Membership | None = None
     """The membership of the latest call of ``train``."""
-    _training: Training | None = None
+    _training: TrainCall | None = None
     _requested: Saved | None = None
-    """The script's checkpoint, if the callback is to load it in the trainer's place."""
+    """The script's checkpoint, if the callback must load it instead of the trainer."""
 
     def __init__(
         self,
@@ -80,18 +81,18 @@ class GradientMailCallback(TrainerCallback):
 
     @property
     def session(self) -> Session | None:
-        """The open session; None before and after the training."""
+        """The open session; None before and after training."""
         return self._member.session if self._member else None
 
     @property
     def stop_signal(self) -> int | None:
-        """The signal of ``stop_on`` that has ended the last training, if any."""
+        """The ``stop_on`` signal that ended the last ``train`` call, if any."""
         return self._member.stop_signal if self._member else None
 
     # The trainer's events
 
     def _train(self, method: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        """Call ``Trainer.train``, without a checkpoint that the callback must load itself."""
+        """Call ``Trainer.train``, withholding a checkpoint that the callback must load itself."""
         choice = args[0] if args else kwargs.get("resume_from_checkpoint")
         if saved := misleading(trainer, self._arguments, choice):
             self._requested = saved
@@ -128,8 +129,8 @@ class GradientMailCallback(TrainerCallback):
         undo = ExitStack()
         undo.callback(setattr, self, "_training", None)
         try:
-            checkpoints = Checkpoints(trainer, self._arguments, undo, loaded, requested)
-            training = Training(trainer, self._arguments, checkpoints, undo)
+            checkpoints = TransformersCheckpoints(trainer, self._arguments, undo, loaded, requested)
+            training = TrainCall(trainer, self._arguments, checkpoints, undo)
             training.follow_run(kwargs["train_dataloader"])
         except BaseException:
             undo.close()
@@ -154,12 +155,12 @@ class GradientMailCallback(TrainerCallback):
             self._training.end_epoch(args, state, control)
 
     def on_prediction_step(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """After a signal, break the evaluation off."""
+        """After a signal, abort the evaluation."""
         if self._training is not None:
             self._training.check_evaluation(args)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Pass the results on to the run."""
+        """Store the evaluation's results in the run."""
         if self._training is not None:
             self._training.log_evaluation(kwargs.get("metrics") or {})
             self._training.check_stop(args, state, control)
@@ -176,17 +177,17 @@ class GradientMailCallback(TrainerCallback):
             self._training.check_stop(args, state, control)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Leave the trainer as it was."""
+        """Undo the changes to the trainer."""
         if self._training is not None:
             self._training.end()
 
 
 @cache
 def offer_checkpoints() -> None:
-    """Wrap ``Trainer.train``, so that a callback may take over the checkpoint that it gets.
+    """Wrap ``Trainer.train``, so that our callback can intercept ``resume_from_checkpoint``.
 
-    The trainer plans its loop by that checkpoint before any event. One without our callback is
-    not affected.
+    The trainer plans its loop from that checkpoint before it calls any callback. A trainer without
+    our callback is not affected.
     """
     method = Trainer.train
 

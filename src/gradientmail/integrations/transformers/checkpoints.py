@@ -1,8 +1,8 @@
-"""Chooses the checkpoint from which a ``Trainer`` of transformers resumes, and marks new ones.
+"""Chooses the checkpoint that a transformers ``Trainer`` resumes from, and marks new ones.
 
-The trainer's own way to resume cuts its loop short by the checkpoint's steps. That is wrong if the
-batch has changed, and it must be chosen before any callback runs. So the callback loads such a
-checkpoint itself, into a trainer that begins at its first epoch, and the run decides what is left.
+When the trainer resumes by itself, it shortens its loop by the checkpoint's steps. That is wrong if
+the batch size has changed, and it is decided before any callback runs. So the callback loads such a
+checkpoint itself, into a trainer that starts at its first epoch, and the run decides what is left.
 """
 
 import json
@@ -21,10 +21,10 @@ from gradientmail.events.reporting import logger
 from gradientmail.integrations.common.membership import Membership, has_ended_stage, was_trained
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions, run_id_in
-from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.restoring import COMPLETED, NOT_ON_ALL_RANKS
 from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.resuming import Resuming
+from gradientmail.integrations.transformers.resuming import TransformersResuming
 from gradientmail.integrations.transformers.saved import (
     BEST,
     ORIGIN_FILE,
@@ -56,8 +56,8 @@ def exchanged_model(trainer: Any) -> Any:
     return trainer.model_wrapped if trainer.is_deepspeed_enabled else trainer.model
 
 
-class Checkpoints:
-    """The checkpoints of one call of ``train``. All ranks make the same calls."""
+class TransformersCheckpoints:
+    """Manages the checkpoints of one ``train`` call. All ranks make the same calls."""
 
     def __init__(
         self,
@@ -79,14 +79,16 @@ class Checkpoints:
         undo.callback(self._folders.release)
         self._saves = trainer.args.save_strategy != "no"
         self._folder = self._folders.claim_before_joining(self._root) if self._saves else None
-        self._origin: Origin | None = None
+        self._origin: CheckpointOrigin | None = None
         self._path = loaded
         self._resumed = None if loaded is None else self._of_this_run(loaded)
         self.is_loaded_here = False
-        """Whether the callback has loaded a checkpoint, and not the trainer."""
+        """Whether the callback, rather than the trainer, loaded the checkpoint."""
         model = exchanged_model(trainer)
         self.is_later_stage = has_ended_stage(model)
-        self._resuming = Resuming(trainer, is_fresh=loaded is None and not was_trained(model))
+        self._resuming = TransformersResuming(
+            trainer, is_fresh=loaded is None and not was_trained(model)
+        )
         self.job = self._resuming.job
 
         self._has_choice = bool(loaded or requested)
@@ -99,7 +101,7 @@ class Checkpoints:
         if self._is_of_another_node(self._resumed):  # it may delete its best checkpoint any time
             vars(trainer.state).update(dict.fromkeys(BEST))
         self.had_best = trainer.state.best_metric is not None
-        """Whether the trainer knows its evaluations from before this start."""
+        """Whether the trainer has a best metric from before this restart."""
 
     def _own_newest(self) -> Saved | None:
         folder = self._folder
@@ -134,7 +136,7 @@ class Checkpoints:
         if is_restart and trainer.is_world_process_zero():
             self._resuming.report(self._path)
         if self._saves:
-            self._origin = Origin(
+            self._origin = CheckpointOrigin(
                 run=self._folders.run_of(member),
                 folder="",
                 optimizer=self._resuming.optimizer_digest,
@@ -166,9 +168,9 @@ class Checkpoints:
             member.restore(state)
 
     def has_result(self, member: Membership) -> bool:
-        """Whether the run is finished, and a new checkpoint would add nothing or displace one.
+        """Whether the run is finished, so a new checkpoint would be redundant or evict one.
 
-        A checkpoint that names no origin may be the run's best, and the trainer would delete it.
+        A checkpoint without our metadata may be the run's best, and the trainer would delete it.
         """
         if self._resumed is not None:
             return member.is_result(self._resumed.origin)
@@ -197,13 +199,13 @@ class Checkpoints:
             _write_origin(path, member.stamped(origin))
 
     def mark_if_completed(self, member: Membership) -> None:
-        """Tell the next stage not to resume. The trainer may have kept only an older checkpoint."""
+        """Mark the latest checkpoint as completed, so that the next stage does not resume it."""
         is_writer = member.is_completed and self._trainer.is_world_process_zero()
         if is_writer and self._folder and (saved := newest_in(self._folder, self._folders.is_run)):
             _write_origin(saved.path, replace(saved.origin, is_completed=True))
 
     def of_other_nodes(self) -> list[Saved]:
-        """Return their newest checkpoints that rank by the same metric. Not a collective call."""
+        """Return other nodes' latest checkpoints that use the same metric. Not collective."""
         folders = set(self._folders.of_all_nodes(self._root)) - {self._folder}
         newest = (newest_in(folder, self._folders.is_run) for folder in sorted(folders))
         change = self._resuming.change
@@ -223,7 +225,7 @@ def _step_samples(args: Any) -> int:
     return int(args.train_batch_size * args.gradient_accumulation_steps * args.world_size)
 
 
-def _write_origin(checkpoint: Path, origin: Origin) -> None:
+def _write_origin(checkpoint: Path, origin: CheckpointOrigin) -> None:
     (checkpoint / ORIGIN_FILE).write_text(json.dumps(asdict(origin)))
 
 

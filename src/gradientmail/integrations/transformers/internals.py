@@ -1,4 +1,4 @@
-"""Every private name of transformers that the callback uses, and the checks for them.
+"""All uses of transformers' private API, and checks that it is still there.
 
 ``Trainer`` has no public way to tell a callback its trainer or its checkpoint, to take batches from
 it, to call it before a checkpoint is written, to load the best checkpoint again, or to begin its
@@ -23,11 +23,11 @@ LOG_BASELINES = {
     "_initial_global_step": ("global_step", (5, 27)),
     "_initial_num_input_tokens_seen": ("num_input_tokens_seen", (5, 27)),
 }
-"""What the logs subtract from a field of ``TrainerState``, and a version that surely has it."""
+"""Maps each logging baseline to its ``TrainerState`` field, and a version known to have it."""
 
 
 def calling_trainer(kind: type) -> tuple[Any, str | None]:
-    """The nearest trainer of transformers, and the checkpoint that it resumes from."""
+    """Find the calling trainer on the stack; return it and the checkpoint that it resumes from."""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):
         names = frame.f_locals
         if isinstance(names.get("self"), kind) and "resume_from_checkpoint" in names:
@@ -39,7 +39,7 @@ def calling_trainer(kind: type) -> tuple[Any, str | None]:
 
 
 def check(trainer: Any) -> None:
-    """Raise ``GradientMailError`` if the trainer lacks what every training needs."""
+    """Raise ``GradientMailError`` if the trainer lacks a method that the callback always needs."""
     require(trainer, [GET_BATCH_SAMPLES, SAVE_CHECKPOINT], "transformers", TESTED)
 
 

@@ -1,4 +1,4 @@
-"""Restores what a run lacks from a checkpoint of transformers, into a trainer that has begun."""
+"""Restores the node-local parts of a transformers checkpoint into a running trainer."""
 
 import operator
 from functools import partial
@@ -37,15 +37,15 @@ from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.saved import BEST, Saved, ask, has_best
 
 COUNTS = ("global_step", "epoch", "log_history", "total_flos", "num_input_tokens_seen")
-"""The fields of ``TrainerState`` that go on from a checkpoint. The others describe the plan."""
+"""The fields of ``TrainerState`` that a checkpoint restores. The others describe the plan."""
 SCHEDULE = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio")
 
 
-class Resuming(Restoration):
-    """Reads the script's settings, and then restores what fits them. All ranks call it."""
+class TransformersResuming(Restoration):
+    """Reads the script's settings, and restores the parts that still match. Used on all ranks."""
 
     def __init__(self, trainer: Any, *, is_fresh: bool) -> None:
-        """The trainer ``is_fresh`` if its model and optimizer are as the script has made them."""
+        """``is_fresh`` means that the model and the optimizer have not been trained yet."""
         self._trainer = trainer
         self.job: Job = ask(partial(_job_of, trainer, is_fresh=is_fresh))
         settings = self.job.settings | ask(partial(_local_settings, trainer, is_fresh=is_fresh))
@@ -55,7 +55,7 @@ class Resuming(Restoration):
         """The learning rates in the checkpoint's optimizer."""
 
     def restore(self, saved: Saved, *, is_requested: bool) -> None:
-        """Restore each part that still applies. A script's own choice ``is_requested``."""
+        """Restore each part that still applies. ``is_requested`` means the script chose it."""
         trainer = self._trainer
         path = saved.path
         change = partial(self.change, saved.origin)
@@ -91,7 +91,7 @@ class Resuming(Restoration):
             self._rates = rates_in(state["param_groups"])
 
     def _load_sharded_optimizer(self, saved: Saved, *, is_requested: bool) -> None:
-        """DeepSpeed and ``torch.distributed.checkpoint`` unpickle without ``weights_only``."""
+        """Load a sharded optimizer. Formats that bypass ``weights_only`` need ``is_requested``."""
         trainer = self._trainer
         whole = saved.path / OPTIMIZER_NAME_BIN  # of FSDP's full state dict
         if ask(whole.exists):

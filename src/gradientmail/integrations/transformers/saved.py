@@ -11,7 +11,7 @@ from accelerate import PartialState
 from accelerate.utils import broadcast_object_list
 from transformers.trainer import TRAINER_STATE_NAME
 
-from gradientmail.integrations.common.origin import Origin
+from gradientmail.integrations.common.origin import CheckpointOrigin
 
 STATE_FILE = "gradientmail.pt"
 """The file in a checkpoint's folder that holds the session's state."""
@@ -24,7 +24,7 @@ class Saved:
     """A complete checkpoint that a node has saved."""
 
     path: Path
-    origin: Origin
+    origin: CheckpointOrigin
     state: dict[str, Any]
     """The fields of its ``TrainerState``."""
 
@@ -37,7 +37,7 @@ class Saved:
 def saved_in(path: Path) -> Saved | None:
     """Read a checkpoint; None if it lacks our metadata or the trainer state, saved last."""
     with suppress(OSError, ValueError, TypeError):
-        origin = Origin.read(json.loads((path / ORIGIN_FILE).read_bytes()))
+        origin = CheckpointOrigin.read(json.loads((path / ORIGIN_FILE).read_bytes()))
         state = json.loads((path / TRAINER_STATE_NAME).read_bytes())
         if origin is not None and "global_step" in state:
             return Saved(path, origin, state)

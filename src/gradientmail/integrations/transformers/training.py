@@ -13,12 +13,15 @@ from transformers import ProgressCallback
 from gradientmail.data.feed import Feed, FeedOptions
 from gradientmail.data.streams import StreamFeed
 from gradientmail.events.metrics import PREFIX
-from gradientmail.integrations.common.membership import Membership, Plan, tell_of_rest
+from gradientmail.integrations.common.membership import Membership, TrainerPlan, tell_of_rest
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.best import load_best
-from gradientmail.integrations.transformers.checkpoints import Checkpoints, exchanged_model
+from gradientmail.integrations.transformers.checkpoints import (
+    TransformersCheckpoints,
+    exchanged_model,
+)
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
 from gradientmail.loops.position import has_end
@@ -29,18 +32,22 @@ from gradientmail.session.session import Session, member_of
 PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))
 """The run's metrics in the trainer's log line. Its loggers get all."""
 NO_RESULTS = ("epoch", "_runtime", "_per_second", "_time", "_tokens", "_tokens_seen")
-"""The endings of the entries in an evaluation that say nothing of the model."""
+"""Suffixes of evaluation entries that do not measure the model."""
 
 
 class _Preempted(BaseException):
-    """Breaks off an evaluation."""
+    """Aborts an evaluation after a stop signal."""
 
 
-class Training:
-    """Joins the run, and changes the trainer until ``undo`` closes."""
+class TrainCall:
+    """One ``train`` call: joins the run, and patches the trainer until ``undo`` closes."""
 
     def __init__(
-        self, trainer: Any, arguments: CallbackOptions, checkpoints: Checkpoints, undo: ExitStack
+        self,
+        trainer: Any,
+        arguments: CallbackOptions,
+        checkpoints: TransformersCheckpoints,
+        undo: ExitStack,
     ) -> None:
         args = trainer.args
         state = trainer.state
@@ -60,7 +67,7 @@ class Training:
         """Whether the present micro-batch has yet to be counted."""
         self._stop_postponed = False
         self._has_checked_weights = False
-        """Whether the present evaluation has found out if it measures the commit."""
+        """Whether the current evaluation has checked if it measures the last commit."""
         self._may_break_off = False
         """Whether an evaluation is under way that a signal may end."""
         self._saved_at = state.global_step or -1
@@ -92,7 +99,7 @@ class Training:
         wrap(trainer, internals.SAVE_CHECKPOINT, self._save_checkpoint, undo)
 
     def follow_run(self, loader: Any) -> None:
-        """If the run has a length, let it decide the data, the epochs and the learning rate."""
+        """If the run has a length, shard the data and make epochs and schedulers follow it."""
         session = self.member.session
         position = self.member.position
         if session is None or position is None:
@@ -116,7 +123,7 @@ class Training:
             self._undo.callback(_restore_scheduler, owner)
             owner.lr_scheduler = RunSchedule(position, scheduler, int(plan.steps), scheduler.step)
 
-    def _open_feed(self, session: Session, loader: Any, plan: Plan) -> None:
+    def _open_feed(self, session: Session, loader: Any, plan: TrainerPlan) -> None:
         done = 0 if self._trainer.args.ignore_data_skip else plan.done * plan.accumulation
         # The trainer gives its loader each epoch, if that takes one.
         reshuffle = hasattr(loader, "set_epoch")
@@ -149,7 +156,7 @@ class Training:
         self._move_bar(state, session.progress)
 
     def _move_bar(self, state: Any, progress: float | None) -> None:
-        """Let the bar show the run, or the trainer's own steps if these will end it sooner."""
+        """Show the run's progress in the bar, or the trainer's own if that is further along."""
         for display in _bars(self._trainer):
             if progress is not None and display.training_bar is not None:
                 step = max(int(progress * state.max_steps), state.global_step)
@@ -175,7 +182,7 @@ class Training:
             control.should_save = False
 
     def check_evaluation(self, args: Any) -> None:
-        """Note whose weights are evaluated. After a signal, break the evaluation off."""
+        """Record which weights are evaluated. After a signal, abort the evaluation."""
         if not self._has_checked_weights:
             self._has_checked_weights = True
             self.member.check_evaluated_weights()
@@ -185,7 +192,7 @@ class Training:
                 raise _Preempted
 
     def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
-        """Pass the results on to the run."""
+        """Store the evaluation's results in the run."""
         results = {name: value for name, value in metrics.items() if not name.endswith(NO_RESULTS)}
         self.member.log_evaluation(results)
 
@@ -217,7 +224,7 @@ class Training:
                 load_best(self._trainer, self._checkpoints, self.member)
 
     def detach(self) -> None:
-        """Leave the run at once, and take back all changes to the trainer."""
+        """Leave the run at once, and undo all changes to the trainer."""
         self._undo.close()
 
     def _finish(self, args: Any, state: Any, control: Any) -> None:
@@ -236,7 +243,7 @@ class Training:
             control.should_save = True
 
     def _save_and_leave(self, args: Any, state: Any, control: Any) -> None:
-        """After a signal, ask for a checkpoint. Publish and leave when called again with one."""
+        """After a signal, request a checkpoint. Once that is saved, publish and leave."""
         control.should_evaluate = False
         control.should_save = self._saved_at != state.global_step and args.save_strategy != "no"
         if not control.should_save:
@@ -264,7 +271,7 @@ class Training:
     # The trainer's methods
 
     def _get_batch_samples(self, method: Method, batches: Any, *args: Any, **kwargs: Any) -> Any:
-        """Read dealt data from the feed. A resumed trainer's own iterator would discard some."""
+        """Read sharded data from the feed. A resumed trainer's iterator would skip some of it."""
         if self._feed is not None and self._feed.is_dealt and self.member.session is not None:
             if self._iterators is None or self._iterators[0] is not batches:
                 self._iterators = batches, self._feed.epoch()
@@ -318,7 +325,7 @@ class Training:
         return result
 
     def _evaluate(self, method: Method, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate until a signal comes. All metrics are then NaN, which is never the best."""
+        """Evaluate, but abort on a signal. All metrics are then NaN, so they never rank best."""
         self._has_checked_weights = False
         if self._may_break_off:  # one of several data sets
             return method(*args, **kwargs)
@@ -344,13 +351,13 @@ class Training:
         return result
 
 
-def _plan_of(args: Any, state: Any, *, has_skipped: bool) -> Plan:
-    """Read the trainer's plan. Its loop ``has_skipped`` the steps of a checkpoint that it loaded.
+def _plan_of(args: Any, state: Any, *, has_skipped: bool) -> TrainerPlan:
+    """Read the trainer's plan, converting NumPy numbers to ints.
 
-    Its numbers may be NumPy's.
+    ``has_skipped`` means that the trainer's loop skips the steps of a checkpoint that it loaded.
     """
     batch_size = state.train_batch_size if args.auto_find_batch_size else args.train_batch_size
-    return Plan(
+    return TrainerPlan(
         steps=int(state.max_steps),
         batch_size=int(batch_size),
         accumulation=int(args.gradient_accumulation_steps),
