@@ -65,7 +65,7 @@ class Evaluations:
 
     def _note_best(self, offers: Iterable[Best]) -> None:
         latest = self._context.watch.progress.latest
-        candidates = filter(None, [self._best, *offers])
+        candidates = [self._best, *offers] if self._best else offers
         self._best = better(self._context.run, latest.best if latest else None, candidates)
 
     def add(self, evaluations: Iterable[Evaluation]) -> None:
