@@ -240,6 +240,18 @@ def test_training_again_after_ctrl_c_keeps_the_unpublished_steps(train):
     assert progress() == 1
 
 
+def test_a_script_may_close_the_session_after_ctrl_c_between_steps():
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    rarely = gm.DiLoCo.auto(sync_every=12, sync_warmup=0, fragments=1, overlap_steps=0)
+    ours = GradientMailCallback(RUN, total_samples="trainer", algorithm=rarely)
+    with pytest.raises(KeyboardInterrupt):
+        test_transformers.trained(ours, test_transformers.at("on_step_begin", 3, interrupt))
+    ours.session.close()
+    assert kit.participants()
+
+
 # Jobs
 
 

@@ -348,13 +348,17 @@ class Membership:
         self._metrics[ROUND] = session.rounds_seen
         self.stop_signal = session.stop_signal
 
+    def keep_steps(self) -> None:
+        """After Ctrl-C, keep the steps that are not merged yet, for ``restore_interrupted``."""
+        if self.arguments.resume and self._ranks == 1 and self.session and self._model is not None:
+            with suppress(Exception, KeyboardInterrupt):  # the node must still be able to leave
+                _interrupted[self._model] = self.arguments.place, self.session.state_dict()
+
     def abandon(self, error: BaseException | None = None) -> None:
         """Leave the run at once; the model stays as it is. The other ranks report ``error``."""
         session = self.session
-        is_interrupted = isinstance(error, KeyboardInterrupt) and self.arguments.resume
-        if is_interrupted and self._ranks == 1 and session and self._model is not None:
-            with suppress(Exception, KeyboardInterrupt):  # it must leave in any case
-                _interrupted[self._model] = self.arguments.place, session.state_dict()
+        if isinstance(error, KeyboardInterrupt):
+            self.keep_steps()
         self.session = None
         self.position = None
         self._evaluated = None

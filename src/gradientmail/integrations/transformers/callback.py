@@ -102,9 +102,9 @@ class GradientMailCallback(TrainerCallback):
                 kwargs["resume_from_checkpoint"] = None
         try:
             return method(trainer, *args, **kwargs)
-        except KeyboardInterrupt as error:
-            if self._training is not None:
-                self._training.abandon(error)
+        except KeyboardInterrupt:
+            if self._member is not None:  # the script may still close an open session itself
+                self._member.keep_steps()
             raise
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
