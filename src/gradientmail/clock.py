@@ -67,7 +67,7 @@ class Offload(Protocol):
 
 
 class Inline:
-    """An ``Offload`` that runs the work directly on the loop's thread."""
+    """An ``Offload`` that runs the work directly on the background thread."""
 
     async def __call__[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -90,7 +90,7 @@ def at_once[T](work: Coroutine[Any, Any, T]) -> T:
 
 
 class Flag:
-    """Wakes all waiting tasks when it is set. Used on the loop's thread.
+    """Wakes all waiting tasks when it is set. Used on the background thread.
 
     It is like ``asyncio.Event``, but one task can wait for several flags without extra tasks.
     """

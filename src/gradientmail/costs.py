@@ -92,7 +92,7 @@ class Costs:
     def limit(
         self, node: Capacity, nodes: int, *, has_merger: bool = False, over_ssh: bool = False
     ) -> Limit:
-        """The period with which so many nodes begin, given the links, polls and steps of one.
+        """The period with which this many nodes begin, given the links, polls and steps of one.
 
         With ``over_ssh``, the closer has the mailbox on its disk, and the others share its link.
         """

@@ -323,7 +323,7 @@ def forgets_its_claim(monkeypatch: pytest.MonkeyPatch) -> None:
 def never_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
     original = election.decide
 
-    def decide(facts: election.Facts) -> election.Turn:
+    def decide(facts: election.ElectionFacts) -> election.Turn:
         return original(facts._replace(is_vacant=False, closer_lives=True, waited=0.0))
 
     monkeypatch.setattr(election, "decide", decide)

@@ -18,7 +18,7 @@ CUT_FROM = 16 * 2**20
 """From this many bytes of parameters on, large tensors are cut. Below, polls set a round's time."""
 THIN: dict[str, Any] = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 32}
 IN_FLIGHT = 3
-"""With so many rounds in flight, a thin run keeps its links busy: a delta goes up, the one before
+"""With this many rounds in flight, a thin run keeps its links busy: a delta goes up, the one before
 is merged, and a commit goes up."""
 MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make

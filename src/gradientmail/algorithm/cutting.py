@@ -16,7 +16,7 @@ from gradientmail.slices import SliceSpec, is_slice_name, slice_of
 TOLERANCE = 0.1
 """No more tensors are cut once the largest fragment is at most this share above the mean."""
 STRIPS = 32
-"""Rows are dealt out in strips, of which about so many make a fragment."""
+"""Rows are dealt out in strips, of which about this many make a fragment."""
 
 
 def fragment_specs(schema: Schema, options: DiLoCo, buffers: Container[str] = ()) -> list[Schema]:

@@ -55,53 +55,58 @@ for _choice in (Rda, Spectral, Sum, WeightedMean, ByBytes, Strided):
 
 @dataclass(frozen=True, slots=True)
 class DiLoCo:
-    """The algorithm's options, equal on all nodes of a run. A bad value raises ``ValueError``.
+    """The algorithm's options, shared by all nodes of a run. A bad value raises ``ValueError``.
 
     Defaults adapt to the given options, so that ``in_flight <= fragments <= sync_every``.
 
-    sync_every: the period (H): the local steps in which every fragment is exchanged once; 100 by
-        default.
-    fragments: the parameters are cut into at most this many parts (P); 8 by default.
-    in_flight: a node may have this many rounds published but not yet committed; 2 by default, or
-        1 with one fragment.
-    overlap_steps: this many steps after a snapshot, a node stops to wait for its commit. With
-        None it never waits.
-    mixing: the share of its own parameters that a node keeps at a commit, in [0, 1).
-    quorum_size: the number of contributions that a round needs to close.
-    outer_lr, outer_momentum: η > 0 and β in [0, 1) of the outer Nesterov step. The default η starts
-        at 1.
-    sync_warmup: shortens the first periods to the steps so far divided by this number. Default: 0
-        (off) in a new run, else the existing run's value.
-    momentum_warmup: β grows from 0 to ``outer_momentum`` over this many commits of each
-        fragment. Default: 60 in a new run, else the existing run's value. 0 creates a run of the
-        published design: with constant η, β and ``carry``, no guard, and no wait for slow links.
-    merge: how contributions become one delta.
+    sync_every: the sync interval, or period (H): the number of local steps in which every fragment
+        is exchanged once; 100 by default.
+    fragments: the maximum number of parts (P) that the parameters are split into. Each round syncs
+        one; 8 by default.
+    in_flight: the maximum number of rounds that a node may have published and not yet received; 2
+        by default, or 1 with one fragment.
+    overlap_steps: the number of steps that a node trains after a snapshot before it blocks to wait
+        for the commit. With None it never waits.
+    mixing: the fraction of its local parameters that a node keeps when it loads a commit, in [0,
+        1).
+    quorum_size: the minimum number of nodes that must contribute to a round.
+    outer_lr, outer_momentum: the learning rate η > 0 and the momentum β in [0, 1) of the outer
+        Nesterov optimizer. The default η starts at 1.
+    sync_warmup: limits the first sync intervals to the steps so far divided by this number.
+        Default: 0 (off) in a new run, else the existing run's value.
+    momentum_warmup: the number of commits per fragment over which β grows from 0 to
+        ``outer_momentum``. Default: 60 in a new run, else the existing run's value. 0 selects the
+        published design: constant η, β and ``carry``, no outlier clipping, and no waiting for slow
+        links.
+    merge: the rule that combines the nodes' deltas (pseudo-gradients).
     partition: how tensors are assigned to fragments.
-    global_batch_size: the total that ``Session.batch_size`` divides among the live nodes.
-    delta_dtype: the precision of snapshots: "F32", "F16", "BF16", "F8_E4M3" or "F4". None means
-        each parameter's own dtype.
-    commit_dtype: the precision of the update that each commit carries. With None, commits carry
-        only parameters.
+    global_batch_size: the total batch size, which ``Session.batch_size`` divides among the live
+        nodes.
+    delta_dtype: the precision of the deltas that nodes upload: "F32", "F16", "BF16", or quantized
+        to "F8_E4M3" or "F4". None means each parameter's own dtype.
+    commit_dtype: the precision of the incremental update that is stored with each commit. With
+        None, commits hold only full parameters.
     flush_on_close: whether a clean close first publishes the steps made since the last snapshot.
-    weights: a delta's weight in its round: "samples**2/steps", or "samples", which gives a node
-        with small batches its share.
-    keep_every: keeps the model of every Nth period in the mailbox, for ``export --round`` and
-        ``fork``; 0 keeps none. Default: three older states, spaced ever wider; none with
+    weights: how each node's delta is weighted in a round: "samples**2/steps", or "samples", which
+        gives more weight to a node with small batches.
+    keep_every: keeps the model of every Nth sync interval in the mailbox, for ``export --round``
+        and ``fork``; 0 keeps none. Default: three older models at growing distances; none with
         ``momentum_warmup=0``.
-    full_every: makes commits thin. Each stores only its update in ``commit_dtype``, and every Nth
-        version of a fragment is also stored whole. The momentum stays with the node that merges.
-    guard: whether the closer may scale down or leave out a harmful delta.
-    total_samples: the run ends once its nodes have trained on this many samples together.
-    adaptive: whether the run chooses its period as its links and machines need. A ``sync_every``
-        that you pass is then the shortest period.
-    automatic: the options that are left to the run. Only ``DiLoCo.auto`` sets it.
-    cut_tensors: whether a new run may cut its largest tensors by rows, so that its fragments are
-        about equal. Default: only with ``DiLoCo.auto`` and ``ByBytes``, from 16 MiB of parameters
-        on. A node that joins follows the run.
-    rate_factor: what the nodes multiply their learning rate by, to make up for the steps that they
-        share: a number, 1 for none, or "sqrt" for the square root of the contributing nodes, up to
-        3. Default: "sqrt" if ``DiLoCo.auto`` begins a fine-tuning with ``total_samples`` (in a
-        callback: "trainer"), else none. A node that joins follows the run.
+    full_every: stores a fragment's full parameters only every Nth version. All other commits store
+        only a quantized update in ``commit_dtype``, and the outer momentum stays on the aggregator.
+    guard: outlier clipping: whether the aggregator may scale down or drop a harmful delta.
+    total_samples: the run's length. It ends once all nodes together have trained on this many
+        samples.
+    adaptive: whether the run adapts its sync interval to the nodes' bandwidth and speed. If you
+        also pass ``sync_every``, that is the shortest interval.
+    automatic: the names of the options that the run chooses itself. Only ``DiLoCo.auto`` sets it.
+    cut_tensors: whether a new run may split its largest tensors by rows to balance the fragments.
+        Default: only with ``DiLoCo.auto`` and ``ByBytes``, for at least 16 MiB of parameters. A
+        node that joins follows the run.
+    rate_factor: a learning-rate multiplier that compensates for splitting the steps among nodes: a
+        number (1 disables it), or "sqrt" for the square root of the number of contributing nodes,
+        up to 3. Default: "sqrt" if ``DiLoCo.auto`` starts a fine-tuning job with ``total_samples``
+        (in a callback: "trainer"), else none. A node that joins follows the run.
     fine_tuning: whether a new run of ``DiLoCo.auto`` fine-tunes a pretrained model, which decides
         the defaults of ``merge`` and ``rate_factor``. Default: detected from the initial weights.
         It has no effect on an existing run.

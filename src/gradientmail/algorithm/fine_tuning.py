@@ -23,24 +23,24 @@ UNFROZEN = 4
 """Adapters may be trained with this many large matrices of the base, such as its embedding and its
 head. If those are pretrained, they do not count as added weights."""
 NARROW = 5
-"""An adapter's matrix is at least so many times as long as wide, or begins as zero."""
+"""An adapter's matrix is at least this many times as long as wide, or begins as zero."""
 ADAPTERS = 1 / 3
 """Over this share of the matrices must be such. A new model beside a frozen teacher has few."""
 MATRICES = 24
 ROWS = 48
 COLUMNS = 512
-"""Only a corner of so many rows and columns is read, in a sample of so many matrices."""
+"""Only a corner of this many rows and columns is read, in a sample of this many matrices."""
 FEWEST = 8
 """A matrix with fewer rows or columns shows nothing."""
 SIGMAS = 6
-"""Rows are correlated if their mean ``n·cos²`` is so many standard errors above 1."""
+"""Rows are correlated if their mean ``n·cos²`` is this many standard errors above 1."""
 TRAINED = 0.25
 """Over this share of the matrices must be correlated, since a new model may have a table of sines.
 In published language, speech and image models, more than half are."""
 
 
 def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen: int) -> bool:
-    """Whether a run of these tensors and slices, beside so many ``frozen`` weights, fine-tunes."""
+    """Whether a run of these tensors and slices, plus ``frozen`` weights, is a fine-tuning job."""
     matrices = [spec for spec in whole_schema(arrays) if min(matrix_shape(spec.shape)) >= FEWEST]
     is_trained = partial(_is_trained, backend, arrays)
     if frozen:

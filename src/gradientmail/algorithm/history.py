@@ -15,7 +15,7 @@ def older_versions(newest: int, keep_every: int | None, *, unit: int = 1) -> Seq
     """The versions before ``newest − 1`` that are kept, in order, without the initial one.
 
     By default, going back from the newest, each is the latest version whose binary number has only
-    so many significant ``DIGITS``. In a long run they lie up to 6 %, 3 to 25 %, and 20 to 60 % of
+    this many significant ``DIGITS``. In a long run they lie up to 6 %, 3 to 25 %, and 20 to 60 % of
     its length back. All are multiples of ``unit``.
     """
     if keep_every is not None:

@@ -30,7 +30,7 @@ SHORT_DELTA = 0.002
 A flat spectrum shortens the strongest directions, and so slows nodes whose steps are small already.
 """
 EARLY_COMMITS = 60
-"""After so many commits of a fragment, short deltas are flattened too. By then the momentum is
+"""After this many commits of a fragment, short deltas are flattened too. By then the momentum is
 full, and pretraining gains from a flat spectrum also when its learning rate has fallen."""
 
 

@@ -21,7 +21,7 @@ CHANGE = 0.25
 
 
 def effective_nodes(samples: Sequence[int]) -> float:
-    """The number of equal nodes that contributions of so many samples are worth; at least 1."""
+    """The number of equal nodes that contributions of this many samples are worth; at least 1."""
     squares = sum(count**2 for count in samples)
     return sum(samples) ** 2 / squares if squares else 1.0
 

@@ -35,7 +35,7 @@ class Rules:
     caps_momentum: bool = False
     """Whether β is lowered when the deltas shrink. Records then hold the norms of their deltas."""
     pair: float = 2
-    """In the momentum's cap, two learners count as so many. With 2, long runs at a high rate
+    """In the momentum's cap, two learners count as this many. With 2, long runs at a high rate
     overshoot."""
     grows_horizon: bool = False
     """Whether the momentum's horizon, 1 / (1 − β), grows linearly in the warmup, instead of β."""

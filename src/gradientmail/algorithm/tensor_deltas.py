@@ -78,7 +78,7 @@ class TensorDeltas:
         self.spec = spec
         self.backend = backend
         self.take = take
-        """Returns a buffer of so many bytes, for a result."""
+        """Returns a buffer of this many bytes, for a result."""
         self.theta = theta
         """The committed tensor that the deltas start from."""
         self.commits = commits

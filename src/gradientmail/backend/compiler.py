@@ -43,7 +43,7 @@ class Compiler:
         self._has_begun = threading.Lock()  # never released
 
     def kernels_for(self, elements: int) -> ModuleType | None:
-        """The kernels for a call on so many elements, or None if NumPy has to do it."""
+        """The kernels for a call on this many elements, or None if NumPy has to do it."""
         if elements >= LARGE:
             self._elements += elements
             if self._elements >= ENOUGH and self._has_begun.acquire(blocking=False):

@@ -17,11 +17,11 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import FIRST_EXAMPLES, FIRST_LOSSES, Start
 
 SLOTS = 16
-"""A run keeps so many different starts. Later learners only compare theirs."""
+"""A run keeps this many different starts. Later learners only compare theirs."""
 NEIGHBORS = 4
-"""A loss is compared with the mean of so many steps on either side."""
+"""A loss is compared with the mean of this many steps on either side."""
 SIGMAS = 5.0
-"""Two series of losses are alike if their correlation is so many standard errors above 0."""
+"""Two series of losses are alike if their correlation is this many standard errors above 0."""
 OVERLAP = 0.05
 """Two learners read the same examples if this share of the first ones are common to both."""
 

@@ -4,7 +4,7 @@ A callback gets every event in order, on the session's background thread. There 
 The last events, such as ``GaveUp`` and ``Closed``, come on the thread that closes the session.
 ``ParametersNotFinite`` comes inside ``step``, so that a callback can reset the optimizer in time.
 
-A callback should return soon. If it raises, the error is logged and the session goes on.
+A callback should return soon. If it raises, the error is logged and the session continues.
 ``str(event)`` is the sentence that ``log_events`` logs. Seconds are on this node's monotonic clock.
 """
 

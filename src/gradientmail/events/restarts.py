@@ -9,7 +9,7 @@ from gradientmail.events.spelling import as_user_writes
 
 @event_class(WARNING)
 class TakenOut(Event):
-    """``gradientmail stop --node`` has taken this node out of the run."""
+    """``gradientmail stop --node`` has removed this node from the run."""
 
     learner: str
 
@@ -23,7 +23,7 @@ class TakenOut(Event):
 
 @event_class(WARNING)
 class StopIgnored(Event):
-    """This node trains on long after ``session.stopping`` turned true, or after the last round."""
+    """This node is still training long after ``session.stopping``, or after the last round."""
 
     steps: int
     is_over: bool = False
@@ -44,7 +44,7 @@ class StopIgnored(Event):
 
 @event_class(WARNING)
 class RunUnfinished(Event):
-    """The last node leaves far short of ``total_samples``, though nothing has asked it to stop."""
+    """The last node is leaving well before ``total_samples``, without being asked to stop."""
 
     progress: float
 
@@ -59,7 +59,7 @@ class RunUnfinished(Event):
 
 @event_class(WARNING)
 class SameBatches(Event):
-    """This node's first examples, or the ups and downs of their losses, are those of another."""
+    """This node's first examples, or the pattern of their losses, match another node's."""
 
     learner: str
     other: str
@@ -79,7 +79,7 @@ class SameBatches(Event):
 
 @event_class(WARNING)
 class CursorDamaged(Event):
-    """A record of how far the data is dealt cannot be read, so some examples come again."""
+    """A record of the data position cannot be read, so some examples will be repeated."""
 
     error: str
 
@@ -92,7 +92,7 @@ class CursorDamaged(Event):
 
 @event_class(WARNING)
 class RunResumed(Event):
-    """This node has joined a run that had ended, or an idle run has replaced its weights."""
+    """This node joined a run that had ended, or resumed an idle run and loaded its weights."""
 
     mailbox: str
     round: int

@@ -25,7 +25,7 @@ from gradientmail.exchange.records import ROUND_LIMIT
 from gradientmail.mailbox.base import Mailbox, get_at_most
 
 SLOTS = 64
-"""A run keeps so many entries. Further data is shared only if it looks exactly the same."""
+"""A run keeps this many entries. Further data is shared only if it looks exactly the same."""
 
 _Text = Annotated[str, any_text]
 _Count = Annotated[int, integer()]
@@ -93,7 +93,7 @@ class CatalogEntry:
     from_parent: Annotated[bool, boolean] = False
     """Whether a fork has copied the entry. It may well go on with other data."""
     known: _Count = 0
-    """The data's first so many examples are those of the parent, so the others are read first."""
+    """The number of leading examples that the parent run had. The others are read first."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,9 +29,9 @@ from gradientmail.exchange.records import ROUND_LIMIT
 from gradientmail.mailbox.base import Mailbox, get_at_most
 
 RETAINED = 8
-"""A sweep leaves so many records, so that older ones can stand in for a damaged one."""
+"""A sweep leaves this many records, so that older ones can stand in for a damaged one."""
 MOST_SWEPT = 100
-"""A sweep deletes at most so many past records, since the node's next claim waits for it."""
+"""A sweep deletes at most this many past records, since the node's next claim waits for it."""
 
 type Span = tuple[int, int]
 """The positions from the first number up to the second, which is not among them."""

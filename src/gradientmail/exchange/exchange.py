@@ -40,7 +40,7 @@ CREATE_ATTEMPTS = 5
 
 
 class Exchange:
-    """Reads and writes the small objects of one run. Used on the loop's thread."""
+    """Reads and writes the small objects of one run. Used on the background thread."""
 
     def __init__(self, mailbox: Mailbox) -> None:
         self.mailbox = mailbox

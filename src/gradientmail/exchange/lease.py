@@ -56,7 +56,7 @@ it is read.
 
 
 class Lease:
-    """This process's lease. Used on the loop's thread."""
+    """This process's lease. Used on the background thread."""
 
     def __init__(
         self,

@@ -30,7 +30,7 @@ def _untimed(download: _Downloading, _nbytes: int) -> _Downloading:
 
 @dataclass(eq=False)
 class PayloadCache:
-    """The payloads of one mailbox. Used on the loop's thread, except for ``forget``."""
+    """The payloads of one mailbox. Used on the background thread, except for ``forget``."""
 
     mailbox: Mailbox
     _: KW_ONLY

@@ -16,7 +16,7 @@ from gradientmail.mailbox.base import Mailbox, get_at_most
 
 @dataclass(frozen=True, slots=True)
 class _ScaleRecord:
-    """So many ``examples`` of a trainer count as so many ``samples`` of the run."""
+    """A ratio: ``examples`` of a trainer's examples count as ``samples`` of the run's."""
 
     samples: Annotated[int, fields.integer(1, 2**63 - 1)]
     examples: Annotated[int, fields.integer(1, 2**63 - 1)]

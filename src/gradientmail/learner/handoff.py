@@ -293,7 +293,7 @@ class Handoff:
         self.wake()
 
     def announce(self, event: Event) -> None:
-        """Send an event to the callbacks, which run on the loop's thread."""
+        """Send an event to the callbacks, which run on the background thread."""
         self.events.append(event)
         if not self.is_copying:
             self.wake()

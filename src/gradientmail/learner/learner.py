@@ -1,4 +1,4 @@
-"""The training half of a node: counts steps, and decides in which of them to exchange.
+"""The training thread's half of a node: counts steps, and decides when to sync.
 
 Everything here runs on the training thread, without I/O or an event loop. If nothing is due,
 ``step`` only updates two counters. Otherwise it has the ``Aligner`` write the commits that have
@@ -66,7 +66,10 @@ class Learner:
         cpu_time: Callable[[], float] = thread_time,
         blocks: bool = True,
     ) -> None:
-        """The model holds the handoff's anchors. Unless it ``blocks``, the caller must wait."""
+        """The model must already hold the handoff's anchors.
+
+        With ``blocks=False``, ``step`` never waits for a commit, and the caller has to.
+        """
         self._parameters = parameters
         self._handoff = handoff
         self._schedule = run.schedule
@@ -98,7 +101,7 @@ class Learner:
         self._act_at: float = 0
         """The step at which ``step`` next has work to do, unless news comes first."""
         self._users = 0
-        """The calls that are using the model. A signal handler may interrupt one with another."""
+        """The number of calls using the model. A signal handler may start one within another."""
         self._settled: tuple[Version, ...] = ()
         self.has_left = False
 
@@ -109,15 +112,16 @@ class Learner:
 
     @property
     def signal(self) -> int | None:
-        """The signal of ``stop_on`` that has come, if any."""
+        """The ``stop_on`` signal that was received, if any."""
         return self._handoff.signal
 
     # Every step
 
     def step(self, samples: int, acts: bool = True) -> None:
-        """Count one optimizer step over ``samples`` samples; align and publish when it is time.
+        """Count one optimizer step over ``samples`` samples; load commits and publish when due.
 
-        A node of several ranks passes ``acts=False``, and calls ``act`` when the ranks meet.
+        A node with several ranks passes ``acts=False``, and calls ``act`` when its ranks are in
+        sync.
         """
         if self._checks_steps:
             self._parameters.check_step()
@@ -143,7 +147,7 @@ class Learner:
         return self.counts.step >= self._act_at
 
     def act(self) -> None:
-        """Align and publish, as a part of the step that was counted last."""
+        """Load new commits and take due snapshots, as part of the step that was counted last."""
         if not self.counts.tokens:
             raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
         with self.using_model():
@@ -178,7 +182,7 @@ class Learner:
         )
 
     def outlook(self) -> Outlook:
-        """The state of the run now."""
+        """Return the current state of the run, as the training loop sees it."""
         handoff = self._handoff
         return Outlook(
             rounds_seen=handoff.rounds_seen,
@@ -204,7 +208,7 @@ class Learner:
         self._handoff.news = False
 
     def plan(self) -> None:
-        """Decide at which step to act next, and tell the loop when the next round is due."""
+        """Choose the step of the next ``act``, and publish when the next round is due."""
         handoff = self._handoff
         step = self.counts.step
         step_seconds = self.step_time.seconds
@@ -225,7 +229,7 @@ class Learner:
         self._act_at = min(due, self.snapshots.waits_at(), timed_at, self._overrun.warns_at)
 
     def take_news(self) -> None:
-        """Make the requested repairs and apply new commits. If the loop failed, raise its error."""
+        """Apply requested repairs and new commits, or raise the background thread's error."""
         handoff = self._handoff
         try:
             self._take_notice()
@@ -240,7 +244,7 @@ class Learner:
     # Resuming
 
     def resume(self, step: int, published_at: int, rows: Sequence[tuple[int, int, int]]) -> None:
-        """Go on from a checkpoint, before the first step. ``rows`` is for ``Counts.resume``.
+        """Resume from a checkpoint, before the first step. ``rows`` is for ``Counts.resume``.
 
         Rounds in flight are forgotten: their snapshots may never have been uploaded. The learner
         publishes the first uncommitted round next. If the mailbox already holds its snapshot for
@@ -258,18 +262,18 @@ class Learner:
         return self.counts.step >= self.snapshots.waits_at()
 
     def note_wait(self, seconds: float) -> None:
-        """Count a wait for a commit, which is no part of the step time."""
+        """Record time spent waiting for a commit, and exclude it from the step time."""
         self.aligner.waited += seconds
         self.step_time.leave_out(seconds)
 
     # Leaving
 
     def hurry(self, signal: int) -> None:
-        """The process will soon be killed: wait no more in ``step``, and flush when leaving."""
+        """Handle a stop signal: no longer block in ``step``, and flush when leaving."""
         self._handoff.signal = self.signal or signal
 
     def settle(self) -> None:
-        """Set the model to the newest committed version that this node holds of each fragment."""
+        """Load this node's latest committed version of each fragment into the model."""
         self._settled = self._settled or tuple(self._handoff.anchors)
         for version in self._settled:
             self._parameters.apply(self._parameters.stage(version.arrays))

@@ -24,11 +24,11 @@ class Length:
         return self.is_reached_by(self.committed)
 
     def is_reached_by(self, samples: int) -> bool:
-        """Whether a commit that holds so many samples finishes the run."""
+        """Whether a commit that holds this many samples finishes the run."""
         return self.is_cut_short or (self._total is not None and samples >= self._total)
 
     def commit(self, samples: int, own: int) -> None:
-        """Note that the model now holds a commit of so many ``samples``."""
+        """Note that the model now holds a commit of this many ``samples``."""
         self._floor = self._estimate(own)
         self._own_at_commit = own  # first, so that no sample counts twice after Ctrl-C
         self.committed = max(self.committed, samples)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 STRETCHES = 3
 """The step time is the median over this many stretches of steps, so one pause does not count."""
 LOST_PER_STALL = 2.0
-"""Work beside a busy loop costs it about twice the time for which it stalls the loop's thread,
+"""Work beside a busy loop costs it about twice the time for which it stalls the background thread,
 because the two also share caches and memory, and a local store works on the same cores."""
 
 
@@ -44,7 +44,7 @@ class StepTime:
         self._began = _Moment(step, now)
 
     def leave_out(self, seconds: float) -> None:
-        """Take a wait of so many seconds out of the present stretch."""
+        """Take a wait of this many seconds out of the present stretch."""
         if self._began is not None:
             self._began = self._began._replace(time=self._began.time + seconds)
 

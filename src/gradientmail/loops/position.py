@@ -6,7 +6,7 @@ from typing import Protocol
 from gradientmail.algorithm.diloco import DiLoCo
 
 DIGITS = 6
-"""Positions are rounded to so many digits, so that a float's error cannot delay a step."""
+"""Positions are rounded to this many digits, so that a float's error cannot delay a step."""
 
 
 class RunProgress(Protocol):
@@ -33,7 +33,7 @@ class TrainerProgress(RunProgress, Protocol):
 
 
 def has_end(session: RunProgress, steps: float) -> bool:
-    """Whether both the run and a trainer that plans so many ``steps`` have a length.
+    """Whether both the run and a trainer that plans this many ``steps`` have a length.
 
     A trainer that plans more steps than the run has samples is meant to have no end.
     """

@@ -47,7 +47,7 @@ class _PendingCall:
 
 
 class OverdueMailbox(WrappedMailbox):
-    """Reports the oldest unanswered call at growing intervals. Used on the loop's thread.
+    """Reports the oldest unanswered call at growing intervals. Used on the background thread.
 
     It counts the ticks of a timer instead of reading the clock. So a process that was suspended
     does not blame the store for that time.

@@ -1,6 +1,6 @@
 """Lends the units of a shared queue to its readers, and gives them out again.
 
-A *reader* is one open queue. Claims stay for ever, so they cannot show which units are unfinished.
+A *reader* is one open queue. Claims stay forever, so they cannot show which units are unfinished.
 Markers do. A reader writes one before it claims a unit. It goes once the claim is lost, or the unit
 is finished or taken over. So every unfinished unit has a marker.
 
@@ -40,7 +40,7 @@ IDLE_SECONDS = 600.0
 """A reader stops waiting if neither a marker nor the run has changed for this long, and for two
 lease timeouts. The holders may be waiting for it, such as at a barrier."""
 EARLY_UNITS = 256
-"""A reader without a node keeps the markers of so many read units, in case a session opens."""
+"""A reader without a node keeps the markers of this many read units, in case a session opens."""
 WAITING = "the queue is empty; waiting in case one of these nodes fails to finish its units: %s"
 
 

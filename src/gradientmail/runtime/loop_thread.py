@@ -47,7 +47,7 @@ class LoopThread:
     """A running event loop on a daemon thread."""
 
     def __init__(self, name: str, threads: int = 1) -> None:
-        """Start the thread. Work on tensors spreads over so many ``threads``."""
+        """Start the thread. Work on tensors spreads over this many ``threads``."""
         self.loop = asyncio.SelectorEventLoop()
         self._blocking = Lanes(STORE_THREADS, f"{name}-store", lasting=True)
         self._pool = Pool(threads, name)
@@ -114,7 +114,7 @@ class LoopThread:
             del future  # its error refers to this frame, which would make a cycle
 
     def is_here(self) -> bool:
-        """Whether the loop's thread belongs to this process. In a forked child it does not.
+        """Whether the background thread belongs to this process. In a forked child it does not.
 
         ``Thread.is_alive`` is unreliable: in Python 3.12, it keeps returning False after Ctrl-C has
         interrupted it once.

@@ -1,4 +1,4 @@
-"""The members of a node of several ranks. Each call is a meeting of all ranks."""
+"""The ``Member`` classes for a node with several ranks. Most of their calls are collective."""
 
 import threading
 from collections.abc import Mapping, Sequence
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class FollowingMember:
-    """Any rank but the first. It carries out the leader's orders, and does no work of its own."""
+    """The member on any rank but the first. It only executes the leader's commands."""
 
     least_samples = 0
     companions: Companions
@@ -49,11 +49,11 @@ class FollowingMember:
 
     @property
     def outlook(self) -> Outlook:
-        """The state of the run as of the last meeting, the same on all ranks."""
+        """The state of the run as of the last synchronization, which is the same on all ranks."""
         return self._rank.outlook
 
     def announce(self, event: Event) -> None:
-        """Do nothing, since the leader speaks for all ranks."""
+        """Do nothing, because the leader does this for the whole node."""
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Do nothing, since only the leader's evaluations count."""
@@ -72,14 +72,14 @@ class FollowingMember:
         """Do nothing, since the leader reports the factor for all ranks."""
 
     def hurry(self, signal: int) -> None:
-        """Keep the signal for the leader's next ping."""
+        """Record a stop signal, which the leader collects with its next ping."""
         self._rank.part.signal = signal
 
     def end_run(self, *, waits: bool = False) -> None:
-        """Do nothing, since the leader speaks for all ranks."""
+        """Do nothing, because the leader does this for the whole node."""
 
     def stop_early(self) -> None:
-        """Do nothing, since the leader speaks for all ranks."""
+        """Do nothing, because the leader does this for the whole node."""
 
     def check_closable(self) -> None:
         """Do nothing, since a follower waits for no thread of its own."""
@@ -99,7 +99,7 @@ class FollowingMember:
 
 
 class LeadingMember:
-    """The first rank. It runs a host on the whole model."""
+    """The member on the first rank. It runs a ``Host`` on the parameters of all ranks."""
 
     least_samples = 0
     companions: Companions
@@ -133,7 +133,7 @@ class LeadingMember:
 
     @property
     def outlook(self) -> Outlook:
-        """The state of the run as of the last meeting, the same on all ranks."""
+        """The state of the run as of the last synchronization, which is the same on all ranks."""
         return self._rank.outlook
 
     def announce(self, event: Event) -> None:
@@ -141,11 +141,11 @@ class LeadingMember:
         self._host.announce(event)
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
-        """Store evaluations, without a meeting."""
+        """Store evaluations. Not a collective call."""
         self._host.log(evaluations)
 
     def save(self) -> dict[str, Any]:
-        """The state of the whole model. The meeting's result would travel to all ranks."""
+        """Gather the whole model's state. Returning it from ``meet`` would broadcast it."""
         state: dict[str, Any] = {}
         self._rank.meet("state_dict", lambda: state.update(self._host.save()))
         return state
@@ -159,23 +159,23 @@ class LeadingMember:
         self._host.note_rate_applied()
 
     def hurry(self, signal: int) -> None:
-        """Note the signal. The ranks learn of it at their next meeting."""
+        """Record a stop signal. The other ranks see it at their next synchronization."""
         self._host.hurry(signal)
 
     def end_run(self, *, waits: bool = False) -> None:
-        """Ask all nodes to end the run. The ranks learn of it at their next meeting."""
+        """Ask all nodes to end the run. The other ranks see it at their next synchronization."""
         self._host.end_run(waits=waits)
 
     def stop_early(self) -> None:
-        """Note that the training chooses to end before the run, and will close."""
+        """Record that the trainer is stopping early, before it closes the session."""
         self._host.stop_early()
 
     def check_closable(self) -> None:
-        """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""
+        """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
         self._host.check_closable()
 
     def check_lease(self) -> None:
-        """Check soon whether the learner id is still this node's."""
+        """Schedule a check that no other session has taken over this learner id."""
         self._host.check_lease()
 
     def close(self) -> None:
@@ -183,7 +183,7 @@ class LeadingMember:
         self._rank.meet("close", self._host.close)
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
-        """Leave at once. The lease goes first: ``torchrun`` kills all ranks when one exits."""
+        """Leave at once. The lease is deleted first, as ``torchrun`` kills all ranks on exit."""
         try:
             self._host.abort(error, never_closed=never_closed)
         finally:
@@ -192,4 +192,4 @@ class LeadingMember:
 
 
 def _nothing() -> Any:
-    """The work of a follower in a meeting."""
+    """The ``work`` that a follower passes to ``meet``, which only the leader runs."""

@@ -1,4 +1,4 @@
-"""Runs a session's node in this process: starts its loop thread, and stops it again."""
+"""Runs a session's node in this process: starts its background thread, and stops it again."""
 
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -50,16 +50,16 @@ LEAVE_SECONDS = 30.0
 ABANDON_SECONDS = 0.8
 """Seconds that an exit by exception waits for the store to delete the lease."""
 BLOCKED_SECONDS = 0.3
-"""A loop thread that is overdue by this much counts as blocked, and is left behind."""
+"""A background thread that is this late is considered blocked, and is abandoned."""
 SETTLE_DATA_SECONDS = 10.0
-"""Seconds that a clean exit waits for the store to note which data is done."""
+"""Seconds that a clean exit waits for the store to record which data was trained on."""
 EVALUATION_SECONDS = 10.0
 """Seconds that a closed session waits for the store to take an evaluation."""
 CLOSED = "this session is closed; make a new Session to keep training"
 
 
 class Host:
-    """Gives a ``Lifecycle`` its threads. It is a ``Member``, and is used on the training thread."""
+    """The ``Member`` that runs a node, and owns its threads. Used on the training thread."""
 
     least_samples = 1
     companions: Companions
@@ -67,7 +67,7 @@ class Host:
     board: Board | None = None
 
     def __init__(self, request: Request, leader: "Leader | None" = None) -> None:
-        """Nothing runs yet. With a ``leader``, the model is that of all its ranks."""
+        """Start nothing yet. With a ``leader``, the model spans all ranks of its group."""
         self._request: Request | None = request
         self._leader = leader
         self._announce = Announcer(request.callbacks)
@@ -114,7 +114,7 @@ class Host:
         return Terms(settings.learner, run.algorithm, settings.steady_poll, run.manifest.unit)
 
     def _start(self, request: Request) -> Joiner:
-        """Check the arguments, bind the model, and start the loop thread."""
+        """Check the arguments, bind the model, and start the background thread."""
         leader = self._leader
         announce = self._announce
         check_algorithm(request.algorithm)
@@ -169,22 +169,22 @@ class Host:
 
     @property
     def learner(self) -> Learner:
-        """The node's training half."""
+        """The part of the node that runs on the training thread."""
         return self._life.learner
 
     @property
     def node(self) -> TrainingNode:
-        """The node's half on the loop's thread."""
+        """The part of the node that runs on the background thread."""
         return self._life.node
 
     @property
     def step(self) -> Callable[[int], None]:
-        """Counts an optimizer step over so many samples, and exchanges what is due."""
+        """The function that counts an optimizer step's samples, and syncs what is due."""
         return self.learner.step
 
     @cached_property
     def note(self) -> Callable[[Mapping[str, object]], None]:
-        """Adds metrics to the next step."""
+        """The function that adds metrics to the next step."""
         return self.learner.snapshots.note
 
     def count_steps(self) -> int:
@@ -247,7 +247,10 @@ class Host:
         self._undisturbed(load)
 
     def _undisturbed[T](self, work: Callable[[], T]) -> T:
-        """Call ``work``. If the session is closed meanwhile, it has seen a mix of parameters."""
+        """Call ``work``; raise ``SessionClosed`` if a signal handler closes the session meanwhile.
+
+        In that case ``work`` may have read a mix of old and new parameters.
+        """
         try:
             with self.learner.using_model():
                 return work()
@@ -256,7 +259,7 @@ class Host:
                 raise SessionClosed("a signal handler closed the session during this call")
 
     def check_lease(self) -> None:
-        """Check soon whether the learner id is still this node's."""
+        """Schedule a check that no other session has taken over this learner id."""
         self.thread.notify(self._presence.renewer.check)
 
     # Leaving
@@ -266,7 +269,7 @@ class Host:
         self.learner.snapshots.rate_factor.is_applied = True
 
     def hurry(self, signal: int) -> None:
-        """Note a signal of ``stop_on``."""
+        """Record a ``stop_on`` signal."""
         self._life.hurry(signal)
 
     def end_run(self, *, waits: bool = False) -> None:
@@ -278,11 +281,11 @@ class Host:
             self.thread.notify(self.node.end_run)
 
     def stop_early(self) -> None:
-        """Note that the training chooses to end before the run, and will close."""
+        """Record that the trainer is stopping early, before it closes the session."""
         self._life.stops_early = True
 
     def check_closable(self) -> None:
-        """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""
+        """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
         self.thread.check_waitable()
 
     def close(self) -> None:
@@ -308,7 +311,7 @@ class Host:
         self._stop(clean=True)
 
     def _is_left_out(self) -> bool:
-        """Whether ``stop --node`` or the guard drops this node's steps. Each warns by itself."""
+        """Whether ``stop --node`` or the guard drops this node's steps. Both warn separately."""
         records = self.handoff.records
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
         return self.handoff.is_out or any(part.scale == 0 for part in parts)
@@ -335,7 +338,7 @@ class Host:
             self.thread.notify(lambda: self.thread.loop.create_task(leave()))
 
     def _stop(self, *, clean: bool, at_exit: bool = False) -> None:
-        """Delete the lease and stop the loop thread. Unless ``clean``, wait only briefly."""
+        """Delete the lease and stop the background thread. Unless ``clean``, wait only briefly."""
         if not self._is_running:
             return
         self._is_running = False
@@ -393,7 +396,7 @@ class Host:
             self.thread.call(leaving, patience + BLOCKED_SECONDS)
 
     def _release(self) -> None:
-        """Free the payloads now: the session outlives its block."""
+        """Free the payloads now, because the session object outlives its ``with`` block."""
         self.thread.stop(BLOCKED_SECONDS)
         if self._has_joined:
             self.node.release()

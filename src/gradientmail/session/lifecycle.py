@@ -1,7 +1,7 @@
-"""A node that has joined, and how it finishes its last rounds: for sessions and the simulator.
+"""A running node, and how it finishes its last rounds. Shared by sessions and the simulator.
 
-The coroutines here wait only through ``Machine.call`` and the ``wait`` of ``finish``. In a session
-both block the training thread, so that it needs no event loop.
+The coroutines here await only ``Machine.call`` and the ``wait`` argument of ``finish``. In a
+session both block, so the training thread needs no event loop.
 """
 
 import asyncio
@@ -33,13 +33,13 @@ HURRIED_SECONDS = 20.0
 HURRIED_CALL_SECONDS = 2.0
 """It then waits this long for the newest commits, and again for the deletion of the lease."""
 WARN_SHARE = 0.2
-"""``close`` warns once it has waited this share of its patience for a commit."""
+"""``close`` warns once it has spent this fraction of its timeout waiting for a commit."""
 THREADED = cast("Offload", asyncio.to_thread)
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What a node runs on. By default that is the caller's event loop, in real time."""
+    """A node's clock, randomness and executors. Defaults to the caller's loop, in real time."""
 
     clock: Clock = field(default_factory=MonotonicClock)
     random: Random = field(default_factory=Random)
@@ -51,7 +51,7 @@ class Machine:
 
 
 class Lifecycle:
-    """Both halves of a running node, as ``Joiner.join`` returns them."""
+    """A running node's learner and background part, as ``Joiner.join`` returns them."""
 
     def __init__(
         self,
@@ -67,12 +67,12 @@ class Lifecycle:
         self.checkpoint = checkpoint
         self.flush = Flush(learner, node.context.run, handoff)
         self.stops_early = False
-        """Set before ``finish``, if the training has chosen to end before the run."""
+        """Set before ``finish`` if the trainer stops early, before the run's end."""
         self._machine = machine
         self._signalled_at = math.inf
 
     def hurry(self, signal: int) -> None:
-        """Note a signal of ``stop_on``. The first one starts the ``stop_timeout``."""
+        """Record a ``stop_on`` signal. The first one starts the ``stop_timeout``."""
         if self.node.settings.stop_timeout:
             self._signalled_at = min(self._signalled_at, self._machine.clock.now())
         self.learner.hurry(signal)
@@ -101,16 +101,16 @@ class Lifecycle:
         return stop_timeout - 2.5 * for_call, for_call
 
     def limited(self, seconds: float) -> float:
-        """How long a leaving node waits for a call that may usually take ``seconds``."""
+        """Return the timeout for a call while leaving: ``seconds``, or less after a signal."""
         _, for_call = self._hurried_seconds()
         return min(seconds, for_call) if self.learner.signal else seconds
 
     async def finish(
         self, wait: Callable[[float], Awaitable[object]], warn: Callback
     ) -> tuple[int, ...]:
-        """Finish the last rounds and write their commits into the model; return those given up.
+        """Finish the last rounds and load their commits; return the rounds that timed out.
 
-        ``wait`` returns when the handoff has news, or after so many seconds.
+        ``wait(seconds)`` must return when the handoff has news, or after that time.
         """
         learner = self.learner
         handoff = self.handoff
@@ -142,7 +142,7 @@ class Lifecycle:
         return failed
 
     async def _await_last_round(self, warn: Callback) -> None:
-        """Wait until the run is over, while commits come and no signal does."""
+        """Wait until the run is over, unless commits stop arriving or a signal is received."""
         learner = self.learner
         call = self._machine.call
         now = self._machine.clock.now

@@ -1,7 +1,7 @@
-"""What stands behind a ``Session``: one member of a node, chosen at joining.
+"""``Member``, the interface to which a ``Session`` delegates its calls.
 
-A process that is a node by itself is a ``Host``. In a group of ranks, the first is a leader, which
-wraps a host, and the others are followers (``group_members``).
+A single-process node uses a ``Host``. In a group of ranks, the first uses a ``LeadingMember``,
+which wraps a host, and the others use a ``FollowingMember`` (``group_members.py``).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -38,7 +38,7 @@ class Request:
 
 
 class Terms(NamedTuple):
-    """What all ranks of a node know once it has joined."""
+    """The result of joining, which every rank of a node receives."""
 
     learner_id: str
     algorithm: DiLoCo
@@ -47,7 +47,7 @@ class Terms(NamedTuple):
 
 
 class Member(Protocol):
-    """This process's part in a node. Used on the training thread; ``join`` comes first."""
+    """This process's role in a node. Used on the training thread; call ``join`` first."""
 
     identity: frozenset[int]
     """The ``id`` of the model and of each parameter."""
@@ -66,12 +66,12 @@ class Member(Protocol):
 
     @property
     def step(self) -> Callable[[int], None]:
-        """Counts an optimizer step over so many samples, and exchanges what is due."""
+        """The function that counts an optimizer step's samples, and syncs what is due."""
         ...
 
     @property
     def note(self) -> Callable[[Mapping[str, object]], None]:
-        """Adds metrics to the next step."""
+        """The function that adds metrics to the next step."""
         ...
 
     def count_steps(self) -> int:
@@ -88,7 +88,7 @@ class Member(Protocol):
         ...
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
-        """Store evaluations, also after leaving. The ranks do not meet for that."""
+        """Store evaluations, even after leaving. Not a collective call."""
         ...
 
     def save(self) -> dict[str, Any]:
@@ -104,7 +104,7 @@ class Member(Protocol):
         ...
 
     def hurry(self, signal: int) -> None:
-        """Note a signal of ``stop_on``. It only sets a flag."""
+        """Record a ``stop_on`` signal. It only sets a flag, so a signal handler may call it."""
         ...
 
     def end_run(self, *, waits: bool = False) -> None:
@@ -112,11 +112,11 @@ class Member(Protocol):
         ...
 
     def stop_early(self) -> None:
-        """Note that the training chooses to end before the run, and will close."""
+        """Record that the trainer is stopping early, before it closes the session."""
         ...
 
     def check_closable(self) -> None:
-        """Raise ``RuntimeError`` if ``close`` would block for ever on this thread."""
+        """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
         ...
 
     def close(self) -> None:
@@ -128,5 +128,5 @@ class Member(Protocol):
         ...
 
     def check_lease(self) -> None:
-        """Check soon whether the learner id is still this node's. Safe on any thread."""
+        """Schedule a check that no other session has taken over this learner id. Thread-safe."""
         ...

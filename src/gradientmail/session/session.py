@@ -1,4 +1,4 @@
-"""``Session``, the main entry point. It checks the user's calls, and passes them to its member."""
+"""``Session``, the main entry point. It validates calls and delegates them to a ``Member``."""
 
 import atexit
 import gc
@@ -51,7 +51,7 @@ FORKED = "a child made by fork cannot use its parent's session; make a new one w
 
 
 class Session:
-    """A node of a run: one model that trains and exchanges its changes through a mailbox.
+    """One node of a run: syncs a locally trained model with other nodes through a mailbox.
 
     Joining creates the run from the model's parameters or, if the run exists, loads its newest
     commit into the model. Use the session as a context manager around the training loop. After the
@@ -78,23 +78,24 @@ class Session:
         learner_id: 1 to 64 characters from ``a-z``, ``0-9`` and ``-``, unique among the run's live
             nodes. A restarted node may reuse its id. Default: the host name plus a suffix that is
             new for each process. A ``group`` keeps its id when ``torchrun`` restarts its ranks.
-        poll_interval: seconds between polls of the mailbox. Shorter ones cost more requests.
-            Default: 1, and while the rounds are quick down to 0.1, or to 0.02 in a folder.
-        backend: computes the rounds that this node closes. Default: NumPy, or without it the
-            model's own framework. ``TorchDeviceBackend()`` computes on a CUDA device.
+        poll_interval: seconds between polls of the mailbox. A shorter interval costs more requests.
+            Default: 1, falling to 0.1 while rounds are fast, or to 0.02 in a folder.
+        backend: computes the merge while this node is the aggregator. Default: NumPy if installed,
+            else the model's own framework. ``TorchDeviceBackend()`` computes on a CUDA device.
         compression: ``"off"`` or ``"zstd"``, for this node's uploads.
-        lease_every: seconds between renewals of the lease, capped at half of ``lease_timeout``.
-        lease_timeout: a node counts as gone after this many seconds without a renewal.
+        lease_every: seconds between heartbeats, capped at half of ``lease_timeout``.
+        lease_timeout: a node is considered dead after this many seconds without a heartbeat.
         callbacks: called with every event, mostly on a background thread.
         buffers: ``"average"`` exchanges floating-point buffers by weighted mean, and ``"local"``
             keeps them local, with a warning. All nodes must agree. Default: ``"local"``. With
-            ``optimizer``, it is the run's choice, and a new run averages batch norm's statistics.
-        carry: when a commit arrives, the node keeps this share (0 to 1) of its steps since the
-            snapshot. The default starts at 1, and stays there with ``merge=Sum()``. No effect with
+            ``optimizer``, the default is the run's setting, and a new run averages batch norm
+            statistics.
+        carry: the fraction (0 to 1) of its steps since the snapshot that a node keeps when it loads
+            a commit. The default starts at 1, and stays there with ``merge=Sum()``. No effect with
             ``mixing`` or ``overlap_steps=0``.
-        scratch: a local folder that keeps the committed parameters and the outer state out of
-            memory, or None. ``"auto"`` uses the temporary folder if the model is large and fits
-            there.
+        scratch: a local folder to which the committed parameters and the outer optimizer's state
+            are offloaded, or None to keep them in memory. ``"auto"`` uses the temporary folder if
+            the model is large and fits there.
         group: a ``torch.distributed`` process group whose ranks are one node. Default: the ranks
             that the model is sharded over or, with ``optimizer``, those of its DDP wrapper. All
             ranks make the session and call its methods together. The first rank's mailbox and
@@ -102,23 +103,24 @@ class Session:
         stop_on: signals, such as ``(signal.SIGTERM, signal.SIGHUP)``, that make ``stopping`` true
             while the session is open. ``close`` then publishes the last steps. Needs the main
             thread. In a group, a signal at any rank stops all.
-        stop_timeout: ``close`` ends within this many seconds of such a signal, so the time for
-            your checkpoint counts. Default: ``close`` itself takes at most 25 s.
-        threads: the most threads that compute deltas and merges. Default: half of the cores that no
-            rank trains on; 1 to 8.
-        billed: whether the store's traffic costs money, so that a long run should lengthen its
-            period. Default: yes, except in a folder or on a server with a private address.
-        stage_on_device: whether commits and snapshots may wait in a CUDA device's free memory.
-            False leaves that memory to the training, which then waits for their copies.
-        max_requests_per_minute: a budget for the requests of all nodes together. Give each node
-            the same. The period grows to fit it. A node makes at least eight requests a minute.
+        stop_timeout: ``close`` returns within this many seconds of such a signal, including the
+            time that you spend saving a checkpoint. Default: ``close`` itself takes at most 25 s.
+        threads: the maximum number of background threads that compute deltas and merges. Default:
+            half of the cores that no rank trains on; 1 to 8.
+        billed: whether the store charges for traffic, in which case a long run lengthens its sync
+            interval. Default: True, except for a folder or a server with a private address.
+        stage_on_device: whether commits and snapshots may be staged in free GPU memory. False
+            leaves that memory to training, which then blocks while they are copied.
+        max_requests_per_minute: a limit on the store requests of all nodes together. Pass the same
+            value on every node. The sync interval grows to meet it. A node makes at least eight
+            requests a minute.
 
     Raises:
-        SchemaMismatch: the run there trains a model with other parameters.
-        RunConfigMismatch: the run there has other options.
+        SchemaMismatch: the existing run trains a model with different parameters.
+        RunConfigMismatch: the existing run has different options.
         PayloadCorrupt, ProtocolError: the run's parameters or its other objects cannot be read.
         MailboxRefused, OSError: the store refuses. If it is unavailable, the session retries.
-        ValueError, TypeError: an argument is not usable; the message says which and why.
+        ValueError, TypeError: an argument is invalid; the message says which and why.
 
     """
 
@@ -276,14 +278,15 @@ class Session:
         deal: bool | str = True,
         reshuffle: bool | None = None,
     ) -> "ShardedLoader[T]":
-        """Wrap ``loader`` so that each pass over it is this node's part of one epoch of the run.
+        """Shard ``loader`` across nodes: each pass yields this node's part of one epoch.
 
-        Call it once, before any other use of the session, since it sets a new run's length. The
-        end of the last pass closes the session, so the script evaluates and saves the run's result.
-        An epoch that was over when the node joined has one step, with a learning rate of 0.
+        Call it once, before any other use of the session, because it sets a new run's length. The
+        session closes at the end of the last pass, so the script then evaluates and saves the final
+        merged model. An epoch that ended before this node joined takes a single step, with a
+        learning rate of 0.
 
         After ``gradientmail stop``, the loader closes the session and leaves the ``with`` block.
-        After a signal of ``stop_on``, it closes the session and raises ``SystemExit``.
+        After a ``stop_on`` signal, it closes the session and raises ``SystemExit``.
 
         Args:
             loader: a ``DataLoader``, or another iterable of batches that has a length.
@@ -295,7 +298,7 @@ class Session:
             reshuffle: as in ``batches``.
 
         Raises:
-            ValueError, TypeError: the session has no ``optimizer``, or an argument is not usable.
+            ValueError, TypeError: the session has no ``optimizer``, or an argument is invalid.
             RuntimeError: the session has a loop already.
 
         """
@@ -316,14 +319,15 @@ class Session:
     def steps(
         self, total: int | range, *, every: int | Iterable[int] = (), samples: int = 1
     ) -> Iterator[int]:
-        """Yield the run's step numbers, like ``range(total)`` without the other nodes' steps.
+        """Yield step numbers like ``range(total)``, skipping those that other nodes take.
 
         Call it once, before any other use of the session, since it sets a new run's length. The
         global generators of Python, NumPy and PyTorch are shifted by ``seed``, so that random
         batches differ between nodes. The loop ends early if the node is asked to stop.
 
-        Every node gets the last number. If nodes share the run, the session closes before that
-        iteration and its step changes nothing, so the script evaluates and saves the run's result.
+        Every node gets the last step number. With several nodes, the session closes before that
+        iteration and its optimizer step has no effect, so the script evaluates and saves the final
+        merged model.
 
         Args:
             total: the number of steps. A script that resumes passes ``range(done, total)``.
@@ -332,7 +336,7 @@ class Session:
             samples: the examples or tokens in a step of all ranks, for the run's statistics.
 
         Raises:
-            ValueError, TypeError: the session has no ``optimizer``, or an argument is not usable.
+            ValueError, TypeError: the session has no ``optimizer``, or an argument is invalid.
             RuntimeError: the session has a loop already.
 
         """
@@ -352,23 +356,24 @@ class Session:
     def batches[T](
         self, loader: Iterable[T], *, deal: bool | str = True, reshuffle: bool | None = None
     ) -> Iterator[T]:
-        """Yield this node's batches of ``loader``, epoch after epoch, until it is ``stopping``.
+        """Yield this node's batches of ``loader``, epoch after epoch, until ``stopping`` is true.
 
-        Nodes that have the same data share it, so that an epoch reads each example once. A node
-        that joins or restarts goes on where the commits are. Two loaders that have one order keep
-        it while you draw them one for one, so you may zip their batches. The global generators of
-        Python, NumPy and PyTorch are shifted by ``seed``. In a group, all ranks call it.
+        Nodes that have the same data shard it dynamically, so that each example is read once per
+        epoch. A node that joins or restarts continues after the data that is already committed. Two
+        loaders with the same order stay matched while you read them in lockstep, so you can zip
+        them. The global generators of Python, NumPy and PyTorch are shifted by ``seed``. In a
+        group, all ranks call it.
 
         Args:
             loader: a ``DataLoader``, a sequence of batches, or any other iterable of batches.
-            deal: True recognizes the same data by some of its examples. Where that fails, pass a
-                name: nodes share the data that they name alike, and a named stream gets the same
-                global seeds on all of them. False reads all of the loader.
-            reshuffle: whether a stream gets ``set_epoch`` before each pass. By default it does,
-                unless it offers ``take`` and ``skip``, whose split another epoch would change.
+            deal: True shards the data across the nodes that have the same data, which is detected
+                from a sample. If that fails, pass the same name on those nodes; a named stream also
+                gets the same global seeds on all of them. False disables sharding.
+            reshuffle: whether to call a stream's ``set_epoch`` before each pass. By default yes,
+                unless it has ``take`` and ``skip``: a new epoch would change a split made by those.
 
         Raises:
-            ValueError: the loader is empty, cannot start again, or cannot stay another's pair.
+            ValueError: the loader is empty, cannot be restarted, or cannot stay matched to another.
             SessionClosed: the session has been closed.
 
         """
@@ -390,7 +395,7 @@ class Session:
         loss: object = None,
         metrics: Mapping[str, object] | None = None,
     ) -> None:
-        """Count one optimizer step over ``samples`` samples, and exchange what is due.
+        """Count one optimizer step over ``samples`` samples, and sync any fragment that is due.
 
         Call it after every optimizer step, from one thread. It does no I/O; with nothing due it
         takes microseconds, otherwise it copies a fragment. It waits only if the algorithm has
@@ -398,7 +403,7 @@ class Session:
 
         ``loss`` and the values of ``metrics`` are numbers or one-element tensors. ``step`` does not
         wait for a tensor's device. Snapshots record the means, which ``gradientmail status`` shows.
-        A metric may come at few steps only, as a held-out loss does.
+        A metric, such as a validation loss, need not be passed at every step.
 
         If the session has an ``optimizer``, this call is optional, and so is ``samples``: it only
         reports on the step that the session counts itself. With ``shard`` or ``steps``, which
@@ -429,8 +434,9 @@ class Session:
     def log_evaluation(self, metrics: Mapping[str, object], *, commit: int | None = None) -> None:
         """Store the results of an evaluation for ``gradientmail status`` and ``report``.
 
-        They count as those of this node's model, which after ``close`` is the last commit. If you
-        have evaluated a copy, pass the round that ``align`` has returned as ``commit``.
+        The results are attributed to this node's model, which after ``close`` is the last commit.
+        If you evaluated a copy loaded with ``align``, pass the round that it returned as
+        ``commit``.
 
         It waits for the store only after ``close``. In a group, only the first rank's call counts.
 
@@ -466,34 +472,35 @@ class Session:
 
     @property
     def samples_seen(self) -> int:
-        """The samples of all nodes in the commits that the model holds."""
+        """The number of samples, from all nodes, in the commits that the model has loaded."""
         return self._member.outlook.samples_seen
 
     @property
     def seed(self) -> int:
-        """A seed for data that is not dealt: another on each node, and after each fresh start.
+        """A seed for unsharded data, which differs between nodes and after each fresh start.
 
         It is below 2³¹, and the same on all ranks of a group. ``load_state_dict`` restores it,
-        unless another node that holds a lease has saved or loaded that seed.
+        unless another live node has saved or loaded the same seed.
         """
         return self._member.outlook.seed
 
     @property
     def progress(self) -> float | None:
-        """The share of the run's ``total_samples`` that is done, 0 to 1; None without that option.
+        """The fraction of ``total_samples`` that is done, 0 to 1; None without that option.
 
-        A learning rate that follows it is right for a node that joins late, too. It is 1 in a run
-        that was ended early.
+        Base your learning-rate schedule on it, so that it is also correct on a node that joins
+        late. It is 1 in a run that was ended early.
         """
         return self._member.outlook.progress
 
     @property
     def rate_factor(self) -> float:
-        """What to multiply the learning rate by, so that the nodes go as far as one machine would.
+        """The learning-rate multiplier that compensates for splitting the steps among nodes.
 
-        It is 1 unless the run has the option ``rate_factor``, as a fine-tuning with
-        ``total_samples`` has by default. Also give Adam a β₁ of ``β₁ ** factor**2``, or a high rate
-        overshoots. A session with an ``optimizer`` does both, as the trainers' callbacks do.
+        It is 1 unless the run has the option ``rate_factor``, as a fine-tuning job with
+        ``total_samples`` has by default. Also set Adam's β₁ to ``β₁ ** factor**2``, or a high
+        learning rate overshoots. A session with an ``optimizer`` does both, as do the trainers'
+        callbacks.
 
         A loop that reads this value must apply it. If a loop never reads it, the merge of a
         fine-tuning job makes up for the missing factor.
@@ -508,20 +515,20 @@ class Session:
 
     @property
     def stopping(self) -> bool:
-        """Whether to leave the training loop.
+        """Whether the training loop should exit.
 
-        It is true after a signal of ``stop_on``, when ``progress`` is 1, after any node's
-        ``end_run``, once the model holds the round at which ``gradientmail stop`` ends the run, and
-        while that command has this node out.
+        It becomes true after a ``stop_on`` signal, when ``progress`` reaches 1, after any node
+        calls ``end_run``, and when the model reaches the round set by ``gradientmail stop``. It is
+        also true while ``gradientmail stop --node`` excludes this node.
 
-        If you stay, ``step`` still works. Commits keep those steps until a node has left with the
-        finished run's result. Later steps are discarded, with a warning.
+        If the loop continues, ``step`` still works. Those steps are merged until some node has left
+        with the finished run's result. Later steps are discarded, with a warning.
         """
         return self._member.outlook.stopping
 
     @property
     def stop_signal(self) -> int | None:
-        """The signal of ``stop_on`` that has come, if any. It stays readable after ``close``."""
+        """The ``stop_on`` signal that was received, if any. It stays readable after ``close``."""
         return self._member.outlook.signal
 
     @property
@@ -572,14 +579,14 @@ class Session:
     # Leaving
 
     def end_run(self) -> None:
-        """End the run for all nodes and for good, as if it had reached its ``total_samples``.
+        """Permanently end the run for all nodes, as if it had reached its ``total_samples``.
 
-        ``stopping`` turns true here at once, in a group within a few steps, and on the other nodes
-        within a few rounds. All leave with the same model. To train on later, fork the run. In a
-        group, only the first rank's call counts.
+        ``stopping`` becomes true on this node at once (in a group, within a few steps), and on the
+        other nodes within a few rounds. All nodes leave with the same model. To continue training
+        later, fork the run. In a group, only the first rank's call counts.
 
         It returns once the request is in the mailbox, so the run ends even if this node then dies.
-        Only in an event callback, it returns at once.
+        In an event callback, it returns at once instead.
 
         Raises:
             MailboxUnavailable: the request is not stored after as long as ``close`` would wait.
@@ -600,7 +607,7 @@ class Session:
         In a finished run it also waits for the other nodes' last steps. After that, the run takes
         no more commits.
 
-        After a signal of ``stop_on`` it flushes in any run, within ``stop_timeout``.
+        After a ``stop_on`` signal it flushes in any run, within ``stop_timeout``.
 
         Raises:
             PayloadCorrupt: a commit is unreadable. The model holds the newest readable commits.
@@ -703,7 +710,7 @@ class Session:
 
 
 def member_of(session: Session) -> Member:
-    """What stands behind ``session``, for the trainers' callbacks."""
+    """Return the ``Member`` behind ``session``, for the trainers' callbacks."""
     return session._member  # noqa: SLF001
 
 

@@ -19,7 +19,7 @@ from gradientmail.syncer.best import better, offers_in, recent_offers
 from gradientmail.syncer.context import Context
 
 PAUSE_POLLS = 60
-"""A node waits so many polls after each batch, so that frequent evaluations add few requests."""
+"""A node waits this many polls after each batch, so that frequent evaluations add few requests."""
 PAUSE_SHARE = 0.1
 PAUSE_SECONDS = 60.0
 """Each batch leaves a file. So with quick polls, the pause is ``PAUSE_SHARE`` of the node's time in
@@ -27,7 +27,7 @@ the run, until it is this long."""
 
 
 class Evaluations:
-    """The evaluations that wait to be stored. Used on the loop's thread."""
+    """The evaluations that wait to be stored. Used on the background thread."""
 
     def __init__(self, context: Context, leaving: Flag) -> None:
         """Once ``leaving`` is set, ``run`` stores the rest at once, and returns."""

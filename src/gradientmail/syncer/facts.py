@@ -1,4 +1,4 @@
-"""What the loop's thread tells its observers. It judges none of it; ``diagnostics`` does."""
+"""What the background thread tells its observers. It judges none of it; ``diagnostics`` does."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

@@ -11,7 +11,7 @@ LONGEST_SECONDS = 30.0
 
 
 class Failures:
-    """Counts each task's failures in a row. Used on the loop's thread.
+    """Counts each task's failures in a row. Used on the background thread.
 
     It reports the first, the second, the fourth and so on, and any error of another class.
     """

@@ -98,7 +98,7 @@ class Fetcher:
         """Post the newest commit of each fragment, unless the learner already has it.
 
         An unreadable commit is skipped after a few tries. Otherwise the other nodes would wait for
-        this learner for ever. Its next snapshot of that fragment is then rejected as stale.
+        this learner forever. Its next snapshot of that fragment is then rejected as stale.
         """
         unreadable = ""
         for record in self._unposted():

@@ -20,7 +20,7 @@ from gradientmail.syncer.joining import reporting
 
 
 class FirstUpload:
-    """One node's part in uploading ``refs``. Used on the loop's thread."""
+    """One node's part in uploading ``refs``. Used on the background thread."""
 
     def __init__(
         self,

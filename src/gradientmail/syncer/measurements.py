@@ -17,7 +17,7 @@ UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 
 
 class Measurements:
-    """Combines this node's own timings with those in the records. Used on the loop's thread."""
+    """Combines this node's own timings with those in the records. Used on the background thread."""
 
     def __init__(
         self, run: Run, watch: Watch, settings: Settings, now: Callable[[], float]

@@ -15,7 +15,7 @@ class _Total(NamedTuple):
 
 
 class Meter:
-    """Divides the time equally among the jobs that run in it. Used on the loop's thread.
+    """Divides the time equally among the jobs that run in it. Used on the background thread.
 
     Jobs that share a link thus do not make it seem slower, so the closer's rate can be compared
     with a follower's. The slowest round does not count, so that one odd timing sets no period.

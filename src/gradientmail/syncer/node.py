@@ -40,7 +40,7 @@ CAUTIONS_SECONDS = 2.0
 
 
 class Node:
-    """Watches the run, and closes its rounds in turn. Made and used on the loop's thread."""
+    """Watches the run, and closes its rounds in turn. Made and used on the background thread."""
 
     def __init__(self, presence: NodePresence, context: Context, handoff: Handoff) -> None:
         """Start the tasks that a node needs even if it trains nothing."""

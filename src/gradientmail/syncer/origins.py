@@ -11,7 +11,7 @@ from gradientmail.syncer.watch.progress import Progress
 
 
 class Origins:
-    """Holds each uploaded snapshot until its commit arrives. Used on the loop's thread."""
+    """Holds each uploaded snapshot until its commit arrives. Used on the background thread."""
 
     def __init__(
         self, run: Run, handoff: Handoff, progress: Progress, learner: str, carry: float

@@ -8,7 +8,7 @@ from gradientmail.syncer.context import Context
 
 
 class OwnDeltas:
-    """Holds this learner's deltas until their rounds close. Used on the loop's thread."""
+    """Holds this learner's deltas until their rounds close. Used on the background thread."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

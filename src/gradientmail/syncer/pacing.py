@@ -26,7 +26,7 @@ FOLLOWER_REQUESTS = 8
 LEASE_REQUESTS = 4
 """The renewal of a lease takes this many requests. They never wait, or the lease might expire."""
 BURST_SECONDS = 6.0
-"""A node may use the budget of so many seconds at once."""
+"""A node may use the budget of this many seconds at once."""
 RECOVERY_SECONDS = 300.0
 """While the store does not complain, the polls that it has lengthened halve in this time."""
 SETTLING_PERIODS = 2
@@ -44,7 +44,7 @@ class Pace(NamedTuple):
 
 
 class PacedMailbox(WrappedMailbox):
-    """Delays the calls beyond a node's share of the budget. Used on the loop's thread."""
+    """Delays the calls beyond a node's share of the budget. Used on the background thread."""
 
     def __init__(
         self, mailbox: Mailbox, settings: Settings, clock: Clock, announce: Callable[[Event], None]

@@ -43,7 +43,7 @@ THROTTLED_DELAY_SECONDS = 2.0
 
 
 class NodePresence:
-    """Holds a learner id in a mailbox. Used on the loop's thread, one call at a time."""
+    """Holds a learner id in a mailbox. Used on the background thread, one call at a time."""
 
     def __init__(
         self,

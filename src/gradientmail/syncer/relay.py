@@ -14,7 +14,7 @@ from gradientmail.timing import polls, waits
 class Relay:
     """Announces the learner's events, and keeps the handoff's view of the run up to date.
 
-    Used on the loop's thread.
+    Used on the background thread.
     """
 
     def __init__(

@@ -9,7 +9,7 @@ from gradientmail.syncer.settings import Settings
 
 
 class LeaseRenewer:
-    """Renews a lease on time, and at once if there is a doubt. Used on the loop's thread."""
+    """Renews a lease on time, and at once if there is a doubt. Used on the background thread."""
 
     def __init__(self, lease: Lease, clock: Clock, settings: Settings, failures: Failures) -> None:
         self._lease = lease

@@ -1,14 +1,15 @@
-"""One round, from the closer's side. Start here to read the protocol.
+"""One round of the protocol, from the aggregator's side. Start reading here.
 
 The model is cut into F fragments. Round r exchanges fragment ``r mod F``, and makes its next
 version. Nodes share only a mailbox, in which an object is created once and never changed.
 
 Every node trains without waiting. When round r is due, its learner copies the fragment
-(``learner/snapshots.py``). In the background the node uploads its *delta*, the last commit minus
-that copy, and then creates a small *snapshot record* that names the delta (``publishing.py``).
+(``learner/snapshots.py``). In the background the node uploads its *delta* or pseudo-gradient, the
+last commit minus that copy, and then creates a small *snapshot record* that names the delta
+(``publishing.py``).
 
-One node is the *closer*, because it holds the newest claim on the round
-(``closing/election.py``). It runs ``close_round``:
+The node that holds the newest claim on the round is the *closer*, which the manual calls the
+aggregator (``closing/election.py``). It runs ``close_round``:
 
 1. **Collect.** It checks and downloads each snapshot as it appears. Once it has a quorum, it waits
    a grace for the other live learners (``closing/quorum.py``).
@@ -22,9 +23,9 @@ Every node polls for that record, downloads the new version (``fetching.py``), a
 its model at the next step (``learner/aligning.py``). Meanwhile the closer claims round r + 1, and
 deletes what the run no longer needs (``closing/term.py``).
 
-A learner has trained on since its snapshot, and keeps a share of those steps: the *carry*. One that
-leaves *flushes*: it sends a *final* snapshot of each fragment, without waiting until they are due.
-In step 1, a *guard* scales down a delta that is far longer than the others.
+A learner keeps training after its snapshot, and retains a fraction of those steps: the *carry*.
+When it leaves, it *flushes*: it sends a *final* snapshot of each fragment, without waiting until
+they are due. In step 1, a *guard* clips a delta whose norm is much larger than the others'.
 
 A closer may die after any write. Until the record exists the snapshots stay in the mailbox, so the
 node that takes over closes the round again from step 1.
@@ -53,7 +54,7 @@ from gradientmail.timing.controller import PeriodController
 
 
 class RoundParts(NamedTuple):
-    """What the rounds of one closer share."""
+    """The objects that one closer reuses in all its rounds."""
 
     waiter: SnapshotWaiter
     controller: PeriodController
@@ -64,12 +65,12 @@ class RoundParts(NamedTuple):
 
 
 class Stage(Enum):
-    """What a round does next."""
+    """The stage that a round enters next."""
 
     COLLECT = auto()
     MERGE = auto()
     STORE = auto()
-    """It stores and records."""
+    """Includes writing the record."""
 
 
 class Commit(NamedTuple):
@@ -85,7 +86,7 @@ async def close_round(
 ) -> AsyncGenerator[Stage | Commit]:
     """Collect, merge, store and record the claimed round, and yield its ``Commit`` last.
 
-    It ends without one if another node commits the round first, or if this one stops. It also
+    It yields no ``Commit`` if another node commits the round first, or if this node stops. It also
     yields before each ``Stage``, so that a ``Pipeline`` can work on the next rounds meanwhile.
     """
     number = claim.round

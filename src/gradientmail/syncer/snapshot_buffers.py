@@ -11,7 +11,7 @@ from gradientmail.timing.due import publishable
 
 
 class SnapshotBuffers:
-    """Puts a buffer into the handoff before the learner needs it. Used on the loop's thread."""
+    """Puts a buffer into the handoff before the learner needs it. Used on the background thread."""
 
     def __init__(
         self, run: Run, handoff: Handoff, backend: Backend, take: Take, offload: Offload

@@ -11,14 +11,14 @@ type Work = Coroutine[Any, Any, object]
 
 
 class Tasks:
-    """A group of tasks that end together. Used on the loop's thread."""
+    """A group of tasks that end together. Used on the background thread."""
 
     def __init__(self, on_error: Callable[[Exception], None]) -> None:
         """``on_error`` gets any error that ends a task."""
         self._on_error = on_error
         self._endless: list[asyncio.Task[None]] = []
         self._finite: list[tuple[asyncio.Task[None], float]] = []
-        """The tasks that ``finish`` waits for, each up to so many seconds."""
+        """The tasks that ``finish`` waits for, each up to this many seconds."""
 
     def start_endless(self, work: Work) -> None:
         """Run ``work`` until it is cancelled."""

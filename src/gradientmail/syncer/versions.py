@@ -15,7 +15,7 @@ from gradientmail.syncer.chains import Chains, Missing
 class Versions:
     """The one store of committed parameters, for the learner's commits and the closer's steps.
 
-    Used on the loop's thread.
+    Used on the background thread.
     """
 
     def __init__(

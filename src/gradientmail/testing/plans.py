@@ -39,7 +39,7 @@ class Fault:
     * ``twin``: a second process joins with the node's id, and replaces the first.
     * ``vandal``: invalid snapshots and foreign objects appear.
     * ``not_finite``: one value in each of the node's tensors becomes NaN.
-    * ``signal``: as ``leave``, after a signal of ``stop_on``.
+    * ``signal``: as ``leave``, after a ``stop_on`` signal.
     * ``merger``: a merger with the node's kind of link runs for ``seconds``, and is killed.
     * ``taken_out``: ``gradientmail stop --node`` names the node. It trains on for ``seconds``,
       leaves, and is let in again.

@@ -36,7 +36,7 @@ the further it moves the model, and the less their steps from the old one are wo
 MOST_LATE = 32
 """The delay counts for at most this many learners: the largest fleet that was measured."""
 DELAY_POLLS = 2
-"""Finding a round's snapshots, storing its record and finding that takes about so many polls."""
+"""Finding a round's snapshots, storing its record and finding that takes about this many polls."""
 MOST_OVERHEAD = 1 / 12
 """Rounds take at most this share of a loop's time, unless that costs half of the possible gain."""
 FILE_SECONDS = 0.001
@@ -141,7 +141,7 @@ class PeriodChoice:
 def limits(
     traffic: Traffic, own: Capacity, node: str = "", *, trains: bool = True, merges: int = 0
 ) -> list[Limit]:
-    """A node's limits. If it is the closer, it ``merges`` so many learners' deltas."""
+    """A node's limits. If it is the closer, it ``merges`` this many learners' deltas."""
     own_deltas = traffic.deltas if trains else 0.0
     if merges:
         other_learners = merges - 1 if trains else merges
@@ -184,7 +184,7 @@ def choose(
 
     Learners are taken by the period that they need, as far as each adds more than that costs. One
     that is ``out`` comes back only for a clear gain. A fixed period has a ``stretch``, and takes
-    all that need at most so many times as long as the quickest.
+    all that need at most this many times as long as the quickest.
     """
     step_times = [capacity.step for capacity in learners.values() if capacity.step]
     poll_times = [capacity.poll for capacity in learners.values()]

@@ -22,7 +22,7 @@ EAGER_SHARE = 1 / 3
 SOONER = 0.75
 """An object that is there when expected is taken to have come after this share of that time."""
 LEASE_ROUNDS = 3
-"""While the commits are on time, a node lists the leases once in so many rounds."""
+"""While the commits are on time, a node lists the leases once in this many rounds."""
 LEASE_POLLS = 2
 """However quick the rounds are, such listings are this many times ``poll_interval`` apart."""
 

@@ -6,7 +6,7 @@ from gradientmail.syncer.closing import election, quorum
 from gradientmail.syncer.closing.election import Turn
 from gradientmail.syncer.closing.quorum import State
 
-FOLLOWING = election.Facts(
+FOLLOWING = election.ElectionFacts(
     stands_by=False,
     has_read_claims=True,
     holds_claim=False,

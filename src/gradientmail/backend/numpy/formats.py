@@ -217,7 +217,7 @@ ENCODERS: dict[str, Callable[[Read, int, Values, Values], bool]] = {
     "F8_E4M3": _encode_e4m3,
     "F4": _encode_e2m1,
 }
-"""Each encoder reads so many elements, and writes data and scale. If a value is not finite, it
+"""Each encoder reads this many elements, and writes data and scale. If a value is not finite, it
 returns False, and its output is undefined."""
 
 DECODERS: dict[str, Callable[[Values, Values, int, Values], None]] = {

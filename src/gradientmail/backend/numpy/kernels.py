@@ -63,7 +63,7 @@ def _value(code: Any) -> Any:
 
 @_inlined
 def _repeat_powers(scales: Values, times: int, out: Values) -> None:
-    """Write the value of each E8M0 scale so many times."""
+    """Write the value of each E8M0 scale this many times."""
     for block in range(scales.size):
         power = _POWERS[scales[block]]
         for i in range(times):

@@ -13,7 +13,7 @@ from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.shards import is_partitioned, stored
 
 PIECE = 2**22
-"""About so many elements of a master are moved at a time, which takes 60 MB on its device."""
+"""About this many elements of a master are moved at a time, which takes 60 MB on its device."""
 
 
 def move_masters(engines: Iterable[Any], parameters: Iterable[Tensor]) -> None:

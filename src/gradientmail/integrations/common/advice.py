@@ -7,7 +7,7 @@ from gradientmail.session.reading import note_batch
 from gradientmail.session.session import Session, member_of
 
 BATCHES = 4
-"""Nodes compare a digest of their first this many batches."""
+"""Nodes compare a digest of this many initial batches."""
 NO_LENGTH = (
     'To shard the data, start the run with GradientMailCallback(mailbox, total_samples="trainer")'
 )

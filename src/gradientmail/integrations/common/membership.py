@@ -298,7 +298,7 @@ class Membership:
 
     @property
     def awaits_signal(self) -> bool:
-        """Whether ``check_signal`` may still find a signal of ``stop_on``."""
+        """Whether ``check_signal`` may still find a ``stop_on`` signal."""
         return bool(self.session and self._options.get("stop_on") and not self.stop_signal)
 
     def check_signal(self, device: torch.device) -> None:
@@ -320,7 +320,7 @@ class Membership:
 
     @property
     def stopping(self) -> bool:
-        """Whether the run's end or a signal of ``stop_on`` ends the training."""
+        """Whether the run's end or a ``stop_on`` signal ends the training."""
         return self.session is not None and self.session.stopping
 
     def close(self, *, stopped_early: bool) -> None:

@@ -19,7 +19,7 @@ from gradientmail.mailbox.parts import named_hash
 from gradientmail.mailbox.transfers import Content
 
 SILENT_SECONDS = 30
-"""A request fails after so many seconds without an answer, unless it uploads a large object."""
+"""A request fails after this many seconds without an answer, unless it uploads a large object."""
 UPLOAD_SECONDS = (120, 480, 1800)
 """A request of a large upload gets the first of these that is twice the last such upload's time."""
 UPLOAD_RETRIES = 6

@@ -170,7 +170,7 @@ class Part:
         self._staged[number] = self.own.stage({name: slots[name, piece] for name, piece in own})
 
     def ping(self) -> int | None:
-        """The signal of ``stop_on`` that this rank got. The answer also shows that it is alive."""
+        """The ``stop_on`` signal that this rank got. The answer also shows that it is alive."""
         return self.signal
 
     def _piece(self, name: str) -> Piece:

@@ -19,7 +19,7 @@ TASK = "close round"
 
 
 class Closer:
-    """Closes rounds when it is this node's turn. Used on the loop's thread."""
+    """Closes rounds when it is this node's turn. Used on the background thread."""
 
     def __init__(
         self,

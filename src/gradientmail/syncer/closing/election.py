@@ -31,7 +31,7 @@ class RoundClaim(NamedTuple):
     attempt: int
 
 
-class Facts(NamedTuple):
+class ElectionFacts(NamedTuple):
     """What a node knows of an open round at one moment."""
 
     stands_by: bool
@@ -57,7 +57,7 @@ class Turn(Enum):
     CLAIM_FOR_SILENCE = "silence"
 
 
-def decide(facts: Facts) -> Turn:
+def decide(facts: ElectionFacts) -> Turn:
     """A node claims a round only after it has read the claims, and has a reason."""
     if facts.stands_by:
         return Turn.STAND_BY
@@ -71,7 +71,7 @@ def decide(facts: Facts) -> Turn:
 
 
 class Election:
-    """This node's part in the election. Used on the loop's thread."""
+    """This node's part in the election. Used on the background thread."""
 
     def __init__(
         self,
@@ -130,7 +130,7 @@ class Election:
         while self._watch.next_round == round_number and not self._stopping.is_set():
             changed = self._watch.changed.next
             attempt, closer = claim or (0, self._closer)
-            facts = Facts(
+            facts = ElectionFacts(
                 stands_by=self._watch.stands_by,
                 has_read_claims=has_read_claims,
                 holds_claim=claim is not None and closer == self._learner,

@@ -40,7 +40,7 @@ class CommittedState:
 
 
 class OuterStateCache:
-    """The outer state that the newest records refer to. Used on the loop's thread."""
+    """The outer state that the newest records refer to. Used on the background thread."""
 
     def __init__(self, context: Context, *, is_stored: bool) -> None:
         """Unless the outer state ``is_stored`` in the mailbox, this cache has the only copy."""
@@ -120,7 +120,7 @@ class OuterStateCache:
         return True
 
     async def _outer(self, record: RoundRecord, fragment: Fragment) -> Payload | None:
-        """Load a commit's outer state. After two failures, the run goes on without it."""
+        """Load a commit's outer state. After two failures, the run continues without it."""
         context = self._context
         download = Download(context.memory.take)
         try:

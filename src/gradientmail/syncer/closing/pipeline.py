@@ -17,7 +17,7 @@ from gradientmail.syncer.round import Commit, RoundParts, Stage, close_round
 
 
 class Pipeline:
-    """Closes rounds in a row. Used on the loop's thread."""
+    """Closes rounds in a row. Used on the background thread."""
 
     def __init__(self, context: Context, parts: RoundParts) -> None:
         self._context = context

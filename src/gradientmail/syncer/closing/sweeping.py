@@ -20,7 +20,7 @@ RACERS = 4
 
 
 class Sweeper:
-    """Sweeps beside the closer's next round. Used on the loop's thread."""
+    """Sweeps beside the closer's next round. Used on the background thread."""
 
     def __init__(self, context: Context, identity: RunIdentity) -> None:
         self._identity = identity

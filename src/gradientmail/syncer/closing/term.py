@@ -33,7 +33,7 @@ class CloserParts(NamedTuple):
 
 
 class Term:
-    """Closes rounds for as long as this node holds the claim. Used on the loop's thread.
+    """Closes rounds for as long as this node holds the claim. Used on the background thread.
 
     Leaving ``async with term`` drops the work on later rounds, whatever has ended the term. After a
     failure it may be entered again, while it ``lasts``.

@@ -41,7 +41,7 @@ class SentDelta(NamedTuple):
 
 
 class Commits(Protocol):
-    """Sends one node's deltas and commits. Used on the loop's thread."""
+    """Sends one node's deltas and commits. Used on the background thread."""
 
     @property
     def stores_outer(self) -> bool:

@@ -14,7 +14,7 @@ from gradientmail.syncer.context import Context
 
 
 class FullVersionUploader:
-    """Uploads one whole version at a time. Used on the loop's thread."""
+    """Uploads one whole version at a time. Used on the background thread."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

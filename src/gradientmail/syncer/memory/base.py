@@ -20,7 +20,7 @@ def deltas_in_memory(delta: float, fp32: float) -> tuple[int, int]:
 
 
 class Memory:
-    """Holds a node's payloads. All methods except ``take`` run on the loop's thread."""
+    """Holds a node's payloads. All methods except ``take`` run on the background thread."""
 
     def __init__(self, take: Take) -> None:
         self._take = take

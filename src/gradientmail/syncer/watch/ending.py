@@ -20,7 +20,7 @@ from gradientmail.syncer.watch.progress import Progress
 
 
 class Ending:
-    """What one node knows of its run's end. Used on the loop's thread."""
+    """What one node knows of its run's end. Used on the background thread."""
 
     def __init__(self, exchange: Exchange, run: Run, progress: Progress, changed: Signal) -> None:
         self._exchange = exchange

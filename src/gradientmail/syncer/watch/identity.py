@@ -24,7 +24,7 @@ DAMAGED = MailboxCaution(
 
 
 class RunIdentity:
-    """Compares the mailbox's run with the one that this node joined. Used on the loop's thread."""
+    """Compares the mailbox's run with the one this node joined. Used on the background thread."""
 
     def __init__(
         self, exchange: Exchange, announce: Callable[[Event], None], on_replaced: Callable[[], None]
@@ -41,7 +41,7 @@ class RunIdentity:
 
         Once the manifest has matched, a committed record ``known`` stands in for it in later calls
         that give one. A newer record would prove nothing: this node may have put it into a new run.
-        Without a manifest, the node warns and goes on.
+        Without a manifest, the node warns and continues.
         """
         witness = self._witness if known is not None else None
         if witness is not None and witness == await self._exchange.readable_round(witness.round):

@@ -19,7 +19,7 @@ BEYOND = 64
 class Progress:
     """Keeps each fragment's newest record, and older records whose payloads still exist.
 
-    Nodes never delete a round's record, and never skip a round number. Used on the loop's thread.
+    Nodes never delete a round's record or skip a round number. Used on the background thread.
     """
 
     def __init__(

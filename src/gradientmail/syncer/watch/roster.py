@@ -16,7 +16,7 @@ from gradientmail.exchange.records import RoundRecord
 
 
 class Roster:
-    """The learners that one node knows of. It does no I/O. Used on the loop's thread."""
+    """The learners that one node knows of. It does no I/O. Used on the background thread."""
 
     def __init__(
         self, learner: str, lease_timeout: float, announce: Callable[[Event], None]

@@ -20,7 +20,7 @@ SHARE = 3
 
 
 class FoundSnapshots:
-    """The raw snapshot records that a node has found. Used on the loop's thread.
+    """The raw snapshot records that a node has found. Used on the background thread.
 
     Snapshots tend to arrive together. So a poll requests a few, and the rest only if it finds one.
     """

@@ -51,7 +51,7 @@ class Listeners:
 
 
 class Watch:
-    """This node's view of the run. Used on the loop's thread."""
+    """This node's view of the run. Used on the background thread."""
 
     def __init__(
         self,
