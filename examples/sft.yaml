@@ -6,9 +6,7 @@
 
 model_name_or_path: HuggingFaceTB/SmolLM2-135M-Instruct
 use_peft: true
-datasets:
-  - path: json
-    data_files: examples/dates.jsonl
+dataset_name: examples/dates  # train.jsonl, and test.jsonl for the validation loss
 
 num_train_epochs: 1
 per_device_train_batch_size: 4
@@ -18,4 +16,5 @@ gradient_checkpointing: false
 
 output_dir: runs/adapter
 logging_steps: 5
+eval_strategy: epoch
 report_to: none
