@@ -357,7 +357,7 @@ def test_a_long_wait_is_logged_with_the_nodes_that_have_arrived(tmp_path, monkey
     finally:
         barrier(box, "b").wait("start", parties=2)
     assert waiting.result() == {"a", "b"}
-    assert f"barrier 'start' in {box!r} has waited" in caplog.text
+    assert f"barrier 'start' in {box} has waited" in caplog.text
 
 
 def test_a_node_whose_arrival_was_deleted_arrives_again():

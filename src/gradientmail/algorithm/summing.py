@@ -18,8 +18,8 @@ LARGEST_MOMENTUM = 0.75
 """β stops here, at a gain of 4. With more, late commits make the model oscillate."""
 
 
-class Contribution(Protocol):
-    """What the gain depends on, of one node's delta."""
+class DeltaCounts(Protocol):
+    """The properties of one node's delta that the gain depends on."""
 
     @property
     def steps(self) -> int:
@@ -32,7 +32,7 @@ class Contribution(Protocol):
         ...
 
 
-def gain_of(merged: Sequence[Contribution]) -> float:
+def gain_of(merged: Sequence[DeltaCounts]) -> float:
     """Return the gain ``g`` of a round that merges these deltas. It is at least 1."""
     steps = sum(part.steps for part in merged)
     unscaled = math.fsum(part.steps / part.rate_factor for part in merged)
@@ -40,6 +40,6 @@ def gain_of(merged: Sequence[Contribution]) -> float:
     return max(steps * unscaled / squares, 1.0) if squares else 1.0
 
 
-def momentum_for(merged: Sequence[Contribution], limit: float) -> float:
+def momentum_for(merged: Sequence[DeltaCounts], limit: float) -> float:
     """Return the β that supplies a round's gain. ``limit`` is the run's ``outer_momentum``."""
     return min(1 - 1 / gain_of(merged), limit, LARGEST_MOMENTUM)

@@ -4,7 +4,7 @@ import pytest
 
 from gradientmail.syncer.closing import election, quorum
 from gradientmail.syncer.closing.election import Turn
-from gradientmail.syncer.closing.quorum import State
+from gradientmail.syncer.closing.quorum import QuorumState
 
 FOLLOWING = election.ElectionFacts(
     stands_by=False,
@@ -53,29 +53,38 @@ WITH_QUORUM = quorum.QuorumFacts(
     grace_left=None,
 )
 STATES = {
-    "the quorum is just reached": ({}, State.BEGIN_GRACE),
-    "the grace has time left": ({"grace_left": 0.5}, State.GRACE),
-    "the grace is over": ({"grace_left": 0.0}, State.CLOSE),
-    "only a rounding error is left": ({"grace_left": 1e-12}, State.CLOSE),
-    "one snapshot is lacking": ({"accepted": 1}, State.LACK_QUORUM),
-    "no grace makes up for the quorum": ({"accepted": 1, "grace_left": 0.0}, State.LACK_QUORUM),
-    "no more snapshots can come": ({"accepted": 1, "have_all_reported": True}, State.BEGIN_GRACE),
-    "all snapshots were rejected": ({"accepted": 0, "have_all_reported": True}, State.LACK_QUORUM),
+    "the quorum is just reached": ({}, QuorumState.BEGIN_GRACE),
+    "the grace has time left": ({"grace_left": 0.5}, QuorumState.GRACE),
+    "the grace is over": ({"grace_left": 0.0}, QuorumState.CLOSE),
+    "only a rounding error is left": ({"grace_left": 1e-12}, QuorumState.CLOSE),
+    "one snapshot is lacking": ({"accepted": 1}, QuorumState.LACK_QUORUM),
+    "no grace makes up for the quorum": (
+        {"accepted": 1, "grace_left": 0.0},
+        QuorumState.LACK_QUORUM,
+    ),
+    "no more snapshots can come": (
+        {"accepted": 1, "have_all_reported": True},
+        QuorumState.BEGIN_GRACE,
+    ),
+    "all snapshots were rejected": (
+        {"accepted": 0, "have_all_reported": True},
+        QuorumState.LACK_QUORUM,
+    ),
     "a learner needs the last commit": (
         {"needs_last_commit": True, "grace_left": 0.0},
-        State.AWAIT_COMMIT,
+        QuorumState.AWAIT_COMMIT,
     ),
     "such a learner does not count as lacking": (
         {"needs_last_commit": True, "accepted": 0},
-        State.AWAIT_COMMIT,
+        QuorumState.AWAIT_COMMIT,
     ),
     "final deltas go up first": (
         {"is_sending_finals": True, "grace_left": 0.0},
-        State.AWAIT_FINALS,
+        QuorumState.AWAIT_FINALS,
     ),
     "the closer polls for its quorum meanwhile": (
         {"is_sending_finals": True, "accepted": 1},
-        State.LACK_QUORUM,
+        QuorumState.LACK_QUORUM,
     ),
 }
 

@@ -32,7 +32,7 @@ class QuorumFacts(NamedTuple):
     """The seconds until the grace ends; None if it has not begun."""
 
 
-class State(Enum):
+class QuorumState(Enum):
     """The state of a round. The closer keeps collecting in every state except ``CLOSE``."""
 
     AWAIT_COMMIT = auto()
@@ -43,18 +43,18 @@ class State(Enum):
     CLOSE = auto()
 
 
-def decide(facts: QuorumFacts) -> State:
+def decide(facts: QuorumFacts) -> QuorumState:
     """Return the round's state. A quorum is ``quorum_size``, or 1 once all have reported."""
     has_quorum = facts.accepted >= (1 if facts.have_all_reported else facts.quorum_size)
     if facts.needs_last_commit:
-        return State.AWAIT_COMMIT
+        return QuorumState.AWAIT_COMMIT
     if not has_quorum:
-        return State.LACK_QUORUM
+        return QuorumState.LACK_QUORUM
     if facts.is_sending_finals:
-        return State.AWAIT_FINALS
+        return QuorumState.AWAIT_FINALS
     if facts.grace_left is None:
-        return State.BEGIN_GRACE
-    return State.GRACE if facts.grace_left > 1e-9 else State.CLOSE
+        return QuorumState.BEGIN_GRACE
+    return QuorumState.GRACE if facts.grace_left > 1e-9 else QuorumState.CLOSE
 
 
 class Waited(NamedTuple):
@@ -106,26 +106,26 @@ class SnapshotWaiter:
             now = clock.now()
             facts = self._facts(collector, quorum_at if is_in_grace else None, now)
             match decide(facts):
-                case State.AWAIT_COMMIT:  # no time counts against a learner that waits for it
+                case QuorumState.AWAIT_COMMIT:  # no time counts against a learner that waits for it
                     await wait_any(changed, self._stopping)
                     began = clock.now()
                     is_in_grace = False
-                case State.LACK_QUORUM:
+                case QuorumState.LACK_QUORUM:
                     if facts.have_all_reported:
                         watch.snapshots.forget_others(collector.round)
                     self._tell_what_lacks(collector)
                     is_in_grace = False
                     await wait_or_sleep(clock, watch.until_late, changed, self._stopping)
-                case State.AWAIT_FINALS:
+                case QuorumState.AWAIT_FINALS:
                     self._commits.yield_uplink()
                     await wait_any(changed, self._finals_sent, self._stopping)
-                case State.BEGIN_GRACE:
+                case QuorumState.BEGIN_GRACE:
                     quorum_at = now
                     is_in_grace = True
                     await self._look_around(collector)
-                case State.GRACE:
+                case QuorumState.GRACE:
                     await wait_or_sleep(clock, facts.grace_left or 0.0, changed, self._stopping)
-                case State.CLOSE:
+                case QuorumState.CLOSE:
                     await self._finish(collector, everyone=facts.have_all_reported)
                     return Waited(quorum_at - began, now - quorum_at)
         return None
