@@ -182,6 +182,7 @@ class Run:
                 weight=self.weight(participant.tokens, participant.steps),
                 scale=participant.scale,
                 steps=participant.steps,
+                tokens=participant.tokens,
                 rate_factor=participant.rate_factor,
             )
             for participant, payload in parts
@@ -211,7 +212,11 @@ class Run:
         """The β for a round's record, given the fragment's state before it."""
         merged = [part for part in parts if part.scale]
         if self.rules.sums:
-            return summing.momentum_for(merged, self.algorithm.outer_momentum)
+            commits = self.schedule.version(round_) - 1
+            # A first commit has no momentum to oscillate with, and no node has its factor yet.
+            warmed_up = self.rules.beta(self.algorithm, commits) if commits else 1.0
+            beta = summing.momentum_for(merged, warmed_up=warmed_up)
+            return min(beta, self.algorithm.outer_momentum)
         if not self.rules.caps_momentum:
             return None
         beta = self.rules.beta(self.algorithm, self.schedule.version(round_) - 1)

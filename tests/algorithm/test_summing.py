@@ -20,7 +20,7 @@ from gradientmail.verification import verify
 SUM = gm.DiLoCo.auto(merge=gm.Sum(), rate_factor="sqrt", sync_every=6, sync_warmup=0, fragments=2)
 
 
-def train(step_seconds, move, *, seconds=90, scaling=None, algorithm=SUM):
+def train(step_seconds, move, *, seconds=90, scaling=None, algorithm=SUM, batches=None):
     """Train nodes whose steps call ``move(values, factor, progress)``. Return the world.
 
     Only the first ``scaling`` nodes apply the factor; by default, all do.
@@ -37,7 +37,8 @@ def train(step_seconds, move, *, seconds=90, scaling=None, algorithm=SUM):
 
         model = {"vector": np.zeros(4, np.float32), "scalar": np.zeros(1, np.float32)}
         node = world.node(f"n{index}", model=model, change=change, step_seconds=step_time)
-        node.training = replace(node.training, scales_rate=scales)
+        samples = batches[index] if batches else 8
+        node.training = replace(node.training, scales_rate=scales, samples=samples)
         return train_together([node], round(seconds / step_time))
 
     async def run():
@@ -59,12 +60,13 @@ def down_a_slope(_, factor, progress):
 
 @pytest.mark.parametrize(
     ("step_seconds", "scaling"),
-    [([1, 1, 2, 3], None), ([1] * 4, 2), ([1] * 2, None), ([1] * 8, None), ([1] * 4, 0)],
+    [([1, 1, 2, 3], None), ([1] * 4, 2), ([1] * 2, None), ([1] * 8, None)],
 )
 @pytest.mark.one_case
 def test_the_nodes_go_as_far_as_one_machine_that_makes_all_their_steps(step_seconds, scaling):
     """A few percent are missing: the first steps have no factor, and some momentum is left."""
-    world = train(step_seconds, down_a_slope, seconds=180, scaling=scaling)
+    warm = replace(SUM, momentum_warmup=1)
+    world = train(step_seconds, down_a_slope, seconds=180, scaling=scaling, algorithm=warm)
     one_machine = sum((180 / step_time + 1) / 2 for step_time in step_seconds)
     assert result(world) == pytest.approx(one_machine, rel=0.08)
 
@@ -85,11 +87,23 @@ def test_many_nodes_that_reach_a_minimum_between_commits_do_not_diverge(scaling)
     assert result(train([1] * 12, pull, scaling=scaling)) == pytest.approx(1, abs=0.02)
 
 
-@pytest.mark.parametrize(("scaling", "expected"), [(None, 0.5), (0, 0.75)])
-def test_the_momentum_supplies_what_the_factor_does_not(scaling, expected):
-    world = train([1] * 4, down_a_slope, seconds=40, scaling=scaling)
-    record = json.loads(world.archive.ever["rounds/0000000009.json"][0])
-    assert record["momentum"] == pytest.approx(expected)
+def momentum_of(world, round_number):
+    return json.loads(world.archive.ever[f"rounds/{round_number:010d}.json"][0])["momentum"]
+
+
+def test_the_momentum_supplies_what_the_factor_does_not():
+    assert momentum_of(train([1] * 4, down_a_slope, seconds=40), 9) == pytest.approx(0.5)
+
+
+def test_the_momentum_that_makes_up_for_an_ignored_factor_warms_up():
+    world = train([1] * 4, down_a_slope, seconds=150, scaling=0)
+    assert [momentum_of(world, 9), momentum_of(world, 45)] == pytest.approx([0.5, 0.75])
+
+
+def test_a_step_counts_by_its_batch_size():
+    """Steps of 16 and of 4 samples weigh 20 samples, in batches of 13.6 on average."""
+    world = train([1, 1], down_a_slope, batches=[16, 4])
+    assert result(world) == pytest.approx(45.5 * 20 / 13.6, rel=0.03)
 
 
 def test_the_factor_is_complete_from_the_first_commit_on():

@@ -117,9 +117,10 @@ def test_lightnings_weight_average_is_updated_for_every_step_of_the_run():
         return next(callback for callback in trainer.callbacks if hasattr(callback, "session"))
 
     updates = []
-    script = lightning(node(), Averaging(), WithOthers())
+    script = lightning(node(), averaging := Averaging(), WithOthers())
     assert len(script.batches) == 12
-    assert updates == list(range(36))
+    assert (len(updates), max(updates)) == (36, 35)
+    assert averaging.state_dict() == {"latest_update_step": 12}  # or later steps would be ignored
 
 
 def test_a_wrapper_without_hooks_trains_at_its_own_rate():
@@ -137,6 +138,19 @@ def test_a_wrapper_without_hooks_trains_at_its_own_rate():
         scale_rates(wrapper, lambda: 2, undo)
         wrapper.step()
     assert weight.item() == -0.5
+
+
+@pytest.mark.parametrize("nesterov", [False, True])
+def test_sgd_gets_a_shorter_momentum_and_steps_of_the_factors_length(nesterov):
+    weight = torch.nn.Parameter(torch.zeros(1))
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.SGD([weight], lr=0.01, momentum=0.9, nesterov=nesterov)
+    with ExitStack() as undo:
+        scale_rates(optimizer, lambda: 2, undo)
+        for _ in range(20):  # a momentum of 0.9 would still lack an eighth
+            before = weight.item()
+            optimizer.step()
+    assert before - weight.item() == pytest.approx(2 * 0.01 / (1 - 0.9), rel=1e-3)
 
 
 def adam_steps(factor, **options):

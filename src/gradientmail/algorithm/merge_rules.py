@@ -102,7 +102,7 @@ class Sum:
 
     def merge(self, deltas: TensorDeltas) -> Combination:
         """Merge the deltas of one tensor, to the ``Δ`` of ``summing.py``."""
-        total = deltas.sum([factor / deltas.gain for factor in deltas.unscaling])
+        total = deltas.sum(deltas.summing_factors())
         return ((total.factor, total.array),)
 
 

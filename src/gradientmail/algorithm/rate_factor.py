@@ -27,7 +27,7 @@ def effective_nodes(samples: Sequence[int]) -> float:
 
 
 def shortened(beta: float, factor: float) -> float:
-    """Adam's β₁ for a rate with this factor: ``β₁^N``, which spans as many samples as before."""
+    """The momentum that goes with this factor: ``β^N``, which spans as many samples as before."""
     return beta ** (max(factor, 1.0) ** 2)
 
 

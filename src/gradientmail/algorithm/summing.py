@@ -1,9 +1,10 @@
 """The formulas of ``Sum``, which takes nodes that share a job along one machine's path.
 
-Node ``i`` sends a delta ``vᵢ`` of ``nᵢ`` steps, made at ``fᵢ`` times the script's learning rate. To
-first order, one machine that made all those steps would have moved by ``S = Σ vᵢ / fᵢ``.
+Node ``i`` sends a delta ``vᵢ`` of ``sᵢ`` samples, made at ``fᵢ`` times the script's learning rate.
+To first order, one machine that made all those steps would have moved by ``S = Σ bᵢ·vᵢ / fᵢ``. Here
+``bᵢ`` is the node's batch size over the mean batch size, in which nodes count by their samples.
 
-That sum is about ``g`` times a typical delta, with the *gain* ``g = (Σ nᵢ)(Σ nᵢ / fᵢ) / Σ nᵢ²``.
+That sum is about ``g`` times a typical delta, with the *gain* ``g = (Σ sᵢ)(Σ sᵢ / fᵢ) / Σ sᵢ²``.
 N equal nodes with a factor of √N have a gain of √N. Applied at once, a gain above 2 diverges in
 every direction in which the nodes reach a minimum between two commits. So a round merges to
 ``Δ = S / g``, and takes a Nesterov step with ``η = 1`` and ``β = 1 − 1/g``. That step is stable in
@@ -14,16 +15,23 @@ import math
 from collections.abc import Sequence
 from typing import Protocol
 
+from gradientmail.algorithm.rate_factor import effective_nodes
+
 LARGEST_MOMENTUM = 0.75
 """β stops here, at a gain of 4. With more, late commits make the model oscillate."""
 
 
-class DeltaCounts(Protocol):
-    """The properties of one node's delta that the gain depends on."""
+class Contribution(Protocol):
+    """The counts of one node's delta."""
 
     @property
     def steps(self) -> int:
         """The optimizer steps that the delta spans."""
+        ...
+
+    @property
+    def tokens(self) -> int:
+        """The samples in those steps."""
         ...
 
     @property
@@ -32,14 +40,28 @@ class DeltaCounts(Protocol):
         ...
 
 
-def gain_of(merged: Sequence[DeltaCounts]) -> float:
+def gain_of(merged: Sequence[Contribution]) -> float:
     """Return the gain ``g`` of a round that merges these deltas. It is at least 1."""
-    steps = sum(part.steps for part in merged)
-    unscaled = math.fsum(part.steps / part.rate_factor for part in merged)
-    squares = sum(part.steps**2 for part in merged)
-    return max(steps * unscaled / squares, 1.0) if squares else 1.0
+    samples = sum(part.tokens for part in merged)
+    unscaled = math.fsum(part.tokens / part.rate_factor for part in merged)
+    squares = sum(part.tokens**2 for part in merged)
+    return max(samples * unscaled / squares, 1.0) if squares else 1.0
 
 
-def momentum_for(merged: Sequence[DeltaCounts], limit: float) -> float:
-    """Return the β that supplies a round's gain. ``limit`` is the run's ``outer_momentum``."""
+def coefficients(merged: Sequence[Contribution]) -> list[float]:
+    """Return each delta's coefficient in ``Δ``, which is ``bᵢ / (fᵢ·g)``."""
+    samples = [part.tokens for part in merged]
+    batches = [part.tokens / part.steps for part in merged]
+    divisor = gain_of(merged) * math.sumprod(samples, batches) / sum(samples)
+    return [batch / part.rate_factor / divisor for batch, part in zip(batches, merged, strict=True)]
+
+
+def momentum_for(merged: Sequence[Contribution], *, warmed_up: float) -> float:
+    """Return the β that supplies a round's gain.
+
+    A gain above √N means that nodes ignore their factor, and so keep their optimizer's whole
+    momentum. The two momenta would oscillate together, so β then stays within ``warmed_up``.
+    """
+    nodes = effective_nodes([part.tokens for part in merged])
+    limit = max(1 - 1 / math.sqrt(nodes), warmed_up)
     return min(1 - 1 / gain_of(merged), limit, LARGEST_MOMENTUM)

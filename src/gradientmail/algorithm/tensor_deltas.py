@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
 from gradientmail.algorithm.precision import Encoded, format_of, fp32_array
-from gradientmail.algorithm.summing import gain_of
+from gradientmail.algorithm.summing import coefficients
 from gradientmail.backend.base import Array, Backend
 from gradientmail.runtime.buffers import HOST, Take
 from gradientmail.runtime.pool import each_piece
@@ -37,6 +37,7 @@ class Delta:
     scale: float = 1.0
     """The guard's factor, from 0 to 1. An averaged buffer is scaled only by 0."""
     steps: int = 1
+    tokens: int = 1
     rate_factor: float = 1.0
     """What the learner multiplied its learning rate by, as a mean over the delta's steps."""
 
@@ -87,6 +88,7 @@ class TensorDeltas:
         """The number of deltas in the round, including those that are zero for this tensor."""
         self.steps = max(delta.steps for delta in deltas)
         """The most steps that any delta spans."""
+        self._deltas = deltas
         self._nonzero = [delta for delta in deltas if delta.squares[spec.name]]
         self._pair_products: float | None = None
 
@@ -99,16 +101,17 @@ class TensorDeltas:
             for share, delta in zip(self.shares, self._nonzero, strict=True)
         ]
         """Each delta's share of the weight, times the factor by which the guard shortens it."""
-        self.unscaling = [delta.scale / delta.rate_factor for delta in self._nonzero]
-        """What takes each delta back to the script's learning rate, times the guard's."""
-        self.gain = gain_of(deltas)
-        """The sum of the deltas at the script's learning rate, as a multiple of a typical one."""
         self.mean_norm = math.sumprod(self.guarded_shares, self.norms)
         """The weighted mean of the deltas' norms, after the guard. With ``rms``, a slice has the
         root of their mean square."""
         if rms and isinstance(spec, SliceSpec):
             pairs = zip(self._nonzero, self.norms, strict=True)
             self.mean_norm = root_mean_square(self.shares, [one.scale * n for one, n in pairs])
+
+    def summing_factors(self) -> list[float]:
+        """Return each delta's coefficient in the rule ``Sum``, times the guard's factor."""
+        pairs = zip(self._deltas, coefficients(self._deltas), strict=True)
+        return [delta.scale * factor for delta, factor in pairs if delta.squares[self.spec.name]]
 
     def sum(self, factors: Sequence[float]) -> DeltaSum:
         """Sum the deltas, each times its factor. They are decoded one piece at a time."""

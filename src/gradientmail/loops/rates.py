@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
 from gradientmail.algorithm.rate_factor import shortened
 
@@ -31,6 +31,18 @@ def scale_rates(optimizer: Any, factor: Callable[[], float], undo: ExitStack) ->
     with suppress(AttributeError):  # a wrapper that skips ``Optimizer.__init__`` has no hooks
         undo.callback(optimizer.register_step_post_hook(scaling.after_step).remove)
         undo.callback(optimizer.register_step_pre_hook(scaling.before_step).remove)
+
+
+def _shortened_sgd(group: dict[str, Any], factor: float) -> dict[str, Any]:
+    """Return SGD's settings with a shorter momentum, and ``factor`` times its usual step.
+
+    SGD's buffer is a sum of gradients, not a mean. A lower dampening keeps it at its usual length.
+    """
+    usual = group["momentum"]
+    short = shortened(usual, factor)
+    dampening = 1 - (1 - group["dampening"]) * (1 - short) / (1 - usual)
+    length = 1 - usual + short if group["nesterov"] else 1  # that of ``g + β·buffer``
+    return {"momentum": short, "dampening": dampening, "lr": group["lr"] * factor / length}
 
 
 class _Scaling:
@@ -72,6 +84,8 @@ class _Scaling:
             if group.get("betas") and not has_modes:
                 first, *others = group["betas"]
                 changes["betas"] = (shortened(first, factor), *others)
+            if isinstance(self._optimizer, SGD) and 0 < group["momentum"] < 1:
+                changes |= _shortened_sgd(group, factor)
             self._replaced.append((group, {name: group[name] for name in changes}))
             group.update(changes)
 

@@ -17,37 +17,37 @@ MOST_UPDATES = 64
 
 
 class RunAverage:
-    """Calls the hook of one ``WeightAveraging`` for each step of the run.
+    """Calls the hook of one ``WeightAveraging`` for each step that other nodes have made."""
 
-    The hook updates the average once for each new ``global_step``. It therefore ignores the
-    trainer's own call while the run is ahead of the node.
-    """
-
-    def __init__(self, averaging: Any, position: RunPosition) -> None:
+    def __init__(self, averaging: Any, base: Any, position: RunPosition) -> None:
+        """``base`` is the class ``WeightAveraging``."""
         self._averaging = averaging
+        self._base = base
         self._position = position
-        self._reached = 0
-        self._has_logged = False
+        self._lead = 0
+        """The steps by which the run was ahead of this node at the last update."""
 
     def follow(self, trainer: Any) -> None:
         """Update the average with the present weights, up to the run's step."""
         optimizers = max(len(trainer.optimizers), 1)  # ``global_step`` counts each one's steps
-        own_step = trainer.global_step // optimizers
         step = int(self._position.step)
-        first = max(self._reached, own_step - 1, step - MOST_UPDATES) + 1
-        self._reached = step
-        if step <= own_step:
+        lead = step - trainer.global_step // optimizers
+        if lead <= self._lead:
             return
-        if not self._has_logged and trainer.is_global_zero:
-            self._has_logged = True
+        if not self._lead and trainer.is_global_zero:
             logger.info(
                 "%s follows the run's steps. To count only this node's, override its "
                 "on_train_batch_end",
                 type(self._averaging).__name__,
             )
-        for number in range(first, step + 1):
+        updates = min(lead - self._lead, MOST_UPDATES)
+        self._lead = lead
+        # The hook remembers its last step, and would ignore the trainer's own steps up to that.
+        own_state = self._base.state_dict(self._averaging)
+        for number in range(step - updates + 1, step + 1):
             at_step = SimpleNamespace(global_step=number * optimizers)
             self._averaging.on_train_batch_end(at_step, trainer.lightning_module, None, None, 0)
+        self._base.load_state_dict(self._averaging, own_state)
 
 
 def run_averages(trainer: Any, position: RunPosition) -> Iterator[RunAverage]:
@@ -55,4 +55,4 @@ def run_averages(trainer: Any, position: RunPosition) -> Iterator[RunAverage]:
     for base in internals.callback_classes("WeightAveraging"):
         for callback in trainer.callbacks:
             if type(callback).on_train_batch_end is base.on_train_batch_end:
-                yield RunAverage(callback, position)
+                yield RunAverage(callback, base, position)
