@@ -104,6 +104,23 @@ def test_the_validation_loss_or_the_option_selects_the_best_state(cli, names, op
     assert (best["name"], best["value"]) == chosen
 
 
+@pytest.mark.parametrize(
+    ("names", "options", "told"),
+    [
+        (["val_loss", "val_accuracy"], {}, []),
+        (["test_loss", "val_loss"], {}, ["val_loss"]),
+        (["test_loss", "val_loss"], {"best_metric": "test_loss"}, []),
+    ],
+)
+def test_a_choice_among_several_losses_is_logged_once(names, options, told, caplog):
+    caplog.set_level("INFO", logger="gradientmail")
+    with session_of(new_model(), **options) as session:
+        for value in (3, 2, 1):
+            session.step(samples=1)
+            session.log_evaluation(dict.fromkeys(names, value))
+    assert [line.split()[0] for line in caplog.messages if "best_metric" in line] == told
+
+
 @pytest.mark.parametrize(("losses", "options"), [({}, {}), ({10: 0.5}, {"keep_every": 0})])
 def test_without_a_best_state_export_says_what_it_takes(cli, losses, options):
     train(losses, steps=20, **options)
@@ -111,6 +128,11 @@ def test_without_a_best_state_export_says_what_it_takes(cli, losses, options):
     assert ended.status != 0
     assert "validation loss" in ended.err
     assert not Path("best.safetensors").exists()
+
+
+def test_export_names_a_best_metric_that_was_never_reported(cli):
+    train({2: 0.5}, steps=4, best_metric="eval_acuracy", best_mode="max")
+    assert "'eval_acuracy'" in cli("export run best.safetensors --best").err
 
 
 def test_a_run_that_its_script_has_ended_is_finished(cli):

@@ -378,6 +378,8 @@ def test_each_saving_lowers_the_bill(change):
     ("flags", "periods", "limit"),
     [
         ("--params 1B --uplink 20 --downlink 100", [273, 273, 221], "uplink"),
+        # With the fused F4 kernels' costs, arithmetic no longer limits 8 nodes, but it limits 32.
+        ("--params 7B --nodes 8 --uplink 1e4", [62, 62, 62], "overhead"),
         ("--params 7B --nodes 32 --uplink 1e5", [99, 99, 94], "arithmetic"),
         ("--uplink 1e4 --sync-every 90", [90] * 3, ""),
         ("--params 1B --uplink 1e4 --poll 1", [72, 72, 72], "polls"),

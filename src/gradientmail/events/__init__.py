@@ -12,6 +12,7 @@ from gradientmail.events.base import Callback, Event
 from gradientmail.events.data import DataDiffers
 from gradientmail.events.lifecycle import (
     Aligned,
+    BestMetricChosen,
     BuffersStayLocal,
     Closed,
     Closing,
@@ -93,6 +94,7 @@ from gradientmail.events.restarts import (
 __all__ = [
     "AdaptersMerged",
     "Aligned",
+    "BestMetricChosen",
     "BuffersQuantized",
     "BuffersStayLocal",
     "Callback",

@@ -98,6 +98,19 @@ class RateScaled(Event):
 
 
 @event_class(INFO)
+class BestMetricChosen(Event):
+    """Several losses were reported, and this one selects the run's best state."""
+
+    metric: str
+
+    def __str__(self) -> str:
+        return as_user_writes(
+            f"{self.metric} selects the run's best state. To use another metric, start a new run "
+            "with DiLoCo.auto(best_metric=NAME)"
+        )
+
+
+@event_class(INFO)
 class Joined(Event):
     """This node has joined the run, and its model holds the latest committed parameters."""
 

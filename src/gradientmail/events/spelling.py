@@ -7,6 +7,7 @@ FLAGS = {
     'buffers="average"': "--buffers average",
     'scratch="folder"': "--set scratch=FOLDER",
     "max_requests_per_minute=N": "--set max_requests_per_minute=N",
+    "DiLoCo.auto(best_metric=NAME)": "--set best_metric=NAME",
     "DiLoCo.auto(rate_factor=1)": "--rate-factor 1",
     "DiLoCo.auto(fine_tuning=True)": "--fine-tuning",
     "DiLoCo.auto(fine_tuning=False)": "--no-fine-tuning",

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from gradientmail.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.errors import GradientMailError
-from gradientmail.events import TaskFailed
+from gradientmail.events import BestMetricChosen, TaskFailed
 from gradientmail.events.reporting import in_words
 from gradientmail.exchange.curves import LOSS
 from gradientmail.exchange.evaluations import MOST_IN_BATCH, Evaluation, EvaluationLog
@@ -41,6 +41,7 @@ class Evaluations:
         self._regular: dict[str, Evaluation] = {}
         """The metrics that every snapshot has had so far. The newest rounds show these."""
         self._best: Best | None = None
+        self._announced_metric = ""
 
     def offer(self) -> Best | None:
         """This node's best evaluation, if it beats the run's."""
@@ -65,8 +66,13 @@ class Evaluations:
 
     def _note_best(self, offers: Iterable[Best]) -> None:
         latest = self._context.watch.progress.latest
-        candidates = [self._best, *offers] if self._best else offers
-        self._best = better(self._context.run, latest.best if latest else None, candidates)
+        earlier = [latest.best if latest else None, self._best]
+        candidates = [best for best in earlier if best is not None] + list(offers)
+        self._best = better(self._context.run, None, candidates)
+        has_choice = len({candidate.name for candidate in candidates}) > 1
+        if self._best and has_choice and self._best.name != self._announced_metric:
+            self._announced_metric = self._best.name
+            self._context.announce(BestMetricChosen(metric=self._best.name))
 
     def add(self, evaluations: Iterable[Evaluation]) -> None:
         """Queue evaluations. Those of the node's own model count only if its steps are merged."""

@@ -23,9 +23,11 @@ async def read_best(exchange: Exchange, run: Run) -> Best:
     newest = await newest_round(exchange, run)
     best = best_of(run, await exchange.round(newest) if newest >= 0 else None, stored)
     if best is None:
+        metric = run.algorithm.best_metric
+        needed = f"the metric {metric!r}" if metric else "a validation loss, such as eval_loss,"
         raise ValueError(
-            "the run keeps no best state. It needs a validation loss, such as eval_loss, from a "
-            "trainer's evaluation or session.log_evaluation, and keep_every must not be 0"
+            f"the run keeps no best state. It needs {needed} from a trainer's evaluation or "
+            "session.log_evaluation, and keep_every must not be 0"
         )
     return best
 
