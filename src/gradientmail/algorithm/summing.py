@@ -21,7 +21,7 @@ LARGEST_MOMENTUM = 0.75
 """β stops here, at a gain of 4. With more, late commits make the model oscillate."""
 
 
-class Contribution(Protocol):
+class DeltaCounts(Protocol):
     """The counts of one node's delta."""
 
     @property
@@ -40,7 +40,7 @@ class Contribution(Protocol):
         ...
 
 
-def gain_of(merged: Sequence[Contribution]) -> float:
+def gain_of(merged: Sequence[DeltaCounts]) -> float:
     """Return the gain ``g`` of a round that merges these deltas. It is at least 1."""
     samples = sum(part.tokens for part in merged)
     unscaled = math.fsum(part.tokens / part.rate_factor for part in merged)
@@ -48,7 +48,7 @@ def gain_of(merged: Sequence[Contribution]) -> float:
     return max(samples * unscaled / squares, 1.0) if squares else 1.0
 
 
-def coefficients(merged: Sequence[Contribution]) -> list[float]:
+def coefficients(merged: Sequence[DeltaCounts]) -> list[float]:
     """Return each delta's coefficient in ``Δ``, which is ``bᵢ / (fᵢ·g)``."""
     samples = [part.tokens for part in merged]
     batches = [part.tokens / part.steps for part in merged]
@@ -56,7 +56,7 @@ def coefficients(merged: Sequence[Contribution]) -> list[float]:
     return [batch / part.rate_factor / divisor for batch, part in zip(batches, merged, strict=True)]
 
 
-def momentum_for(merged: Sequence[Contribution], *, warmed_up: float) -> float:
+def momentum_for(merged: Sequence[DeltaCounts], *, warmed_up: float) -> float:
     """Return the β that supplies a round's gain.
 
     A gain above √N means that nodes ignore their factor, and so keep their optimizer's whole
