@@ -328,9 +328,11 @@ def test_the_trainers_of_trl_commit_rounds_and_count_their_samples(kind, steps):
     assert {samples for samples, _ in steps} == {4 * per_row}
 
 
-@pytest.mark.parametrize("trainer", ["SFT", "DPO"])
-@pytest.mark.parametrize(("adapts", "kind"), [(True, "rda"), (False, "spectral")])
-def test_the_model_decides_the_merge_whatever_the_trainer(trainer, adapts, kind):
+@pytest.mark.parametrize(
+    ("trainer", "adapts", "kind"),
+    [("SFT", True, "rda"), ("SFT", False, "spectral"), ("DPO", True, "rda"), ("DPO", False, "rda")],
+)
+def test_adapters_and_preference_training_are_fine_tuning(trainer, adapts, kind):
     import trl
     from peft import LoraConfig
 
