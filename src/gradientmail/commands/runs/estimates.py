@@ -52,7 +52,7 @@ def as_lines(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> 
     if month != plan:
         yield (
             f"In a bucket the sync interval grows from {plan.sync_every} steps to save egress. "
-            f"The estimate uses the month's average, {month.sync_every}."
+            f"The estimate uses the month's mean, {month.sync_every}."
         )
     aws = bill.monthly_dollars(month, Prices(egress=EGRESS["AWS"], uploads=EGRESS["AWS"]))
     if not costs["egress"]:
