@@ -4,13 +4,13 @@ from collections.abc import Iterator, Mapping
 
 
 def samples_in(batch: object) -> int:
-    """The length of the first tensor, array or list of texts in the batch.
+    """Return the length of the first tensor, array or list of texts in the batch.
 
-    A pair of images and one mapping of targets for each, as in detection, counts its images.
+    A detection batch, which pairs the images with one target mapping per image, counts its images.
     """
     match batch:
         case [[first, *images], [Mapping(), *targets]] if len(images) == len(targets):
-            # Two stacked tensors are more probably two views of each sample.
+            # Two stacked tensors are more likely two views of each sample than two samples.
             if len(images) != 1 or getattr(first, "ndim", 0) == 3:
                 return 1 + len(images)
         case _:

@@ -33,7 +33,7 @@ class MovingAverage:
 
     @contextmanager
     def following_join(self) -> Generator[None]:
-        """If the average is a fresh copy of the model, keep it so while the run's weights load."""
+        """If the EMA equals the model, keep the two equal while the run's weights are loaded."""
         is_copy = all(torch.equal(old, new.to(old)) for old, new in self._pairs())
         yield
         if is_copy:
@@ -46,7 +46,7 @@ class MovingAverage:
             old.lerp_(new.to(old), 1 - self._decay**steps)
 
     def _pairs(self) -> list[tuple[Tensor, Tensor]]:
-        """Each tensor of the average that training changes, with that of the model."""
+        """Pair each EMA tensor that training changes with the model's corresponding tensor."""
         average = self._average
         averaged = list(average.parameters()) if isinstance(average, nn.Module) else average
         weights = list(self._model.parameters())

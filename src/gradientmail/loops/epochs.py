@@ -1,4 +1,4 @@
-"""The loader of ``Session.shard``: one pass is this node's part of one epoch of the run."""
+"""The loader that ``Session.shard`` returns. Each pass yields this node's share of one epoch."""
 
 import math
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -87,12 +87,12 @@ class ShardedLoader[T]:
 
 
 def unwrapped[T](loader: Iterable[T]) -> Iterable[T]:
-    """The script's own loader. A notebook's cell that is run again passes its earlier wrapper."""
+    """Return the script's own loader. A re-run notebook cell passes in the earlier wrapper."""
     return vars(loader)["_loader"] if isinstance(loader, ShardedLoader) else loader
 
 
 class _Passes[T]:
-    """The passes over one loader. One without a step, such as an evaluation, is not an epoch."""
+    """Iterates over one loader. A pass without optimizer steps, such as validation, is no epoch."""
 
     def __init__(
         self,
@@ -111,14 +111,17 @@ class _Passes[T]:
         """The batches that were taken from ``_batches``."""
         self._epoch = follower.plan.start // follower.plan.epoch
         self._began_at: tuple[int, int, int] | None = None
-        """The follower's steps, its position and the run's when the last pass began."""
+        """The follower's ``steps``, ``position`` and ``run.done`` when the last pass began."""
         self._open_pass: tuple[Iterator[T], int] | None = None
-        """The unfinished pass that has yielded last, and the follower's steps when it began."""
+        """The unfinished pass that yielded most recently, and the step count when it began."""
         follower.loop.before_close.append(self._check_complete)
         follower.loop.on_release.callback(self._close_feed)
 
     def next_pass(self) -> Iterator[T]:
-        """The batches of the next epoch. Within an epoch or after the last, all of the loader."""
+        """Yield this node's batches of the next epoch.
+
+        A pass that is nested in an epoch, or follows the last epoch, yields the whole loader.
+        """
         follower = self._follower
         if follower.loop.is_released or self._is_within_epoch():
             yield from self._loader
@@ -148,7 +151,8 @@ class _Passes[T]:
         steps = follower.steps
         self._began_at = steps, follower.position, follower.run.done
         end = min((self._epoch + 1) * follower.plan.epoch, follower.plan.stop)
-        if feed.is_dealt:  # new workers see what the script has changed in its data set
+        # restart the workers, so that they see the script's changes to its data set
+        if feed.is_dealt:
             self._batches = iter(())
         is_past_plan = follower.position >= end
         with closing(self._unsharded()) as spare_batches:
@@ -166,7 +170,7 @@ class _Passes[T]:
             follower.loop.release()
 
     def _account_for_last_pass(self) -> None:
-        """Go on to the next epoch if the last pass has trained, even if the script has left it."""
+        """Advance the epoch if the last pass made a step, even if the script left it early."""
         if self._began_at is None:
             return
         follower = self._follower
@@ -179,7 +183,7 @@ class _Passes[T]:
             follower.position = min(self._epoch * follower.plan.epoch, follower.plan.stop)
 
     def _draw(self, feed: Feed) -> T:
-        """This node's next batch; ``_END`` if the run ends while a stream is read up to it."""
+        """Return the next batch, or ``_END`` if the run ends while a stream is fast-forwarded."""
         batch = next(self._batches, _END)
         if batch is _END:
             self._batches = feed.epoch()
@@ -200,7 +204,10 @@ class _Passes[T]:
                 raise ValueError("the loader has no batches, or cannot start again")
 
     def _leave_if_interrupted(self) -> None:
-        """Merely ending the pass would let the script save its remaining epochs as done."""
+        """Raise ``LoopStopped`` if this node was asked to stop.
+
+        Merely ending the pass would let the script checkpoint its remaining epochs as done.
+        """
         if self._follower.is_interrupted:
             loop = self._follower.loop
             signal = loop.session.outlook().signal

@@ -1,9 +1,9 @@
-"""Moves a script through its plan as quickly as all nodes together work through it.
+"""Advances a script through its planned iterations at the pace of all nodes together.
 
 After each of its steps, the script *skips* the iterations that other nodes have made, and its
 schedulers and EMA advance with it. It cannot skip a whole epoch, since scripts divide by their
-number of batches. If the run was past that epoch when the node joined, or has finished, the node
-makes one *idle* step there: its learning rate is 0, and the run does not count it.
+number of batches. So if the run was already past an epoch when the node joined, or has finished,
+the node makes one *idle* step in that epoch: its learning rate is 0, and the run does not count it.
 """
 
 from collections import Counter
@@ -16,13 +16,13 @@ from gradientmail.loops.plan import LoopPlan, PlanProgress
 from gradientmail.run import lengthening
 
 SMALL_GAP = 0.05
-"""The commits may lack this fraction of a plan that the script has made, and it counts as done."""
+"""A finished plan counts as complete even if this fraction of it is missing from the commits."""
 ROUNDING = 0.1
-"""Two batch sizes may round the samples of the same epochs up to this fraction apart."""
+"""The relative difference in total samples that is attributed to rounding by the batch size."""
 
 
 class PlanFollower:
-    """The script's position in its plan. All ranks make the same calls."""
+    """Tracks the script's position in its plan. All ranks must make the same calls."""
 
     def __init__(self, loop: TrainingLoop, plan: LoopPlan) -> None:
         """Give ``loop`` its plan. The run is not joined until ``begin``."""
@@ -51,7 +51,7 @@ class PlanFollower:
 
     @cached_property
     def run(self) -> PlanProgress:
-        """How far all nodes have come."""
+        """The progress of all nodes together."""
         return PlanProgress(self.plan, self._session.total_samples(), self._session.outlook())
 
     @property
@@ -87,12 +87,13 @@ class PlanFollower:
         loop = self.loop
         if loop.is_released:
             raise SessionClosed("this loop's session is closed")
-        if loop.hooks.stepped:  # the script has applied an epoch's last gradients after its pass
+        # the script stepped on an epoch's last gradients after the pass ended
+        if loop.hooks.stepped:
             self.count_step()
             self._open_iterations = 0
         if not self._open_iterations:
             is_late = self.position + self.accumulation <= self._joined_at
-            # Only a step shows how the script drives its schedulers.
+            # The schedulers can catch up only after one step has shown how the script calls them.
             has_stale_rate = self._has_skipped and bool(loop.schedulers) and not self.steps
             loop.is_idle = is_late or has_stale_rate or self.run.done >= self.plan.stop
         for scheduler in loop.schedulers:
@@ -118,7 +119,7 @@ class PlanFollower:
         return has_stepped
 
     def count_step(self) -> None:
-        """If an optimizer has stepped, pass that on to the session, which exchanges what is due."""
+        """If an optimizer has stepped, report it to the session, which syncs if a round is due."""
         loop = self.loop
         if loop.is_released or self.has_finished or not loop.hooks.take_step():
             return
@@ -146,7 +147,7 @@ class PlanFollower:
                 scheduler.follow(self.plan.steps_before(self.position, accumulation))
 
     def rewind(self, position: int, done: int) -> None:
-        """Take back iterations without any step, to an earlier ``position`` and ``run.done``."""
+        """Undo iterations that made no step, restoring ``position`` and ``run.done``."""
         self._open_iterations = max(self._open_iterations - (self.position - position), 0)
         self.position = position
         self.run.add(done - self.run.done)
@@ -159,7 +160,7 @@ class PlanFollower:
         if samples := self.run.take_samples():
             self._count(samples)
         self.has_finished = True
-        # The commits only estimate the samples of unequal steps, so they may stay a little short.
+        # If steps differ in size, the commits' sample count is an estimate, and may fall short.
         outlook = self._session.outlook()
         is_near = self.run.reported_by(outlook) >= (1 - SMALL_GAP) * self.plan.stop
         is_complete = is_near or not self.run.is_shared

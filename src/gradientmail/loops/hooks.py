@@ -29,7 +29,7 @@ class OptimizerHooks:
         after_step: Callable[[], None],
         factor: Callable[[], float],
     ) -> None:
-        """``before_step`` is told whether that optimizer is in ``stepped`` already.
+        """Register the hooks. ``before_step`` gets whether the optimizer is already in ``stepped``.
 
         Raises ``TypeError`` if one of the ``optimizers`` does not support hooks.
         """
@@ -94,7 +94,7 @@ class OptimizerHooks:
         return True
 
     def remove(self) -> None:
-        """Leave the optimizers as they were."""
+        """Remove the hooks from the optimizers."""
         self._undo.close()
 
 
@@ -103,7 +103,10 @@ _by_optimizer = WeakValueDictionary[int, OptimizerHooks]()
 
 @cache
 def _hook_all_optimizers() -> None:
-    """The hook stays, since removing it could break the iteration of another thread's step."""
+    """Register a global step hook.
+
+    It is never removed, since another thread's step may be iterating over the hooks.
+    """
     register_optimizer_step_post_hook(_after_any_step)
 
 

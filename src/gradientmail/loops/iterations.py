@@ -21,7 +21,7 @@ def intervals_of(every: object) -> list[int]:
 
 
 def step_numbers(follower: PlanFollower, intervals: Sequence[int]) -> Iterator[int]:
-    """Yield the numbers of this node's steps in rising order, from the run's present one."""
+    """Yield this node's step numbers in increasing order, starting at the run's current step."""
     loop = follower.loop
     last = follower.plan.stop - 1
     follower.begin()
@@ -44,5 +44,5 @@ def step_numbers(follower: PlanFollower, intervals: Sequence[int]) -> Iterator[i
 
 
 def _next_due(first: int, interval: int) -> int:
-    """The first step from ``first`` on at which ``step`` or ``step + 1`` is a multiple."""
+    """Return the first step from ``first`` on where an interval divides it or ``step + 1``."""
     return first + min(-first % interval, -(first + 1) % interval)

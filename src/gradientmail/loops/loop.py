@@ -22,7 +22,7 @@ from gradientmail.loops.schedules import ScriptScheduler, script_schedulers
 
 
 class LoopSession(Protocol):
-    """What a loop needs of its session. Any use joins the run."""
+    """The part of a ``Session`` that a loop uses. Calling any method joins the run."""
 
     def outlook(self) -> Outlook:
         """The state of the run, which is the same on all ranks."""
@@ -33,7 +33,7 @@ class LoopSession(Protocol):
         ...
 
     def is_first_rank(self) -> bool:
-        """Whether this process speaks for its node."""
+        """Whether this process is the first rank of its node."""
         ...
 
     def rate_factor(self) -> float:
@@ -41,7 +41,7 @@ class LoopSession(Protocol):
         ...
 
     def step(self, samples: int) -> None:
-        """Count an optimizer step, and exchange what is due."""
+        """Count an optimizer step, and sync if a round is due."""
         ...
 
     def note(self, metrics: Mapping[str, object]) -> None:
@@ -102,7 +102,7 @@ class TrainingLoop:
         )
 
     def default_group(self) -> object:
-        """The process group of the model's ``DistributedDataParallel``, if it has other ranks."""
+        """Return the process group of the model's DDP wrapper; None unless it has several ranks."""
         for module in self._model.modules():
             if isinstance(module, nn.parallel.DistributedDataParallel):
                 group: Any = module.process_group
@@ -111,14 +111,14 @@ class TrainingLoop:
 
     @contextmanager
     def joining(self) -> Generator[None]:
-        """The context in which the session loads the run's weights, maybe after a backward pass."""
+        """Wrap the loading of the run's weights, which may happen after a backward pass."""
         with nullcontext() if self.ema is None else self.ema.following_join():
             yield
-        if self.session.outlook().rounds_seen >= 0:  # the gradients are those of other weights
+        if self.session.outlook().rounds_seen >= 0:  # the gradients belong to the replaced weights
             self._model.zero_grad(set_to_none=False)
 
     def report(self, samples: int | None) -> None:
-        """Take the ``samples`` of the script's own call of ``Session.step``."""
+        """Record the ``samples`` that the script passed to ``Session.step``."""
         if samples is not None:
             self._reported_samples = (self._reported_samples or 0) + samples
         if self.plan is None:
@@ -137,7 +137,7 @@ class TrainingLoop:
             yield batch
             if self.plan is None and threading.get_ident() == self._thread:
                 self.count_step()
-        while self.plan is not None and not self.is_released:  # only the plan ends its loop
+        while self.plan is not None and not self.is_released:  # repeat until the plan is complete
             is_empty = True
             for batch in loader:
                 is_empty = False
@@ -159,7 +159,7 @@ class TrainingLoop:
             call()
 
     def release(self) -> None:
-        """Stop counting, and drop the model. Until ``close``, a further step draws a warning."""
+        """Stop counting steps, and release the model. Until ``close``, a further step warns."""
         self.is_released = True
         self.on_release.close()
         self._model = nn.Module()

@@ -1,6 +1,6 @@
-"""What a script would do on one machine, and how far the run has come in those terms.
+"""A script's planned length on one machine, and the run's progress in the same unit.
 
-Both count *iterations* of the script's inner loop: batches, or the numbers of ``Session.steps``.
+The unit is an *iteration* of the script's inner loop: a batch, or a number from ``Session.steps``.
 Each node's plan spans the whole run. So a node with half the batch size has twice the iterations,
 and each counts as half the samples.
 """
@@ -23,7 +23,7 @@ class LoopPlan:
     epoch: int
     """The iterations in an epoch. A loop without epochs has a single one."""
     samples: int
-    """The examples in an iteration, of all ranks."""
+    """The number of examples per iteration, summed over all ranks."""
     accumulation: int | None = None
     """The iterations in an optimizer step, if the user has stated them."""
 
@@ -33,10 +33,11 @@ class LoopPlan:
         return self.stop * self.samples
 
     def steps_before(self, iteration: int, accumulation: int) -> int:
-        """The optimizer steps that one machine makes before ``iteration``.
+        """Return the number of optimizer steps that one machine makes before ``iteration``.
 
-        A short step at an epoch's end counts only if the user has stated the accumulation. Some
-        scripts make none, and some schedulers raise an error if they are stepped too often.
+        A partial accumulation at the end of an epoch counts as a step only if the user has stated
+        the accumulation. Some scripts skip that step, and some schedulers raise an error if they
+        are stepped too often.
         """
         epoch_steps, left_over = divmod(self.epoch, accumulation)
         if left_over and self.accumulation:
@@ -49,22 +50,22 @@ class PlanProgress:
     """The iterations of a plan that all nodes have made together. All ranks agree on it."""
 
     def __init__(self, plan: LoopPlan, total_samples: int | None, outlook: Outlook) -> None:
-        """``total_samples`` is the run's option, and ``outlook`` its state before any own step."""
+        """``total_samples`` is the run's length, ``outlook`` its state before this node trains."""
         self._stop = plan.stop
         self._total = total_samples or plan.total_samples
         self.done = self.reported_by(outlook)
         self.is_shared = False
-        """Whether another node has been live beside this one."""
+        """Whether another node has been live at the same time as this one."""
         self._own = 0
         self._counted_samples = 0
 
     def add(self, iterations: int) -> None:
-        """Count iterations of this node. A negative number takes them back."""
+        """Count iterations of this node. A negative number subtracts them."""
         self.done += iterations
         self._own += iterations
 
     def take_samples(self) -> int:
-        """The samples that this node's iterations since the last call are worth."""
+        """Return this node's iterations since the last call, converted to samples."""
         before = self._counted_samples
         self._counted_samples = max(-(-self._own * self._total // self._stop), before)
         return self._counted_samples - before

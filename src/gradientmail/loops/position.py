@@ -1,4 +1,4 @@
-"""Where the run is, in a trainer's own terms. The trainer's schedules and epochs follow this."""
+"""Converts the run's progress to a trainer's steps, which drive its schedules and epochs."""
 
 import math
 from typing import Protocol
@@ -33,9 +33,9 @@ class TrainerProgress(RunProgress, Protocol):
 
 
 def has_end(session: RunProgress, steps: float) -> bool:
-    """Whether both the run and a trainer that plans this many ``steps`` have a length.
+    """Whether both the run and a trainer that plans this many ``steps`` have a finite length.
 
-    A trainer that plans more steps than the run has samples is meant to have no end.
+    A trainer that plans more steps than the run has samples is assumed to train indefinitely.
     """
     return 0 < steps <= (session.algorithm.total_samples or 0)
 
@@ -44,7 +44,7 @@ class RunPosition:
     """The position of a run that has ``total_samples``. It is the same on all ranks of a node."""
 
     def __init__(self, session: TrainerProgress, planned_steps: float, step_samples: int) -> None:
-        """``step_samples`` is what a step of this node counts, or 0 if its batches must show it."""
+        """``step_samples`` is this node's samples per step, or 0 to measure it from the batches."""
         self._session = session
         self._planned_steps = planned_steps if planned_steps > 0 else math.inf
         self._fixed_step_samples = step_samples
@@ -53,7 +53,7 @@ class RunPosition:
         self._own_samples = 0
 
     def update(self, own_steps: int, own_samples: int) -> None:
-        """Note what this node, with all its ranks, has trained on since it joined."""
+        """Record the steps and samples of this node, with all its ranks, since it joined."""
         self._own_samples = own_samples
         self._step_samples = self._fixed_step_samples or own_samples / own_steps
 

@@ -1,7 +1,8 @@
-"""Applies a session's ``rate_factor`` to a PyTorch optimizer: a higher rate, a shorter momentum.
+"""Applies ``rate_factor`` to a PyTorch optimizer: a higher learning rate, and less momentum.
 
 The values change only while the optimizer updates the weights. Schedulers, logs and checkpoints
-therefore see the script's own, and a scheduler that multiplies the last rate compounds nothing.
+therefore see the script's own values, and the factor does not compound in a scheduler that
+multiplies the previous learning rate.
 """
 
 from collections.abc import Callable
@@ -17,7 +18,7 @@ type Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 def innermost(optimizer: Any) -> Any:
-    """The optimizer that does the work. Accelerate and DeepSpeed wrap it."""
+    """Return the underlying optimizer, without the wrappers of Accelerate or DeepSpeed."""
     while (inner := getattr(optimizer, "optimizer", optimizer)) is not optimizer:
         optimizer = inner
     return optimizer
@@ -34,14 +35,15 @@ def scale_rates(optimizer: Any, factor: Callable[[], float], undo: ExitStack) ->
 
 
 def _shortened_sgd(group: dict[str, Any], factor: float) -> dict[str, Any]:
-    """Return SGD's settings with a shorter momentum, and ``factor`` times its usual step.
+    """Return SGD settings with less momentum, whose step is ``factor`` times the usual one.
 
-    SGD's buffer is a sum of gradients, not a mean. A lower dampening keeps it at its usual length.
+    SGD's momentum buffer is a sum of gradients, not a mean. Lowering the dampening preserves its
+    magnitude.
     """
     usual = group["momentum"]
     short = shortened(usual, factor)
     dampening = 1 - (1 - group["dampening"]) * (1 - short) / (1 - usual)
-    length = 1 - usual + short if group["nesterov"] else 1  # that of ``g + β·buffer``
+    length = 1 - usual + short if group["nesterov"] else 1  # the relative norm of ``g + β·buffer``
     return {"momentum": short, "dampening": dampening, "lr": group["lr"] * factor / length}
 
 
@@ -53,7 +55,10 @@ class _Scaling:
         """Each changed group of parameters, with the script's own values."""
 
     def before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
-        """Raise the rates. A closure runs the script's code, so it gets the script's rates."""
+        """Scale the learning rates. With a closure, do so only after it has run.
+
+        The closure is the script's code, so it must see the script's own learning rates.
+        """
         closure = kwargs.get("closure")
         if closure is None:
             self._apply()
@@ -61,7 +66,7 @@ class _Scaling:
         return args, kwargs | {"closure": partial(self._apply_after, closure)}
 
     def after_step(self, *_: object) -> None:
-        """Lower the rates again."""
+        """Restore the learning rates."""
         self.restore()
 
     def _apply_after(self, closure: Callable[[], object]) -> object:
@@ -75,7 +80,8 @@ class _Scaling:
         factor = self._factor()
         if factor == 1:
             return
-        # A schedule-free optimizer has modes, and converts its weights between them by β₁.
+        # A schedule-free optimizer uses β₁ to convert its weights between train and eval mode, so
+        # its β₁ must not change.
         has_modes = hasattr(self._optimizer, "eval")
         for group in self._optimizer.param_groups:
             changes: dict[str, Any] = {}

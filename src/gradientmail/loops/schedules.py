@@ -13,12 +13,15 @@ from gradientmail.loops.position import DIGITS, RunPosition, RunProgress, has_en
 
 
 def can_follow(session: RunProgress, scheduler: object, length: float) -> bool:
-    """Whether the run has a length, and the rate depends on a position from 0 to ``length``."""
+    """Whether the run has a length, and the scheduler's LR is a function of its step count.
+
+    That count runs from 0 to ``length``.
+    """
     return _position_of(scheduler) is not None and has_end(session, length)
 
 
 def _position_of(scheduler: Any) -> Any:
-    """How often ``scheduler`` has stepped; None if its rate is no function of that number."""
+    """Return the scheduler's step count; None if its learning rate is not a function of that."""
     if type(scheduler).__module__ == "deepspeed.runtime.lr_schedules":
         return scheduler.last_batch_iteration + 1
     if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
@@ -35,7 +38,7 @@ def _move(scheduler: Any, target: int, advance: Callable[[], object]) -> None:
 
 
 def rate_of(optimizer: Any) -> float:
-    """The learning rate of the first group of parameters; 0 if the optimizer names none."""
+    """Return the learning rate of the first parameter group, or 0 if it has none."""
     return float(optimizer.param_groups[0].get("lr") or 0.0) if optimizer.param_groups else 0.0
 
 
@@ -51,7 +54,7 @@ class RunSchedule:
     length: int
     advance: Callable[[], object]
     skipped_steps: int = 0
-    """The steps for which the trainer has held its schedule back, after an overflow."""
+    """The steps in which the trainer did not step its scheduler, because of an overflow."""
 
     def __post_init__(self) -> None:
         """Catch up with the run, before the optimizer's first step."""
@@ -60,7 +63,7 @@ class RunSchedule:
             self.follow()
 
     def follow(self) -> None:
-        """Go to the run's position. Stay at the last one: some schedulers raise beyond it."""
+        """Advance to the run's position, but not past the end, where some schedulers raise."""
         reached = int(round(self.run.progress * self.length, DIGITS))
         target = max(min(reached - self.skipped_steps, self.length - 1), 0)
         _move(self.scheduler, target, self.advance)
@@ -73,10 +76,10 @@ class RunSchedule:
 
 
 class ScriptScheduler:
-    """A scheduler that a script steps itself.
+    """Wraps a scheduler that the script steps itself.
 
-    The script may do so once for each optimizer step, once for each rank as Accelerate does, or
-    only between epochs. That is measured, and a scheduler of the last kind is left alone.
+    The script may step it once per optimizer step, once per rank as Accelerate does, or only
+    between epochs. This class observes which, and leaves a per-epoch scheduler alone.
     """
 
     def __init__(self, scheduler: Any) -> None:
@@ -97,7 +100,8 @@ class ScriptScheduler:
         scheduler = self._scheduler
         self._before = self._position
         if isinstance(scheduler, ReduceLROnPlateau):
-            if is_idle:  # the metric cannot improve, which must not lower the rate
+            # an idle step cannot improve the metric, and must not lower the learning rate for that
+            if is_idle:
                 scheduler.cooldown_counter = max(scheduler.cooldown_counter, 1)
         elif not self._moved:
             rates = [copy.deepcopy(group["lr"]) for group in scheduler.optimizer.param_groups]
@@ -111,9 +115,10 @@ class ScriptScheduler:
             self._moved = 0
 
     def follow(self, steps: int) -> None:
-        """Go to where this many optimizer steps would have moved the scheduler.
+        """Advance the scheduler to its position after this many optimizer steps.
 
-        One whose checkpoint is ahead of the run waits for it: some raise beyond their last step.
+        If its checkpoint is ahead of the run, it waits for the run, because some schedulers raise
+        an error after their last step.
         """
         usual = max(self._moves, key=self._moves.__getitem__, default=0)
         target = steps * usual

@@ -1,4 +1,4 @@
-"""How a loop over epochs is left before its end."""
+"""The exception that exits an epoch loop early."""
 
 
 class LoopStopped(SystemExit):
