@@ -1,4 +1,4 @@
-"""An adaptive period: each record says how many seconds it lasts, and learners go by the clock."""
+"""An adaptive period (sync interval): each record states it in seconds, instead of in steps."""
 
 import math
 from dataclasses import dataclass
@@ -12,16 +12,19 @@ from gradientmail.timing.period import BY_SIZE, STEADY, Limit, approach
 from gradientmail.timing.policy import RoundPlan, RoundReview, SinceSnapshot, TimingPolicy
 
 CATCHING_UP = 1.5
-"""A learner that has missed a round must download this many times as quickly as commits come."""
+"""A learner that has missed a round needs this multiple of the usual download time per period.
+
+The headroom lets it download commits faster than they are created, and so catch up.
+"""
 STEPS_AFTER_STOP = 100
 """A period may be very short, so a loop gets this many steps to notice that the run has stopped."""
 FIRST_LOOK_STEPS = 16
-"""After a snapshot, a learner looks at the clock again within this many steps."""
+"""After a snapshot, a learner checks the clock again within this many steps."""
 
 
 @dataclass(frozen=True)
 class AdaptivePolicy(TimingPolicy):
-    """Follows the period that ``period.choose`` finds from the learners' reports."""
+    """Uses the period that ``period.choose`` computes from the learners' reports."""
 
     delta_bytes: tuple[int, ...]
     """The size of each fragment's delta."""
@@ -32,9 +35,9 @@ class AdaptivePolicy(TimingPolicy):
 
     @override
     def gap_seconds(self, period: Period, round_number: int) -> float:
-        """The time from the round before to this one: what that round's fragment needs.
+        """Return the seconds since the previous round, which that round's fragment needs.
 
-        If rounds share steps, it is the time from one burst to the next.
+        If several rounds are published in one step (a *burst*), return the time between bursts.
         """
         if period.bursts:
             return max(period.even, period.sized) / period.bursts
@@ -47,8 +50,8 @@ class AdaptivePolicy(TimingPolicy):
         if seconds_left <= since.step_seconds / 2:
             return 0
         steps_left = seconds_left / since.step_seconds if since.step_seconds else 1
-        # The learner asks again after these steps. It looks about twice as far at most, since
-        # steps that come in bursts seem quicker than they are.
+        # The learner checks again after these steps. At most, they about double the steps since the
+        # snapshot, since steps that come in bursts seem faster than they are.
         return since.steps + round(min(steps_left, since.steps + FIRST_LOOK_STEPS))
 
     @override
@@ -80,10 +83,11 @@ class AdaptivePolicy(TimingPolicy):
         longest = max(limits, key=lambda limit: limit.seconds)
         binding = longest if longest.seconds > STEADY * floor.seconds else floor
         delay = review.choice.delay
-        if delay.seconds > STEADY * binding.seconds:  # else its largest part says more
+        # Name the delay as the cause only if it clearly exceeds its largest component.
+        if delay.seconds > STEADY * binding.seconds:
             binding = delay
         limits.append(delay)
-        if self.schedule.is_open:  # else the learners know the floor
+        if self.schedule.is_open:  # otherwise the learners already know the minimum period
             limits.append(floor)
         even = max(limit.seconds for limit in limits if limit.cause not in BY_SIZE)
         sized = max(limit.seconds for limit in limits if limit.cause in BY_SIZE)
@@ -93,7 +97,8 @@ class AdaptivePolicy(TimingPolicy):
 
         old = review.previous.period if review.previous else None
         if old is not None and review.round > fragments:
-            # Up to the old period, a part limits nothing, and so may grow at once.
+            # A component below the old period is not the bottleneck, so it may grow to that period
+            # at once.
             old_seconds = max(old.even, old.sized, floor.seconds)
             even = approach(max(old.even, min(even, old_seconds)), even, fragments)
             sized = approach(max(old.sized, min(sized, old_seconds)), sized, fragments)
@@ -110,9 +115,9 @@ class AdaptivePolicy(TimingPolicy):
         )
 
     def _bursts(self, review: RoundReview, seconds: float) -> int:
-        """The steps of the slowest learner in a period, if they are fewer than its rounds; else 0.
+        """Return the slowest learner's steps per period if fewer than the rounds, otherwise 0.
 
-        The closer decides this for all, since a round is as late as its last snapshot.
+        The closer decides this for all learners, since a round waits for its last snapshot.
         """
         step = max(capacity_of(review.reports[learner]).step for learner in review.choice.counted)
         if not self.schedule.is_open or seconds >= (self.traffic.fragments - 0.5) * step:
@@ -132,7 +137,7 @@ def _steps_in_round(review: RoundReview) -> int:
 
 
 def _learners_limits(review: RoundReview) -> list[Limit]:
-    """The limits of the learners that count, with room for those that must catch up."""
+    """Return the counted learners' lower bounds on the period, with headroom for catching up."""
     catching_up = [
         limit._replace(seconds=CATCHING_UP * limit.seconds)
         for limit in review.choice.learning
@@ -145,6 +150,6 @@ def _would_merger_halve(review: RoundReview) -> bool:
     """Whether the period would be at most half as long if a merger closed the rounds."""
     if is_merger(review.closer):
         return False
-    merging = "arithmetic", review.closer  # the closer's own snapshots report its merging too
+    merging = "arithmetic", review.closer  # the closer's reported compute time includes merging
     others = [limit for limit in _learners_limits(review) if (limit.cause, limit.node) != merging]
     return max(review.choice.closing).seconds >= 2 * max(review.choice.floor, *others).seconds

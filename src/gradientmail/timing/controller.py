@@ -1,8 +1,8 @@
-"""Decides at each commit whom the next round waits for, and an adaptive run's period.
+"""Decides at each commit which learners the next round waits for, and the adaptive period.
 
-``period.choose`` has the rule. A fixed period is its floor, and rounds grow for a slow link up to
-``waits.STRETCH`` times. A learner that misses a round still writes its snapshot's record, so that
-the closer learns what it needs.
+``period.choose`` implements the rule, with a fixed period as its lower bound. For a slow link, such
+a run's rounds may last up to ``waits.STRETCH`` times as long. A learner that misses a round still
+writes its snapshot's record, so that the closer learns how much time that learner needs.
 """
 
 import math
@@ -25,7 +25,7 @@ LONGEST_SECONDS = 86_400.0
 
 
 def capacity_of(record: SnapshotRecord) -> Capacity:
-    """What a snapshot reports. A downlink that was not timed counts as equal to the uplink."""
+    """Return the speeds that a snapshot reports. An unmeasured downlink equals the uplink."""
     return Capacity(
         uplink=record.uplink or math.inf,
         downlink=record.downlink or record.uplink or math.inf,
@@ -52,14 +52,15 @@ class PeriodController:
     ) -> None:
         """``last`` is the newest record before this closer's term.
 
-        ``is_billed`` is for the closer's own traffic. Each learner reports whether its traffic is.
+        ``is_billed`` says whether the closer's own traffic costs money. Each learner reports the
+        same for its traffic.
         """
         self._policy = policy
         self._closer = closer
         self._is_billed = is_billed
         self._reports: dict[str, SnapshotRecord] = {}
         self._misses = Counter[str]()
-        """By live learner, the rounds in a row in which nothing was heard of it."""
+        """For each live learner, the number of consecutive rounds without a report from it."""
         self._too_slow = set(last.period.too_slow if last and last.period else ())
 
     def expected(self, missing: Iterable[str]) -> set[str]:
@@ -128,10 +129,11 @@ class PeriodController:
         return {learner for learner in learners if self._misses[learner] <= MISSES}
 
     def _shortest(self) -> int | None:
-        """The floor for ``period.choose``. An open period has one while a learner cannot keep up.
+        """Return the minimum period in steps, for ``period.choose``.
 
-        If a learner's step outlasts a period, commits overwrite every fragment before it is
-        published. The learner would add nothing, and could not even report its speed.
+        An open period has a minimum only while some learner cannot keep up. If a learner's step
+        takes longer than a period, commits overwrite every fragment before it is published. The
+        learner would contribute nothing, and could not even report its speed.
         """
         schedule = self._policy.schedule
         is_silent = max(self._misses.values(), default=0) > schedule.fragments

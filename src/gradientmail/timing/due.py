@@ -11,7 +11,7 @@ from gradientmail.timing.policy import SinceSnapshot, TimingPolicy
 
 NEVER = math.inf
 CATCH_UP = 0.2
-"""A learner that is behind the plan shortens its gaps by this share."""
+"""A learner that is behind schedule shortens the time between its snapshots by this fraction."""
 DELAY_DECAY = 0.3
 """The weight of the newest commit in the moving average of the steps from snapshot to commit."""
 
@@ -59,11 +59,12 @@ class SnapshotTimer:
         """The time from which the next gap counts."""
 
     def published(self, round_number: int, step_seconds: float) -> None:
-        """Note the snapshot for a round.
+        """Record that the snapshot for a round was taken.
 
-        Gaps count from the planned times, so that rounding to whole steps does not add up. If links
-        or arithmetic set the period, later gaps also make up for a delay, such as the upload of a
-        whole version, for which the period has room.
+        Intervals count from the planned times, so that errors from rounding to whole steps do not
+        accumulate. If bandwidth or compute time determines the period, later intervals also shrink
+        to make up for a delay, such as the upload of a full version. The period has headroom for
+        that.
         """
         if self.shares_step(round_number):
             return
@@ -86,11 +87,11 @@ class SnapshotTimer:
             self._commit_delay += DELAY_DECAY * (delay - self._commit_delay)
 
     def shares_step(self, round_number: int) -> bool:
-        """Whether the round goes out in the same step as the one before."""
+        """Whether the round is published in the same step as the previous round."""
         return self._period.shares_step(round_number, self._fragments)
 
     def least_gap(self, round_number: int, steps: int, step_seconds: float) -> float:
-        """The fewest steps from the last snapshot to this round, after ``steps`` of them."""
+        """Return the minimum steps from the last snapshot to this round; ``steps`` have passed."""
         since = SinceSnapshot(
             steps=steps,
             began=self._published_at,

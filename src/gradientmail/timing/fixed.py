@@ -10,25 +10,28 @@ from gradientmail.timing.period import ROUND_POLLS
 from gradientmail.timing.policy import RoundPlan, RoundReview, SinceSnapshot, TimingPolicy
 
 DELAYS_A_PERIOD = 2
-"""A period of the warmup lasts at least this multiple of the steps from a snapshot to its commit,
-since a learner loses a part of those."""
+"""During warmup, a period lasts at least this multiple of the commit delay.
+
+That delay is the steps from a snapshot to its commit. A learner loses part of that work.
+"""
 
 
 def steps_for_polls(poll_interval: float, step_seconds: float | None) -> float:
-    """The steps that pass during a round's fewest polls; infinity without a step time."""
+    """Return the steps that ``ROUND_POLLS`` polls take; infinity if the step time is unknown."""
     return ROUND_POLLS * poll_interval / step_seconds if step_seconds else math.inf
 
 
 @dataclass(frozen=True)
 class FixedPolicy(TimingPolicy):
-    """Follows the schedule. Only the short gaps of its warmup give way to polls and links."""
+    """Follows the schedule, but lengthens its short warmup gaps if polls or transfers need more."""
 
     awaits_slow_links: bool
     """Whether a round stays open beyond its grace for a learner whose transfers are slow."""
 
     weighs_costs = False
     stretch = waits.STRETCH
-    drops_silent_learners = False  # older versions report no missed round in such a run
+    # older versions do not report missed rounds in a run with a fixed period
+    drops_silent_learners = False
 
     @override
     def gap_seconds(self, period: Period, round_number: int) -> float:
@@ -46,7 +49,7 @@ class FixedPolicy(TimingPolicy):
 
     @override
     def expected_gap(self, round_number: int, period: Period | None, step_seconds: float) -> int:
-        # The full gap counts even in the warmup: a slow learner may finish no step in a short one.
+        # Use the full gap even during warmup: a slow learner may not finish a step in a short one.
         return self.schedule.gap(round_number, math.inf)
 
     @override

@@ -1,6 +1,6 @@
-"""What a fixed and an adaptive period decide differently, and the values that they decide from.
+"""The interface that fixed and adaptive periods implement, and its inputs and outputs.
 
-A policy has no state, so both threads of a node use the same one. Times are in seconds.
+A policy is stateless, so both threads of a node use the same one. Times are in seconds.
 """
 
 from abc import ABC, abstractmethod
@@ -51,7 +51,7 @@ class RoundReview:
 
 
 class RoundPlan(NamedTuple):
-    """What a record says about when rounds are due, and whom the next one waits for."""
+    """The timing in a record: when rounds are due, and which learners the next one waits for."""
 
     step: int
     step_seconds: float | None
@@ -69,7 +69,7 @@ class TimingPolicy(ABC):
     weighs_costs: ClassVar[bool]
     """Whether polls, overhead, arithmetic and prices can lengthen the period."""
     stretch: ClassVar[float]
-    """Rounds wait for no learner that needs over this many times the quickest one's period."""
+    """No round waits for a learner that needs over this multiple of the fastest one's period."""
     drops_silent_learners: ClassVar[bool]
     """Whether rounds stop waiting for a live learner that has missed a few of them."""
 

@@ -1,6 +1,6 @@
-"""How often a node asks the mailbox, as formulas. All times are seconds on that node's clock.
+"""Formulas for how often a node polls the mailbox. Times are seconds on that node's clock.
 
-A request takes CPU time from the training and costs money, and a LIST costs as much as twelve GETs.
+A request takes CPU time from training and costs money. A LIST costs as much as twelve GETs.
 """
 
 import math
@@ -14,17 +14,17 @@ POLLS_A_ROUND = 8
 LONGEST_PAUSE = 30.0
 """Polls are at most this far apart, unless ``poll_interval`` is longer."""
 REQUESTS_A_POLL = 2
-"""A poll makes about this many requests in turn, so a distant store allows no quicker polls."""
+"""A poll makes about this many sequential requests, so the store's latency limits the poll rate."""
 TIMED_REQUESTS = 15
 """A store's latency is the median of this many requests."""
 EAGER_SHARE = 1 / 3
-"""While an object is expected at any moment, a node asks again after this share of a poll."""
+"""While an object is expected at any moment, a node polls at this fraction of the poll interval."""
 SOONER = 0.75
-"""An object that is there when expected is taken to have come after this share of that time."""
+"""An object found at its expected time is assumed to have taken this fraction of that time."""
 LEASE_ROUNDS = 3
 """While the commits are on time, a node lists the leases once in this many rounds."""
 LEASE_POLLS = 2
-"""However quick the rounds are, such listings are this many times ``poll_interval`` apart."""
+"""However short the rounds are, lease listings are at least this many ``poll_interval`` apart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +47,10 @@ class CommitTimes:
 
     @property
     def length(self) -> float:
-        """The longest usual time between commits; one poll until two rounds have been timed.
+        """The longest typical time between commits; one poll interval until two rounds are timed.
 
-        It is the second longest of the last ones. So it covers the wait between bursts of rounds,
-        but not a single pause.
+        This is the second longest of the recent intervals, so it covers the wait between bursts of
+        rounds, but ignores a single pause.
         """
         if self.lengths is None or len(self.lengths) < 2:
             return self.poll
@@ -63,10 +63,10 @@ class CommitTimes:
 
 
 class Wait:
-    """A wait for an object that another node creates, which learns from the waits before it."""
+    """Schedules the polls for an object that another node creates, based on earlier waits."""
 
     def __init__(self, began: float, lags: deque[float]) -> None:
-        """``lags`` says how long the object was missing in the last waits. This one adds to it."""
+        """``lags`` holds the durations of recent waits. This wait appends its own."""
         self._began = began
         self._lags = lags
         self._lag = min(lags, default=0.0)
@@ -74,10 +74,14 @@ class Wait:
         """The time of the last request that did not find the object."""
 
     def next_request(self, poll: float) -> float:
-        """When to ask next: hardly until the object is expected, then often, then at each poll."""
+        """Return the time of the next request.
+
+        Requests are rare until the object is expected, frequent around that time, and then slow
+        down to the poll interval.
+        """
         expected = self._began + self._lag
         overdue = self._missed - expected
-        if overdue < -poll / 100:  # a few requests notice if the lag has become shorter
+        if overdue < -poll / 100:  # poll occasionally, in case the lag has become shorter
             pause = max(2 * poll, min(self._lag / 4, LONGEST_PAUSE))
             return min(expected, max(self._missed, self._began) + pause)
         return self._missed + min(max(overdue / 2, EAGER_SHARE * poll), poll)
@@ -92,18 +96,21 @@ class Wait:
 
 
 def poll(commits: CommitTimes, now: float, *, quick: float, slow: float) -> float:
-    """The poll interval: ``quick`` while the rounds are, and up to ``slow`` when they are not."""
+    """Return the poll interval, which grows with round duration from ``quick`` to ``slow``."""
     seconds = max(usual(commits.lengths or ()) or 0.0, now - commits.since)
     return max(quick, min(seconds / POLLS_A_ROUND, slow))
 
 
 def closer_poll_pause(commits: CommitTimes) -> float:
-    """The time between a closer's requests for a late record that it means to create itself."""
+    """Return how often a closer checks whether another node has committed its overdue round."""
     return max(4 * commits.poll, min(commits.length / 3, LONGEST_PAUSE))
 
 
 def quiet_pause(commits: CommitTimes, slow_poll: float) -> float:
-    """The time between a closer's looks for snapshots before its own: a node may be leaving."""
+    """Return how often a closer polls for snapshots before it has published its own.
+
+    A node that is leaving may publish early.
+    """
     return max(min(commits.length / 4, LONGEST_PAUSE), 5 * slow_poll)
 
 
@@ -116,12 +123,12 @@ def are_leases_due(
     slow_poll: float,
     lease_timeout: float,
 ) -> bool:
-    """Whether to list the leases, ``rounds`` after the last listing. A late round needs more."""
+    """Whether to list the leases, ``rounds`` after the last listing. A late round lists sooner."""
     if now < commits.late_at:
         return rounds >= LEASE_ROUNDS and now - listed >= LEASE_POLLS * slow_poll
     if listed < commits.late_at:
         return True
-    # The lease book would take a longer pause for an outage, and extend all leases.
+    # The lease book would mistake a longer pause for an outage, and extend all leases.
     pause = min(max(commits.length / 2, (now - commits.since) / 16), lease_timeout / 4)
     return now - listed >= max(pause, commits.poll)
 
@@ -134,11 +141,11 @@ def listing_pause(commits: CommitTimes, now: float, *, many_missing: bool) -> fl
 
 
 def seeking_pause(poll: float, step: float, *, usual_in: float, due_in: float) -> float:
-    """The time until a learner looks for others' snapshots, which can make its round due sooner.
+    """Return the seconds until a learner polls for others' snapshots, which may hasten its own.
 
-    It publishes ``usual_in`` seconds from now if it does as it lately did, and ``due_in`` seconds
-    from now by its plan. Either is negative once that time has passed. The learner looks from a
-    step before the usual time. It does not look if the next step or poll brings the round anyway.
+    Its next snapshot is ``usual_in`` seconds away by its recent timing, and ``due_in`` seconds away
+    by its plan. Either is negative once that time has passed. Polling starts one step before the
+    usual time. It is skipped if the round will be due by the next step or poll anyway.
     """
     slack = step + poll
     is_about_due = due_in <= max(step, poll)

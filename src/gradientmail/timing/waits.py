@@ -1,7 +1,7 @@
-"""How long a node waits, as formulas: for snapshots, for the closer, and when it leaves.
+"""Formulas for how long a node waits: for snapshots, for the closer, and when it leaves.
 
 All times are seconds on one node's clock. Measured durations are medians of the last few, so a
-single pause, such as an evaluation or an outage, changes no rule.
+single pause, such as an evaluation or an outage, does not affect them.
 """
 
 import math
@@ -13,13 +13,13 @@ from statistics import median_low
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 
 RECENT = 3
-"""A usual duration is the median of this many."""
+"""A typical duration is the median of this many recent measurements."""
 FIRST_ROUNDS = 4
-"""A node closes its first rounds patiently, so that they include all nodes that start with it."""
+"""A node's first rounds get the longest grace period, to include all nodes that start with it."""
 SLOWEST_UPLOAD = 2**20
-"""The bytes per second that a node expects of a link before it has timed an upload."""
+"""The upload bandwidth, in bytes per second, that a node assumes until it has measured one."""
 STRETCH = 4
-"""A round stays open for at most this many gaps for a learner with a slow link."""
+"""For a learner with a slow link, a round stays open up to this multiple of its usual gap."""
 
 
 def usual(durations: Iterable[float]) -> float | None:
@@ -30,12 +30,12 @@ def usual(durations: Iterable[float]) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class RoundDurations:
-    """What a node knows of a round's durations. One that is unknown is 0."""
+    """A node's estimates of a round's durations. An unknown duration is 0."""
 
     poll: float
     """The time between this node's polls now."""
     slow_poll: float
-    """The node's ``poll_interval``, in which timeouts count."""
+    """The node's ``poll_interval``, which is the unit of its timeouts."""
     gap: int
     """The steps from the round before to this one."""
     ahead: int
@@ -65,7 +65,7 @@ def transfer(
 
 
 def longest_grace(durations: RoundDurations) -> float:
-    """The most patient grace: a whole gap, three polls, and the download of the commit before."""
+    """Return the longest grace period: a whole gap, three polls, and the last commit's download."""
     return (
         durations.gap * durations.step
         + 3 * durations.poll
@@ -74,11 +74,12 @@ def longest_grace(durations: RoundDurations) -> float:
 
 
 def grace(durations: RoundDurations, *, patient: bool) -> float:
-    """How long a round stays open after its quorum, unless every live learner has published.
+    """Return how long a round waits for stragglers after it has its quorum.
 
-    The slack is the time for which learners can train on without the commit. But a slower learner
-    needs a poll to see the round close, a step and a half, and an upload; the closer needs another
-    poll to find it. With less, a learner that is late once would stay late.
+    The slack is the time for which learners can keep training without the commit. The grace period
+    also has a minimum: a slower learner needs one poll to see that the round is closing, a step and
+    a half, and an upload, and the closer needs another poll to find that. With less time, a learner
+    that is late once would stay late.
     """
     if patient:
         return longest_grace(durations)
