@@ -1,1 +1,1 @@
-"""The half of a node on the asyncio thread: it joins, publishes, fetches and closes rounds."""
+"""A node's background half, on the asyncio thread: it joins, publishes, fetches and merges."""

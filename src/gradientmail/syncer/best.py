@@ -1,12 +1,13 @@
-"""Chooses the state that a run keeps as its best, by ``best_metric`` or the validation loss.
+"""Chooses the run's best state, by ``best_metric`` or the validation loss.
 
-A node offers its best evaluation in each snapshot, until the run has a better one. The closer
-names the choice in each record, and no sweep deletes that state. Nothing is uploaded for it. A node
-that joins also offers the stored evaluations of the newest commits, such as one after ``close``.
+A node includes its best evaluation in each snapshot, as an *offer*, until the run has a better one.
+The closer stores the choice in each record, and garbage collection keeps that state, so nothing has
+to be uploaded for it. A node that joins also offers the stored evaluations of the newest commits,
+such as one made after ``close``.
 
-An evaluation is usually of a node's own model, which no other node has. What the run keeps is the
-commit that this model held. If the evaluation took so long that this commit is gone, it keeps the
-nearest one that is left.
+An evaluation usually measures a node's local model, which no other node has. The run keeps the last
+commit that this model had loaded. If the evaluation took so long that this commit has been deleted,
+the run keeps the nearest remaining one.
 """
 
 from collections.abc import Iterable

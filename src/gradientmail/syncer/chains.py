@@ -1,8 +1,8 @@
-"""Reads a committed version of a fragment, whole or as an older version plus updates.
+"""Reads a committed version of a fragment, either in full or as an older version plus updates.
 
-In a thin run, a record names parameters that usually are not stored. They follow from the last
-whole version (``RoundRecord.whole``) and the updates since. Every node gets the same bytes, and
-checks them against the record's digest.
+With incremental (*thin*) commits, the parameters that a record names are usually not stored. They
+are rebuilt from the last full version (``RoundRecord.whole``) and the updates since. Every node
+computes the same bytes, and checks them against the record's digest.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,7 @@ from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
 
 
 class Missing(PayloadCorrupt):
-    """An object is not in the mailbox. If the run has gone on, a sweep may have deleted it."""
+    """An object is not in the mailbox. If the run has advanced, it may have been deleted."""
 
     def __init__(self, key: str) -> None:
         super().__init__(f"{key} is missing from the mailbox")

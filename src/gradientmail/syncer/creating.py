@@ -42,22 +42,22 @@ from gradientmail.timing.waits import SLOWEST_UPLOAD
 
 STALLED_POLLS = 30
 ABSENT_SECONDS = 5.0
-"""A creator has left after this many seconds without a lease. A mount may show a lease late."""
+"""A creator is gone after this many seconds without a lease. A mount may show leases late."""
 OUTAGE_SECONDS = 5.0
-"""A poll counts as this many seconds at most against a lease: the rest may be an outage."""
+"""One poll counts at most this many seconds toward a lease's timeout: more may be an outage."""
 FIRST_REPORT_POLLS = 5
 """A node reports its wait for the creator after this many polls, and then at doubling intervals."""
 CHECKED_BYTES = 2**20
-"""The first upload is shared if a fragment has this many bytes."""
+"""Nodes share the initial upload if a fragment has at least this many bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Counting:
-    """What a trainer knows of the samples of a run that it creates."""
+    """A trainer's information about the sample count of a run that it creates."""
 
     unit: Unit | None = None
     done: int = 0
-    """The samples that the model has been trained on already. The run counts on from them."""
+    """The samples that the model was already trained on. The run's count starts there."""
     shares_steps: bool = True
     """Whether ``total_samples`` is one machine's job, whose steps the nodes share."""
 
@@ -81,10 +81,10 @@ class Draft:
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """What the calls of ``find_run`` of one node share."""
+    """The state that one node keeps between its calls of ``find_run``."""
 
     largest: int
-    """The bytes of the largest fragment. The more, the longer the creator's uploads may take."""
+    """The largest fragment's bytes. The timeout for the creator's uploads grows with it."""
     seen: set[str] = field(default_factory=set)
     polls: Iterator[int] = field(default_factory=lambda: itertools.count(1))
 

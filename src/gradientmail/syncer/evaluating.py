@@ -1,6 +1,7 @@
-"""Sends a node's evaluations to the mailbox, apart from its snapshots.
+"""Writes a node's evaluations to the mailbox, separately from its snapshots.
 
-A snapshot may miss its round, and the one after a long evaluation often does.
+Snapshots cannot carry them reliably: one may miss its round, as the snapshot after a long
+evaluation often does.
 """
 
 from collections import deque
@@ -22,8 +23,10 @@ PAUSE_POLLS = 60
 """A node waits this many polls after each batch, so that frequent evaluations add few requests."""
 PAUSE_SHARE = 0.1
 PAUSE_SECONDS = 60.0
-"""Each batch leaves a file. So with quick polls, the pause is ``PAUSE_SHARE`` of the node's time in
-the run, until it is this long."""
+"""The longest pause that applies with a short poll interval, since each batch leaves a file.
+
+The pause is ``PAUSE_SHARE`` of the node's time in the run, up to this many seconds.
+"""
 
 
 class Evaluations:
@@ -39,7 +42,7 @@ class Evaluations:
         self._step: int | None = None
         """The learner's step at its last snapshot."""
         self._regular: dict[str, Evaluation] = {}
-        """The metrics that every snapshot has had so far. The newest rounds show these."""
+        """The metrics that were in every snapshot so far. The newest rounds record these."""
         self._best: Best | None = None
         self._announced_metric = ""
 
@@ -51,7 +54,7 @@ class Evaluations:
         return None if best is known else best
 
     async def recall(self) -> None:
-        """Offer the stored evaluations that no snapshot may have carried. The store may fail it."""
+        """Offer stored evaluations that may have been in no snapshot. May raise store errors."""
         run = self._context.run
         latest = self._context.watch.progress.latest
         if latest is not None and run.rules.keep_every != 0:
@@ -84,8 +87,9 @@ class Evaluations:
             self._added.set()
 
     def add_rare(self, snapshot: Outgoing, metrics: Metrics) -> None:
-        """Add a metric of ``step`` once any snapshot has lacked it."""
-        if snapshot.local_step == self._step:  # no step has passed any since the last one
+        """Queue a metric that was passed to ``step``, unless every snapshot so far has had it."""
+        # no step, and so no new metric, since the last snapshot
+        if snapshot.local_step == self._step:
             return
         learner = self._context.learner
         now = self._context.clock.wall() or 0.0

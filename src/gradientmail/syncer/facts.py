@@ -1,4 +1,4 @@
-"""What the background thread tells its observers. It judges none of it; ``diagnostics`` does."""
+"""Observations that the background thread reports. ``diagnostics`` interprets them."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -35,7 +35,7 @@ class DeltaSent:
 
 @dataclass(frozen=True, slots=True)
 class QuorumLacking:
-    """A round that this node closes has too few snapshots. It comes at every poll."""
+    """A round that this node closes has too few snapshots. Reported at every poll."""
 
     round: int
     accepted: Collection[str]

@@ -126,7 +126,7 @@ class Fetcher:
         if self._handoff.arrivals:  # training has paused, and commits would pile up in RAM
             await context.memory.set_aside(payload)
         if self._origins.holds_snapshots and record.part_of(context.learner) is None:
-            # The commit lacks this learner, so the anchor is the origin of its steps.
+            # The commit does not include this learner, so its unmerged steps began at the anchor.
             await context.memory.page_in(self._handoff.anchors[record.fragment].payload.buffer)
         viewed = payload.buffer
         version, arrival = await context.offload(self._stage, record, payload)

@@ -1,8 +1,9 @@
-"""Shares the upload of a run's initial parameters among the nodes that hold them.
+"""Splits the upload of a run's initial parameters among the nodes that hold them.
 
-The creator lists the payloads that it wants. It and every waiting node with the same bytes then
-claim one payload after the other, so that a quicker link takes more. Last, the creator uploads what
-is still missing beside its claimant, which may be slow or dead. Claims only save time.
+The creator publishes a list of the payloads that it needs. The creator and every waiting node with
+the same bytes then claim one payload at a time, so that a faster link uploads more. Finally the
+creator uploads whatever is still missing, even if another node has claimed it, since that node may
+be slow or dead. Claims only save time; correctness does not depend on them.
 """
 
 import asyncio
@@ -39,10 +40,10 @@ class FirstUpload:
         self._poll = poll
         self._began = clock.now()
         self.stored: set[str] = set()
-        """The initial payloads at the last listing, and this node's since."""
+        """The initial payloads in the last listing, plus this node's uploads since then."""
 
     def reporting(self) -> AbstractContextManager[None]:
-        """Report how far all nodes have come, until the block ends."""
+        """Report the upload progress of all nodes until the block ends."""
 
         def report(_: float) -> None:
             sent = sum(ref.size for ref in self._refs if ref.key in self.stored)
@@ -57,7 +58,7 @@ class FirstUpload:
         self.stored = set(await self._exchange.keys(layout.BLOBS_INIT))
 
     async def _claim(self, ref: Ref) -> bool:
-        """Whether this node is the first to take the payload on."""
+        """Claim the payload, and return whether this node was the first to do so."""
         return await self._exchange.mailbox.put_if_absent(
             f"{layout.UPLOADS}{ref.blob.index:03}", b""
         )
@@ -90,7 +91,7 @@ class FirstUpload:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def upload(self, sealed: Sealed) -> None:
-        """Upload a payload. One that is there already is checked."""
+        """Upload a payload. If it already exists, verify it."""
         await self._payloads.store(sealed)
         self.stored.add(sealed.ref.key)
 

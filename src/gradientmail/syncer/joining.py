@@ -65,9 +65,9 @@ async def download_versions(
 ) -> list[Version]:
     """Fetch the newest version of every fragment that ``progress`` knows, or a newer one.
 
-    It reports how far a long download has come, and warns if damage may hide newer commits. If a
-    payload is lost or damaged, it raises ``PayloadCorrupt`` with its key. The versions' arrays are
-    of ``backend``.
+    It reports the progress of a long download, and warns if damage may hide newer commits. If a
+    payload is lost or damaged, it raises ``PayloadCorrupt`` with its key. The returned arrays
+    belong to ``backend``.
     """
     run = chains.run
     exchange = chains.exchange
@@ -88,7 +88,7 @@ async def download_versions(
 
 
 def report_pauses() -> Iterator[float]:
-    """The seconds before each report of how far a wait has come."""
+    """Yield the pauses, in seconds, between the progress reports of a long wait."""
     pause = FIRST_REPORT_SECONDS
     while True:
         yield pause
@@ -133,9 +133,9 @@ async def _newest_versions(
     memory: Memory,
     downloads: dict[int, Download],
 ) -> list[Version]:
-    """If a payload is swept before it is fetched, read the new records and try again.
+    """Fetch the versions. If one is garbage-collected first, read the new records and retry.
 
-    The versions that are fetched already are kept, even if newer ones exist: see ``rounds_held``.
+    The versions that are already fetched are kept, even if newer ones exist: see ``rounds_held``.
     """
     run = chains.run
     exchange = chains.exchange
@@ -168,7 +168,7 @@ async def _newest_versions(
             raise PayloadCorrupt(f"{error}. {REPAIR}") from None
         if len(versions) == len(run.fragments):
             return [versions[fragment.index] for fragment in run.fragments]
-        # A missing payload was swept if newer commits exist. Otherwise it is lost.
+        # A missing payload was garbage-collected if newer commits exist. Otherwise it is lost.
         await progress.catch_up()
         if progress.next_round == before:
             lost = next(

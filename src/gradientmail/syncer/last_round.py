@@ -1,10 +1,11 @@
-"""How a leaving node ends a run whose end is due, once its own last rounds are committed.
+"""How a leaving node ends a run that is due to end, once its own last rounds are committed.
 
-It has given up its lease by then. So no round waits for it, and nodes that leave together do not
-wait for each other.
+The node has released its lease by then. So no round waits for it, and nodes that leave together do
+not wait for each other.
 
-Waiting only lets the other nodes hand in their last steps. However long or short it is, all nodes
-get one result, since a node leaves only in the state ``OVER`` (``watch/ending.py``).
+It waits only so that the other nodes can contribute their last steps. All nodes get the same result
+however long it waits, since a node leaves only in the state ``OVER``. ``watch/ending.py`` explains
+the *gate* and the *seal*.
 """
 
 from enum import Enum, auto
@@ -45,7 +46,7 @@ class State(Enum):
 
 
 def decide(facts: Facts) -> State:
-    """A node shuts the gate if that stops every closer. Otherwise it seals the round."""
+    """Choose the next action: shut the gate if that stops every closer, else seal the round."""
     if facts.is_over:
         return State.OVER
     if facts.is_gate_open:
@@ -90,9 +91,10 @@ async def await_last_round(context: Context) -> None:
 
 
 def _patience(context: Context) -> float:
-    """The seconds that the next round may take.
+    """Return how many seconds to wait for the next round.
 
-    Learners that send nothing get only the longest grace. They may be evaluating, for any time.
+    If no other learner has sent a snapshot, wait only for the longest grace period. They may be
+    evaluating, which can take arbitrarily long.
     """
     watch = context.watch
     durations = context.measurements.slowest()
@@ -102,7 +104,7 @@ def _patience(context: Context) -> float:
 
 
 async def mark_early_stop(context: Context) -> None:
-    """Tell ``status`` that training has stopped on purpose. The next commit outdates the mark."""
+    """Write a marker that tells ``status`` of a deliberate early stop. A new commit voids it."""
     await context.watch.progress.read_next()
     key = layout.early_stop_key(context.watch.next_round)
     await context.exchange.mailbox.put_if_absent(key, b"{}")

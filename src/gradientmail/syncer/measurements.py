@@ -50,7 +50,7 @@ class Measurements:
 
     @property
     def background_seconds(self) -> float:
-        """The CPU time of a round in the background: for tensors, hashes and requests."""
+        """The background CPU time per round, spent on tensors, hashes and requests."""
         times = self._cpu_times
         return (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else 0.0
 

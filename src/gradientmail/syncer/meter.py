@@ -15,10 +15,11 @@ class _Total(NamedTuple):
 
 
 class Meter:
-    """Divides the time equally among the jobs that run in it. Used on the background thread.
+    """Measures throughput, dividing time equally among concurrent jobs.
 
-    Jobs that share a link thus do not make it seem slower, so the closer's rate can be compared
-    with a follower's. The slowest round does not count, so that one odd timing sets no period.
+    Jobs that share a link therefore do not make it seem slower, so the closer's bandwidth can be
+    compared with a follower's. The slowest round is ignored, so that one outlier cannot determine
+    the period. Used on the background thread.
     """
 
     def __init__(
@@ -31,12 +32,15 @@ class Meter:
         self._since = 0.0
         """The time at which a job last began or ended."""
         self._share = 0.0
-        """The time that a job would have got if it had always run."""
+        """The time that would be attributed to a job that had been running from the start."""
         self._totals = deque([_Total(round=-1, nbytes=0, busy=0.0)], maxlen=rounds + 2)
 
     @property
     def rate(self) -> float | None:
-        """Bytes a second: the median by bytes, which an outage does not move. At first None."""
+        """The median bytes per second, weighted by bytes so that outages do not affect it.
+
+        None until there are enough measurements.
+        """
         rates: list[tuple[float, int]] = []
         for before, after in pairwise(self._totals):
             nbytes = after.nbytes - before.nbytes
@@ -61,7 +65,7 @@ class Meter:
         return total / (whole[-1].round - whole[0].round)
 
     async def timed[T](self, job: Awaitable[T], nbytes: int = 0) -> T:
-        """Await ``job``. It has moved ``nbytes``, unless it returns None."""
+        """Await and time ``job``. It counts as transferring ``nbytes``, unless it returns None."""
         began = self._count(+1)
         try:
             result = await job

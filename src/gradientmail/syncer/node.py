@@ -1,4 +1,4 @@
-"""The loop half of a node that has joined: it makes the node's parts, and starts their tasks.
+"""The event-loop side of a node that has joined: creates its components, and starts their tasks.
 
 A session runs one node on a dedicated thread; a simulated world runs many nodes on one thread.
 """
@@ -36,7 +36,7 @@ from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.syncer.tasks import Work
 
 CAUTIONS_SECONDS = 2.0
-"""A clean exit waits up to this many seconds for work that only warns."""
+"""A clean exit waits up to this many seconds for tasks that only produce warnings."""
 
 
 class Node:
@@ -74,14 +74,14 @@ class Node:
         context.announce(joined)
         presence.tasks.start_endless(self.watch.run(context.failures))
         self._closer_ended = Flag()
-        """In place of the closer's task, whose frames hold buffers once it is cancelled."""
+        """Kept instead of the closer's task, whose frames would hold buffers after cancellation."""
         closing = presence.tasks.start_finite(self.closer.run())
         closing.add_done_callback(lambda _: self._closer_ended.set())
         if isinstance(presence.mailbox, Cautious):
             self.advise(partial(self._tell_cautions, presence.mailbox))
 
     def advise(self, work: Callable[[], Work]) -> None:
-        """Start ``work``, which only warns: the store may fail it, and an exit waits little."""
+        """Start ``work`` that only produces warnings. It may fail; an exit waits only briefly."""
 
         async def optional() -> None:
             with contextlib.suppress(GradientMailError, OSError):
@@ -114,7 +114,7 @@ class Node:
         return self.presence.tasks.start_finite(work())
 
     def see_run_out(self, *, stops_early: bool, ends_run: bool) -> asyncio.Task[None]:
-        """Take no more part in the rounds. The task ends once this node knows the last of them."""
+        """Stop taking part in rounds. The task ends once this node knows the run's last round."""
 
         async def work() -> None:
             self.presence.stop_closing.set()
@@ -133,7 +133,7 @@ class Node:
         return self.presence.tasks.start_finite(work(), patience=0.0)
 
     async def leave(self, *, patience: float, finish: bool) -> None:
-        """Leave as ``NodePresence.leave`` does, and report a lease that stays behind."""
+        """Leave as ``NodePresence.leave`` does, and report if the lease could not be deleted."""
         failure = await self.presence.leave(patience=patience, finish=finish)
         if failure is not None:
             self.context.announce(TaskFailed(task="lease", error=failure, repeated=False))

@@ -17,10 +17,12 @@ class OwnDeltas:
         self.held_back: dict[int, tuple[Sealed, Payload]] = {}
         """By round, the deltas that the run's ``Commits`` have not uploaded."""
         self.merges_them = False
-        """Whether this node expects to close their rounds: from its first commit in a term on."""
+        """Whether this node expects to close their rounds: after its first commit in a term."""
         self.finals_sent = Flag()
-        """Clear while final deltas go up. Commits wait meanwhile, since only those deltas would be
-        lost with the node."""
+        """Cleared while final deltas are uploaded.
+
+        Commits wait meanwhile, since only those deltas would be lost if the node died.
+        """
         self.finals_sent.set()
 
     async def retry_while_open(

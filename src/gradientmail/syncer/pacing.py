@@ -1,8 +1,9 @@
-"""Keeps a node's requests within the run's budget, and within what the store accepts.
+"""Rate limiting: keeps a node's requests within the run's budget, and backs off when throttled.
 
-Both work through the time between polls. Snapshots report it, and a round lasts at least
-``ROUND_POLLS`` of them, so the closer lengthens the period. With a budget, calls also wait for
-their turn, which keeps the budget while the period follows, and in a run with a fixed period.
+Both work by lengthening the poll interval. Snapshots report that interval, and a round lasts at
+least ``ROUND_POLLS`` polls, so the closer lengthens the period. With a budget, individual calls are
+also delayed. That enforces the budget until the period has adapted, and in a run with a fixed
+period.
 """
 
 import math
@@ -28,13 +29,13 @@ LEASE_REQUESTS = 4
 BURST_SECONDS = 6.0
 """A node may use the budget of this many seconds at once."""
 RECOVERY_SECONDS = 300.0
-"""While the store does not complain, the polls that it has lengthened halve in this time."""
+"""Once the store stops throttling, the lengthened poll interval halves in this many seconds."""
 SETTLING_PERIODS = 2
-"""The period needs so long to follow the polls. Until then, further complaints do not count."""
+"""After a slowdown, throttling is ignored for this many periods, while the period adapts."""
 
 
 class Pace(NamedTuple):
-    """How a run goes, as one node sees it."""
+    """The run's current size and speed, as one node sees them."""
 
     nodes: int = 2
     is_closer: bool = False
@@ -60,17 +61,17 @@ class PacedMailbox(WrappedMailbox):
         self._slowed_poll = 0.0
         self._slowed_at = clock.now()
         self._slowed_in: int | None = None
-        """The period in which the store's complaint last lengthened the polls."""
+        """The period in which throttling last lengthened the poll interval."""
 
     @property
     def shortest_poll(self) -> float:
-        """The time between polls that the budget and the store's complaints allow."""
+        """The shortest poll interval that the budget and the store's throttling allow."""
         recovered = (self._clock.now() - self._slowed_at) / RECOVERY_SECONDS
         for_budget = self._round_requests() / self._run_rate() / ROUND_POLLS
         return max(self._slowed_poll * 0.5**recovered, for_budget)
 
     def _run_rate(self) -> float:
-        """The requests a second of all nodes, with which no minute exceeds the budget."""
+        """Return the requests per second of all nodes that keep each minute within budget."""
         return (self._settings.max_requests_per_minute or math.inf) / (60 + 2 * BURST_SECONDS)
 
     def _round_requests(self) -> int:
@@ -79,11 +80,12 @@ class PacedMailbox(WrappedMailbox):
     def _own_rate(self) -> float:
         as_closer = CLOSER_REQUESTS + (self.pace.nodes - 1) * MERGED_REQUESTS
         own = as_closer if self.pace.is_closer or self.pace.nodes == 1 else FOLLOWER_REQUESTS
-        least = 2 * LEASE_REQUESTS / self._settings.lease_every  # or no other call would be made
+        # otherwise lease renewals would starve all other calls
+        least = 2 * LEASE_REQUESTS / self._settings.lease_every
         return max(self._run_rate() * own / self._round_requests(), least)
 
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
-        """Make the call when its turn has come, and note a complaint."""
+        """Make the call once the budget allows it, and slow down if the store throttles it."""
         if self._settings.max_requests_per_minute is not None:
             wait = self._spend(1 + _parts(call.sent))
             if wait > 0 and not call.key.startswith(layout.LEASES):
@@ -105,7 +107,7 @@ class PacedMailbox(WrappedMailbox):
         return begins - BURST_SECONDS - now
 
     def _slow_down(self, error: Throttled) -> None:
-        """Double the polls, and so the length of rounds that take only a few of them."""
+        """Double the poll interval, and so the duration of rounds that last only a few polls."""
         if self._slowed_in is None:
             self._announce(StoreThrottled(error=str(error)))
         elif self.pace.periods < self._slowed_in + SETTLING_PERIODS:
@@ -118,5 +120,5 @@ class PacedMailbox(WrappedMailbox):
 
 
 def _parts(nbytes: int) -> int:
-    """The most further requests that a bucket takes for an object of this size."""
+    """Return the maximum extra requests for a multipart transfer of an object of this size."""
     return 0 if nbytes <= WHOLE_BYTES else 1 + divide_up(nbytes, PART_BYTES)

@@ -1,7 +1,7 @@
-"""A process's presence in a mailbox: its retried access, its lease, and its tasks.
+"""A process's connection to a mailbox: its access with retries, its lease, and its tasks.
 
-It is there before the process has found a run, since a creator needs a lease too. So ``leave``
-cleans up at any stage, also after joining has failed.
+It exists before the process has found a run, since a creator needs a lease too. So ``leave`` cleans
+up at any stage, even after joining has failed.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ from gradientmail.syncer.watch.identity import REPLACED, RunIdentity
 from gradientmail.syncer.watch.watch import Watch
 
 THROTTLED_DELAY_SECONDS = 2.0
-"""A store that asks for fewer requests counts as unavailable once a retry waits longer."""
+"""A store that throttles requests counts as unavailable once a retry waits longer than this."""
 
 
 class NodePresence:
@@ -72,7 +72,7 @@ class NodePresence:
         self.failures = Failures(announce)
         self.identity = RunIdentity(self.exchange, announce, self._on_replaced)
         self.token = f"{random.getrandbits(64):016x}"
-        """Tells this process from others with the same learner id."""
+        """Distinguishes this process from others with the same learner id."""
         self._lease = Lease(
             self._retrying,
             settings.learner,
@@ -128,13 +128,13 @@ class NodePresence:
         self._announce(event)
 
     def follow(self, watch: Watch) -> None:
-        """The node has found its run. From now on, each listing of the leases informs its watch."""
+        """Attach the run's watch, which from now on receives every listing of the leases."""
         self._watch = watch
 
     async def hold_lease(self) -> None:
         """Take the lease unless it is held, and renew it. An older session with this id stops."""
         if not self._holds_lease:
-            self._holds_lease = True  # set first: a cancelled ``acquire`` may leave a beat
+            self._holds_lease = True  # set first: a cancelled ``acquire`` may leave a heartbeat
             await self._lease.acquire()
             self._renewal.start_endless(self.renewer.run(self._after_renewal))
         if self._watch is not None:
@@ -183,7 +183,7 @@ class NodePresence:
         watch = self._watch
         is_doubted = self._lease.had_vanished or not is_held or self._handoff.failure is not None
         if watch is not None and is_doubted and not await self.identity.confirm():
-            # Remove what the new run would take for its own.
+            # Delete this node's objects, which the new run would mistake for its own.
             rounds = range(watch.next_round, self._handoff.publishing + 1)
             await self.exchange.delete(
                 layout.snapshot_key(round_number, learner) for round_number in rounds
@@ -209,7 +209,7 @@ class NodePresence:
         self.renewer.check()
 
     def _fall_silent(self, error: Exception) -> None:
-        """Write nothing more, even if ``close`` is never called, and have ``step`` raise."""
+        """Stop all writes, even if ``close`` is never called, and make ``step`` raise."""
         self.stop_closing.set()
         self.tasks.cancel_endless()
         self._handoff.fail(error)

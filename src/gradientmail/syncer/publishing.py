@@ -117,7 +117,8 @@ class Publisher:
             await self._send(outgoing, sealed, delta)
 
         if not await self._own_deltas.retry_while_open(round_number, attempt):
-            await context.attempt("publish", attempt, round_number)  # only gives notice
+            # only reports that the snapshot is late
+            await context.attempt("publish", attempt, round_number)
 
     async def _delta(self, outgoing: Outgoing) -> DeltaPayload | None:
         """Compute the delta. If that fails, or the delta is not finite, request a new snapshot.

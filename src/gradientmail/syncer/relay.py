@@ -1,4 +1,4 @@
-"""Passes news between the learner and the watch."""
+"""Passes events and state between the learner and the watch."""
 
 import math
 
@@ -67,11 +67,12 @@ class Relay:
         return polls.seeking_pause(watch.poll, step_seconds, usual_in=usual_in, due_in=due_in)
 
     def _plan(self) -> PublishPlan:
-        """The round that the learner publishes next, and in how many seconds.
+        """Return the round that the learner publishes next, and the seconds until then.
 
         A commit that waits in the handoff counts as seen, because one step may both apply it and
-        publish the next round. By then, the learner must know how many others have published,
-        unless rounds go out in bursts anyway, or that step comes sooner than a poll.
+        publish the next round. By then, the learner must know how many others have published. That
+        is unnecessary if rounds are published in bursts anyway, or if that step comes before the
+        next poll.
         """
         plan = self._handoff.plan
         after_arrivals = self._snapshot_buffers.next_round()

@@ -9,7 +9,7 @@ from gradientmail.syncer.settings import Settings
 
 
 class LeaseRenewer:
-    """Renews a lease on time, and at once if there is a doubt. Used on the background thread."""
+    """Renews a lease on schedule, and at once if it may be lost. Used on the background thread."""
 
     def __init__(self, lease: Lease, clock: Clock, settings: Settings, failures: Failures) -> None:
         self._lease = lease
@@ -24,10 +24,10 @@ class LeaseRenewer:
         self._due.set()
 
     def look_for_own(self, leases: Sequence[str]) -> None:
-        """Renew at once if this process's beat is gone: a newer process may have deleted it.
+        """Renew at once if this process's heartbeat is gone: a newer process may have deleted it.
 
-        A beat counts as gone only if an earlier listing showed it. Otherwise this listing may
-        simply predate the beat.
+        A heartbeat counts as gone only if an earlier listing showed it. Otherwise this listing may
+        simply predate it.
         """
         if self._lease.is_among(leases):
             self._listed_beat = self._lease.beat
@@ -35,7 +35,7 @@ class LeaseRenewer:
             self.check()
 
     async def run(self, after_renewal: Callable[[bool], Awaitable[bool]]) -> None:
-        """Renew for as long as ``after_renewal``, told whether the id is held, returns True."""
+        """Keep renewing while ``after_renewal`` returns True. It gets whether the id is held."""
         every = self._settings.lease_every
         pause = every
         while True:
@@ -53,5 +53,5 @@ class LeaseRenewer:
             pause = every
             if self._lease.untidy is None:
                 self._failures.worked("lease")
-            else:  # the lease was renewed, but its old beats could not be deleted
+            else:  # the lease was renewed, but its old heartbeats could not be deleted
                 self._failures.failed("lease", self._lease.untidy)

@@ -1,8 +1,9 @@
-"""The one rule for which objects of a run are still needed. The sweep and ``verify`` share it.
+"""Defines which objects of a run are still needed, for both garbage collection and ``verify``.
 
-A round's snapshots and claims go with its commit. Its payloads stay for two versions. After that,
-only the parameters of the run's older versions and of its best state stay. In a thin run, each kept
-version also needs the whole version that its record names, and the updates since.
+A round's snapshots and claims are stale once it is committed. Its payloads stay for two versions.
+After that, only the parameters of the run's retained older versions and of its best state stay.
+With incremental commits, each kept version also needs the full version that its record names, and
+the updates since.
 """
 
 from bisect import bisect_left
@@ -17,7 +18,7 @@ type ReadRecord = Callable[[int], Awaitable[RoundRecord | None]]
 
 
 def round_of(key: str) -> int | None:
-    """The round of a snapshot, a claim or a payload; None for an object that is never swept."""
+    """Return the round of a snapshot, claim or payload; None for an object that is always kept."""
     if record := layout.parse_snapshot_key(key) or layout.parse_claim_key(key):
         return record[0]
     blob = layout.parse_blob_key(key)
@@ -25,7 +26,7 @@ def round_of(key: str) -> int | None:
 
 
 class Retention:
-    """What a run needs once round ``last`` is committed. A doubt keeps an object."""
+    """The objects that a run needs once round ``last`` is committed. If in doubt, one is kept."""
 
     def __init__(self, run: Run, last: int, read: ReadRecord) -> None:
         """``read`` is called once at most for a round."""
@@ -54,7 +55,7 @@ class Retention:
         return stale
 
     async def _beside_parameters(self, round_number: int, keys: list[str]) -> list[str]:
-        """The ``keys`` of a kept round that it does not take to read the round's parameters."""
+        """Return the ``keys`` of a kept round that are not needed to read its parameters."""
         record = await self._record(round_number)
         if record is None:
             return []
@@ -92,7 +93,7 @@ class Retention:
         return await self.stale(dict.fromkeys(keys))
 
     async def _is_kept(self, round_number: int) -> bool:
-        """Whether the next kept version is the one that this older round made, or needs it."""
+        """Whether this older round made the next kept version, or is needed to rebuild it."""
         schedule = self._run.schedule
         fragment = schedule.fragment(round_number)
         version = schedule.version(round_number)
@@ -111,7 +112,7 @@ class Retention:
         return record.best.round if record and record.best else -1
 
     async def _chain_start(self, fragment: int, version: int) -> int:
-        """The oldest version whose payloads it takes to read ``version``."""
+        """Return the oldest version whose payloads are needed to read ``version``."""
         if "theta" in self._run.storage.stored:
             return version
         record = await self._record(self._run.schedule.round_of(fragment, version))

@@ -101,15 +101,15 @@ class Settings:
     carry: Annotated[float, Argument(share_of)] = CARRY
     scratch: Annotated[Where, Argument(scratch_of)] = None
     quick_poll: Annotated[float | None, Argument(_quick_poll, "poll_interval")] = None
-    """The shorter interval for quick rounds; None if the user has chosen a ``poll_interval``.
+    """The shorter poll interval for fast rounds; None if the user has set ``poll_interval``.
 
-    Timeouts and retries still count in ``poll_interval``.
+    Timeouts and retries are still multiples of ``poll_interval``.
     """
     stop_timeout: Annotated[float | None, Argument(_optional(seconds_of))] = None
     threads: Annotated[int | None, Argument(_optional(count_of))] = None
     """The threads for work on tensors; None until the session has counted its spare cores."""
     is_billed: Annotated[bool | None, Argument(_optional_bool, "billed")] = False
-    """Whether downloads from the store cost money; None until its address has decided that."""
+    """Whether downloads from the store cost money; None until inferred from its address."""
     is_remote: bool = False
     """Whether requests go to a server, which may charge for them."""
     merge_backend: Annotated[Backend | None, Argument(_optional_backend, "backend")] = None
@@ -117,13 +117,15 @@ class Settings:
     processes: tuple[str, ...] = ()
     """The ``process_tag`` of each of the node's ranks."""
     byte_scale: float = 1.0
-    """The bytes that each byte of a payload stands for, where a small model simulates a large one.
-    It counts wherever the node compares a payload's size with a constant."""
+    """The factor on payload sizes when a small model simulates a large one.
+
+    It applies wherever the node compares a payload's size with a constant.
+    """
     local_ranks: int = 1
     """The number of the node's ranks that run on this machine."""
     stage_on_device: Annotated[bool, Argument(_bool)] = True
     max_requests_per_minute: Annotated[int | None, Argument(_optional(count_of))] = None
-    """The budget of all nodes together, of which this one takes its share."""
+    """The request budget of all nodes together. This node uses its share of it."""
 
     @classmethod
     def from_arguments(cls, arguments: Mapping[str, object]) -> Self:

@@ -72,7 +72,7 @@ class Versions:
         return theta
 
     async def _rebuilt(self, record: RoundRecord) -> Payload | None:
-        """The held version plus the updates since, if that is the shorter way and works."""
+        """Rebuild a version from the held one and the updates since, if cheaper and possible."""
         held_version, base = self._newest[record.fragment]
         oldest = self._run.storage.oldest_to_update(record.version, record.whole)
         if record.update is None or not oldest <= held_version < record.version:

@@ -1,1 +1,1 @@
-"""Closing a round: whose turn it is, which snapshots count, the merge, the commit, the sweep."""
+"""The aggregator (*closer*): election, collecting snapshots, merging, committing and cleanup."""

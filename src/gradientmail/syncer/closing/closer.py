@@ -1,8 +1,9 @@
-"""Waits for this node's turn, and then closes rounds for a term.
+"""Waits until this node is elected as the aggregator (*closer*), and then closes rounds.
 
 It imports no framework: the backend handles tensors, the exchange handles bytes, and the watch
-tracks the mailbox. Any node can take over after any commit: all that the closer holds is in the
-mailbox too, unless its ``Commits`` leave the outer state out.
+tracks the mailbox. Any node can take over after any commit, because the closer's whole state is
+also in the mailbox. The exception is the outer optimizer's state, if the run's ``Commits`` do not
+store it.
 """
 
 from gradientmail.clock import Flag
@@ -79,7 +80,7 @@ class Closer:
             self._parts.commits.yield_uplink()
 
     async def _attend(self) -> int | None:
-        """Follow a round, or serve a term. Report a failure, and return the number of its round."""
+        """Follow a round, or serve a term as closer. Report a failure, and return its round."""
         round_number = self._watch.next_round
         failures = self._context.failures
         try:
@@ -98,7 +99,7 @@ class Closer:
         return None
 
     async def _await_turn(self, round_number: int) -> Term | None:
-        """The term that closes the round; None if another node has done so, or this one stops."""
+        """Return the term that closes the round; None if it is committed or this node stops."""
         if self._term is not None and self._term.lasts:  # a failure has interrupted it
             return self._term
         self._term = None

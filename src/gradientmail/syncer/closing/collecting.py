@@ -60,7 +60,7 @@ class Collector:
         self.payload_keys: set[str] = set()
         """The payload keys in all readable snapshot records, whether accepted or rejected."""
         self._judged: dict[str, bytes] = {}
-        """The last record judged, by learner. After a rejection a learner may send a new one."""
+        """The last record checked, by learner. After a rejection a learner may send a new one."""
         self.payloads: dict[str, Payload] = {}
         """The deltas of the accepted snapshots, until they are merged."""
         self._lengths: dict[str, float] = {}
@@ -169,7 +169,7 @@ class Collector:
         if record.kept and reason == "missing":  # a former closer may yet upload it
             del self._judged[learner]
             self._context.watch.snapshots.forget(self.round, learner)
-        # If another node has committed the round, its sweep explains a missing payload.
+        # If another node has committed the round, a missing payload was garbage-collected.
         elif reason != "missing" or not await self._context.exchange.readable_round(self.round):
             self._reject(learner, reason, detail)
 
@@ -248,7 +248,7 @@ class Collector:
         }
 
     def _most_train(self, spec: TensorSpec) -> bool:
-        """Whether a slice's median delta is more than weight decay. Runs on a worker thread."""
+        """Whether a slice's median delta exceeds mere weight decay. Runs on a worker thread."""
         context = self._context
         backend = context.arithmetic
         by_length = sorted(self.payloads.values(), key=lambda held: (held.squares or {})[spec.name])

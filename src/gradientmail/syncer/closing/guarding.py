@@ -1,4 +1,4 @@
-"""Applies ``algorithm/guard.py`` to a round. All that it remembers is in the recent records."""
+"""Applies outlier clipping (``algorithm/guard.py``) to a round. Its state is the recent records."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -10,11 +10,11 @@ from gradientmail.exchange.records import Direction, Participant, RoundRecord, U
 from gradientmail.run import Fragment, Run
 
 FEW = 16
-"""The norm of fewer elements than this scatters too widely to raise a suspicion."""
+"""The norm of fewer elements than this is too noisy to identify an outlier."""
 
 
 class Guard:
-    """The verdicts on one round's deltas."""
+    """Finds the outliers (*long* deltas) among one round's deltas, and decides how to clip them."""
 
     def __init__(
         self,
@@ -25,8 +25,9 @@ class Guard:
     ) -> None:
         """``history`` holds the records of the last three periods.
 
-        A learner that is alone in its round is judged only if it had a long delta beside others in
-        these. So it cannot spoil their model as they leave, but it can train on without them.
+        A learner that is alone in its round is checked only if, in those records, it was clipped in
+        a round with other learners. So it cannot damage their model as they leave, but it can keep
+        training without them.
         """
         self._history = sorted(history, key=lambda record: record.round, reverse=True)
         self._fragment = fragment.index
@@ -40,7 +41,7 @@ class Guard:
         reference = guard.Move(*astuple(last)) if last else None
         self._reference = reference
         self.long = guard.long_deltas(moves, reference)
-        """The learners to ``judge``, with their ratios."""
+        """The outliers to ``judge``: each learner, and its norm relative to the reference."""
 
         def can_accuse(index: int, learners: int) -> bool:
             elements = sum(spec.count for spec in run.trained(run.fragments[index]))
@@ -69,7 +70,10 @@ class Guard:
         return Usual(after.norm, after.steps, after.tokens) if after else None
 
     def periods(self) -> dict[str, guard.Move]:
-        """The last period of each learner in ``long``, and of the others if all of it is known."""
+        """Return each learner's movement over the last period.
+
+        A learner that is not in ``long`` is included only if all its fragments are known.
+        """
         parts = defaultdict[str, dict[int, guard.Move]](dict)
         for learner, move in self._all_moves.items():
             parts[learner][self._fragment] = move
@@ -84,7 +88,7 @@ class Guard:
         }
 
     def confirm(self, *measures: Mapping[str, guard.Move]) -> None:
-        """Let each delta be only as long as it is by one of these other measures too."""
+        """Keep only outliers that one of the ``measures`` confirms, at no more than that ratio."""
         moving = ({name: move for name, move in one.items() if move.norm} for one in measures)
         found = [guard.long_deltas(moves, reference=None) for moves in moving]
         self.long = {
@@ -94,11 +98,13 @@ class Guard:
         }
 
     def judge(self, learner: str, sketch: bytes) -> tuple[float, Direction]:
-        """The factor for a long delta, and what the record keeps of it.
+        """Return the scale factor for an outlier, and the direction to store in the record.
 
-        The persistence is the mean over all fragments in which the learner's last delta was long,
-        and unknown until each has a cosine: some tensors persist even in a sick learner. In a cut
-        run they count by their squares, since a slice's mere weight decay always persists.
+        The persistence is the mean cosine between consecutive deltas, over all fragments in which
+        the learner's last delta was an outlier. It is unknown until each of them has a cosine,
+        because some tensors keep their direction even in a faulty learner. With ``cut_tensors``,
+        the cosines are weighted by the squared norms, because a slice that only gets weight decay
+        always keeps its direction.
         """
         newest: dict[int, Participant] = {}
         for record in self._history:

@@ -1,4 +1,4 @@
-"""Holds the closer's outer state of each fragment, and loads it on demand."""
+"""Holds the outer optimizer's state of each fragment on the closer, and loads it on demand."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -90,7 +90,7 @@ class OuterStateCache:
             del loading  # break the cycle from its error to this frame
 
     async def is_loaded(self) -> bool:
-        """Wait for the state. False if the round is committed, so that it may have been swept."""
+        """Wait for the state. False if the round is committed, since it may then be deleted."""
         return self._loading is not None and await self._loading
 
     async def _load(self, round_number: int) -> bool:
@@ -143,7 +143,7 @@ class OuterStateCache:
         return outer
 
     async def _spare(self, fragment: Fragment) -> memoryview | None:
-        """A lasting buffer for the next outer state, if the node's memory has such buffers."""
+        """Return a long-lived buffer for the next outer state, if the node's memory has one."""
         buffer = await self._context.memory.blank(fragment.outer.nbytes + CACHE_LINE)
         return None if buffer is None else fragment.outer.blank(lambda nbytes: buffer[:nbytes])
 

@@ -1,8 +1,8 @@
-"""Runs the stages of neighbouring rounds side by side, so that neither link nor cores idle.
+"""Overlaps the stages of consecutive rounds, so that neither the network nor the cores idle.
 
 While round r is stored, round r + 1 is collected and merged. While that is merged, the deltas of
-round r + 2 are downloaded. All of it assumes that this node closes those rounds too, and none of it
-writes to the mailbox. So ``abandon`` may drop it at any time.
+round r + 2 are downloaded. This work is speculative: it assumes that this node also closes those
+rounds, and writes nothing to the mailbox. So ``abandon`` may drop it at any time.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ class Pipeline:
         return commit if isinstance(commit, Commit) else None
 
     async def _merge(self, claim: RoundClaim) -> bool:
-        """Run a round until it only has to be stored; False if it ends before."""
+        """Run a round up to its store stage. Return False if it ends before that."""
         stages = close_round(self._context, self._parts, claim)
         self._begun[claim.round] = stages
         async for stage in stages:

@@ -11,7 +11,7 @@ from gradientmail.syncer.context import Context
 
 
 def is_worthwhile(context: Context, round_number: int) -> bool:
-    """Whether deltas are small enough to hold, and links or arithmetic nearly limit the period."""
+    """Whether deltas are small enough to hold, and transfers or merges nearly limit the period."""
     latest = context.watch.progress.latest
     period = latest.period if latest else None
     fragment = context.run.fragments[context.run.schedule.fragment(round_number)]

@@ -102,11 +102,12 @@ class SnapshotWaiter:
                 continue
             own = collector.accepted.get(self._context.learner)
             if own is not None and own.final:
-                self._commits.yield_uplink()  # to the last commits
+                self._commits.yield_uplink()  # free the bandwidth for the last commits
             now = clock.now()
             facts = self._facts(collector, quorum_at if is_in_grace else None, now)
             match decide(facts):
-                case QuorumState.AWAIT_COMMIT:  # no time counts against a learner that waits for it
+                # a learner that waits for that commit must not run out of time
+                case QuorumState.AWAIT_COMMIT:
                     await wait_any(changed, self._stopping)
                     began = clock.now()
                     is_in_grace = False
@@ -191,7 +192,7 @@ class SnapshotWaiter:
         accepted = collector.accepted
         is_new = self._is_new(round_number)
         history = self._watch.progress.history
-        # With these two options, every step counts for more than time does.
+        # With these two options, merging every step matters more than speed.
         is_in_step = options.flush_on_close and options.overlap_steps == 0
         return waits.stays_open(
             self._context.measurements.durations(mean_step(accepted.values()) if is_new else None),

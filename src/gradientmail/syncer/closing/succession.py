@@ -1,9 +1,10 @@
 """Decides when the closer hands its role to another node.
 
-A merger, the node of ``gradientmail merge``, gets the role as soon as it shows a new sign of life.
-A learner gets it if its link would close rounds clearly quicker, and either the closer's link holds
-up the rounds, or the learner has the mailbox as a folder and the closer does not. In that case, as
-on an ssh host, the deltas no longer have to be downloaded at all.
+A merger, which is the node of ``gradientmail merge``, gets the role as soon as it sends a new
+heartbeat. A learner gets it if its link would close rounds clearly faster, and one of two
+conditions holds: the closer's link is the bottleneck, or the mailbox is a local folder for the
+learner but not for the closer. In the second case, as on an ssh host, the deltas no longer have to
+be downloaded at all.
 """
 
 from collections import Counter
@@ -18,11 +19,11 @@ from gradientmail.timing import period
 from gradientmail.timing.controller import capacity_of
 
 QUICKER = 1.5
-"""A successor's link must close rounds this many times as quickly as the closer's."""
+"""A successor's link must close rounds this many times as fast as the closer's."""
 ROUNDS = 3
-"""A successor's link must be quicker in this many rounds in a row."""
+"""A successor's link must be faster in this many consecutive rounds."""
 NOISE_SECONDS = 1.0
-"""Transfers of less than this a round show how busy a machine is, more than how quick its link."""
+"""Transfers under this many seconds per round reflect a machine's load more than its bandwidth."""
 
 
 class Succession:
@@ -37,11 +38,11 @@ class Succession:
         self._own = own
         self._roster = roster
         self._outpaced = predecessor
-        """A merger that has given the role to this node's quicker link, for good."""
+        """The node that handed the role to this faster one. A merger does not get it back."""
         self._beats = roster.merger_beats()
-        """Each merger's newest beat when this node got the role. That merger may be dead."""
+        """Each merger's newest heartbeat when this node got the role. That merger may be dead."""
         self._streaks = Counter[str]()
-        """By learner, the rounds in a row in which its link was clearly quicker."""
+        """By learner, the consecutive rounds in which its link was clearly faster."""
 
     def choose(
         self, record: RoundRecord, snapshots: Mapping[str, SnapshotRecord], own: period.Capacity
@@ -62,7 +63,7 @@ class Succession:
     def _quicker_learner(
         self, record: RoundRecord, snapshots: Mapping[str, SnapshotRecord], own: period.Capacity
     ) -> str | None:
-        """The learner with the quickest link, if a change of closer is worthwhile."""
+        """Return the learner with the fastest link, if a change of closer is worthwhile."""
 
         def period_as_closer(node: str, link: period.Capacity) -> float:
             link = period.Capacity(link.uplink, link.downlink)

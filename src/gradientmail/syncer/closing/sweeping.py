@@ -1,8 +1,8 @@
-"""Deletes objects that no node needs any more, so that only a run's records accumulate.
+"""Garbage collection: deletes objects that no node needs, so that only the records accumulate.
 
-``retention`` has the rule. After a commit the closer deletes the stale keys that it knows, which
-needs no listing. A thorough sweep lists the rest: late snapshots, leftovers of a crash, and the
-payloads of a closer that lost a race.
+``retention`` defines what is stale. After each commit, a *sweep* deletes the stale keys that the
+closer knows, which needs no listing. A *thorough* sweep lists the mailbox to find the rest: late
+snapshots, leftovers of a crash, and the payloads of a closer that lost a race.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ RACERS = 4
 
 
 class Sweeper:
-    """Sweeps beside the closer's next round. Used on the background thread."""
+    """Collects garbage while the closer works on the next round. Used on the background thread."""
 
     def __init__(self, context: Context, identity: RunIdentity) -> None:
         self._identity = identity
@@ -69,7 +69,7 @@ class Sweeper:
         try:
             await context.exchange.delete(await self._known_keys(collected))
         except Exception:
-            self._listed = None  # so that the next one lists all
+            self._listed = None  # so that the next sweep lists everything
             raise
         is_due = round_number - (self._listed or 0) >= 4 * self._fragments
         if (is_due or context.watch.snapshots.were_late) and not self._is_catching_up():

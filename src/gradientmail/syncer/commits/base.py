@@ -1,4 +1,4 @@
-"""The seam between the rounds and the kind of commit that a run has."""
+"""The interface between the rounds and a run's kind of commit: full or incremental."""
 
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
@@ -23,7 +23,10 @@ class ComputedStep(NamedTuple):
 
 
 class StoredStep(NamedTuple):
-    """What a round's record names. With the earlier commits, other nodes can read ``theta``."""
+    """The payloads that a round's record names.
+
+    Other nodes can rebuild ``theta`` from them and the earlier commits.
+    """
 
     theta: Payload
     outer: Payload
@@ -66,11 +69,11 @@ class Commits(Protocol):
         ...
 
     def after_commit(self, record: RoundRecord, theta: Payload, *, is_ending: bool) -> None:
-        """Begin the uploads that no round waits for. A learner ``is_ending`` while it flushes."""
+        """Start the uploads that no round waits for. ``is_ending`` means that a learner flushes."""
         ...
 
     def yield_uplink(self) -> None:
-        """Abandon those uploads, since something more urgent needs the link."""
+        """Cancel the uploads of ``after_commit``, since something more urgent needs the link."""
         ...
 
     async def end_term(self) -> None:

@@ -1,7 +1,7 @@
-"""Stores whole versions of a thin run's fragments, beside the rounds.
+"""Uploads full versions of the fragments in the background, in a run with incremental commits.
 
 No round waits for such an upload. The fragment's next record names the version once it is stored,
-and only then are the updates before it swept. If a closer dies first, the next one finds the
+and only then are the earlier updates deleted. If a closer dies first, the next one finds the
 fragment overdue, and stores a later version.
 """
 
@@ -14,7 +14,7 @@ from gradientmail.syncer.context import Context
 
 
 class FullVersionUploader:
-    """Uploads one whole version at a time. Used on the background thread."""
+    """Uploads one full version at a time. Used on the background thread."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -23,14 +23,14 @@ class FullVersionUploader:
         self._task: asyncio.Future[bool] | None = None
 
     def newest(self, fragment: int) -> int:
-        """The fragment's newest version that is known to be stored whole."""
+        """Return the fragment's newest version that is known to be stored in full."""
         last = self._context.watch.progress.newest(fragment)
         return max(self._stored.get(fragment, 0), 0 if last is None else last.whole)
 
     def begin_if_due(self, record: RoundRecord, theta: Payload, *, is_ending: bool) -> None:
-        """Begin to store this node's commit whole, if the fragment's turn has come.
+        """Start to upload this node's commit in full, if the fragment is due for that.
 
-        While a learner waits for its last rounds, the turn comes two periods later.
+        While a learner waits for its last rounds, the upload is due two periods later.
         """
         version = record.version - 2 if is_ending else record.version
         due = self._context.run.storage.last_due(version, record.fragment)

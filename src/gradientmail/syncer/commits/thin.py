@@ -1,11 +1,13 @@
-"""Thin commits: a round uploads only its quantized update, which spares the closer's link.
+"""Incremental (*thin*) commits: a round uploads only its quantized update, to save bandwidth.
 
-The parameters go up whole only now and then (``full_versions``), and the outer state never does.
+The full parameters are uploaded only occasionally (``full_versions``), and the outer optimizer's
+state never is.
 
-The closer also *holds back* its own deltas, since it merges them itself. Their records are stored,
-marked as ``kept``, and tell the other learners that a round is due. Another closer waits for the
-payload of such a record as for a snapshot that has not come. So a node uploads what it has held
-back when it loses the role or gets a signal. If it dies, only these steps of its own are lost.
+The closer also *holds back* its own deltas: it does not upload them, since it merges them itself.
+Their records are stored, marked as ``kept``, and tell the other learners that a round is due.
+Another closer treats such a record as a snapshot that has not arrived yet. So a node uploads what
+it has held back when it loses the role or gets a signal. If it dies, only its own steps in those
+deltas are lost.
 """
 
 import asyncio
@@ -41,16 +43,16 @@ class ThinCommits:
 
     @property
     def holds_back_finals(self) -> bool:
-        """All deltas of a flush would take as much memory as the model, unless quantized."""
+        """Only if quantized: otherwise a flush's deltas take as much memory as the model."""
         return self._context.run.fragments[0].is_quantized and not self._handoff.signal
 
     def _holds_back(self, *, final: bool) -> bool:
-        """Whether this node will merge a delta itself. After a signal it may not live that long."""
+        """Whether this node will merge a delta itself. After a signal, it may be killed first."""
         can_hold_back = self.holds_back_finals if final else not self._handoff.signal
         return self._own_deltas.merges_them and can_hold_back
 
     async def before_snapshot(self, *, final: bool) -> None:
-        """Retry each delta that must go up, until it has or its round has closed."""
+        """Upload the held-back deltas that need it, retrying each until its round closes."""
         own_deltas = self._own_deltas
         if self._holds_back(final=final):
             return
@@ -91,13 +93,13 @@ class ThinCommits:
                 self._hold_theta(round_number, step),
             )
         )
-        # No other node ever reads the outer state, so it needs only a name of its own.
+        # No other node ever reads the outer state, so it only needs a unique name.
         name = sha256_hex(theta.ref.sha256.encode())
         key_of = partial(layout.round_blob_key, round_number)
         outer = context.payloads.hold_unstored(step.payloads["outer"], key_of, name)
         fragment = context.run.schedule.fragment(round_number)
         whole = self._full_versions.newest(fragment)
-        if step.clamped:  # no update shows a clamp
+        if step.clamped:  # an update cannot represent clamping
             await self._full_versions.store(fragment, theta)
             whole = context.run.schedule.version(round_number)
         return StoredStep(theta, outer, Update(update.ref, theta.ref.sha256), whole)
@@ -109,9 +111,9 @@ class ThinCommits:
         return payloads.hold_unstored(theta, key_of, await payloads.sha256(theta.buffer))
 
     def after_commit(self, record: RoundRecord, theta: Payload, *, is_ending: bool) -> None:
-        """Begin to store the commit whole, if the fragment's turn has come."""
+        """Start to upload the commit in full, if the fragment is due for that."""
         self._full_versions.begin_if_due(record, theta, is_ending=is_ending)
 
     def yield_uplink(self) -> None:
-        """Abandon the upload of a whole version."""
+        """Cancel the upload of a full version."""
         self._full_versions.cancel()

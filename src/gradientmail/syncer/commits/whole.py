@@ -1,4 +1,4 @@
-"""Whole commits: every delta is uploaded, and so is every payload of every commit."""
+"""Full commits: every delta is uploaded, and so is every payload of every commit."""
 
 from functools import partial
 
@@ -12,7 +12,7 @@ from gradientmail.syncer.context import Context
 
 
 class WholeCommits:
-    """``Commits`` that leave nothing for later."""
+    """``Commits`` that upload everything before the round's record."""
 
     stores_outer = True
     holds_back_finals = False

@@ -1,4 +1,4 @@
-"""The seam between the rounds and a node's memory. ``Memory`` itself holds everything in RAM.
+"""The interface between the rounds and a node's memory. ``Memory`` itself keeps everything in RAM.
 
 ``scratch.folder.Scratch`` overrides it, and puts payloads into files. No method raises if a disk
 fails: the payload then stays in RAM.
@@ -30,25 +30,25 @@ class Memory:
         return self._take(nbytes)
 
     async def blank(self, nbytes: int) -> memoryview | None:
-        """A buffer that outlasts its round; None if one of ``take`` serves as well."""
+        """Return a buffer that outlives its round, or None if a buffer from ``take`` will do."""
         del nbytes
         return None
 
     async def set_aside(self, payload: Payload) -> bool:
-        """The payload is not needed for a while. False if it should have moved, but could not.
+        """Offload a payload that is not needed for a while. Return False if offloading failed.
 
-        It may get another ``buffer``. Views of the old one stay valid.
+        The payload may get another ``buffer``. Views of the old one stay valid.
         """
         del payload
         return True
 
     async def page_in(self, buffer: memoryview, *, write: bool = False) -> bool:
-        """``buffer`` is needed soon. If this returns False, it is lost and must not be used."""
+        """Prepare ``buffer`` for use. If this returns False, it is lost and must not be used."""
         del buffer, write
         return True
 
     async def copy(self, buffer: memoryview) -> memoryview:
-        """Like ``set_aside``, for bytes that are no payload yet. Returns where they are now."""
+        """Like ``set_aside``, but for raw bytes. Returns the buffer that now holds them."""
         return buffer
 
     def trim(self) -> None:

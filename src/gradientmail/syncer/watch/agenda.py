@@ -1,9 +1,9 @@
-"""Decides when a node next asks for a record or for snapshots.
+"""Decides when a node next polls for a record or for snapshots.
 
-All nodes publish a round at about the same time. So a node that keeps up with the run asks for
-nothing until it has published itself. From that moment it knows from the last rounds how long the
-others' snapshots and the commit take. A node that has missed a round, or whose round is late, asks
-at every poll.
+All nodes publish a round at about the same time. So a node that keeps up with the run makes no
+request until it has published its own snapshot. It then predicts from recent rounds when the
+others' snapshots and the commit will arrive. A node that has missed a round, or whose round is
+late, makes a request at every poll.
 """
 
 import math
@@ -15,7 +15,7 @@ from gradientmail.timing.waits import RECENT
 
 
 class Agenda:
-    """One node's waits, and the lags that it has learned. It does no I/O."""
+    """One node's pending waits, and the delays that it has measured. It does no I/O."""
 
     def __init__(self) -> None:
         self._lags_after_snapshot = deque[float](maxlen=RECENT)
@@ -62,7 +62,7 @@ class Agenda:
             self.snapshot_waits[round_number] = rest
 
     def published(self, round_number: int, now: float, *, is_next: bool) -> None:
-        """Note that this node's snapshot is stored. Its round ``is_next`` if no other is open."""
+        """Record that this node's snapshot is stored. ``is_next``: no earlier round is open."""
         self._published.add(round_number)
         if is_next:
             self.record_wait = Wait(now, self._lags_after_snapshot)

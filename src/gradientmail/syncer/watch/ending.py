@@ -36,7 +36,7 @@ class Ending:
 
     @property
     def has_its_length(self) -> bool:
-        """Whether the commits hold ``total_samples``. Every closer of the next round knows that."""
+        """Whether the commits have reached ``total_samples``. Every closer can see that."""
         latest = self._progress.latest
         samples = self._run.manifest.samples if latest is None else latest.samples_so_far
         total = self._run.algorithm.total_samples
@@ -69,7 +69,7 @@ class Ending:
         self.note_request()
 
     async def poll(self) -> None:
-        """If the end is due, look whether the run is over."""
+        """If the end is due, check whether the run is over."""
         number = self._progress.next_round
         if not self.is_due or self.is_over:
             return

@@ -1,8 +1,8 @@
-"""Notices that a run was deleted, and that another one was created in its place.
+"""Detects that a run was deleted, and that another one was created in its place.
 
-The manifest tells the runs apart, but it is large. So a node reads it again only if it has a
-reason: its lease has vanished, or a record is not the one that it expects. Until the node notices,
-the new run refuses its snapshots and records, because they name the old run.
+The manifest identifies a run, but it is large. So a node reads it again only if its lease has
+vanished, or a record is not the one that it expects. Until the node notices, the new run rejects
+its snapshots and records, because they name the old run.
 """
 
 from collections.abc import Callable
@@ -39,9 +39,10 @@ class RunIdentity:
     async def confirm(self, known: RoundRecord | None = None) -> bool:
         """Return False if the mailbox holds another run.
 
-        Once the manifest has matched, a committed record ``known`` stands in for it in later calls
-        that give one. A newer record would prove nothing: this node may have put it into a new run.
-        Without a manifest, the node warns and continues.
+        Once the manifest has matched, the committed record ``known`` is remembered. Later calls
+        that pass a record check the remembered one instead of the manifest. A newer record would
+        prove nothing: this node may have written it into a new run. Without a manifest, the node
+        warns and continues.
         """
         witness = self._witness if known is not None else None
         if witness is not None and witness == await self._exchange.readable_round(witness.round):

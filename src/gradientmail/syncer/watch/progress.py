@@ -1,4 +1,4 @@
-"""How far a run has come: its newest records, found with few requests."""
+"""Tracks a run's progress by finding its newest records with few requests."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -81,7 +81,8 @@ class Progress:
         self.blocked = None
         if not found:
             return False
-        if not self.merges(published_by) and await self._read_one():  # one more has come already
+        # another record already exists
+        if not self.merges(published_by) and await self._read_one():
             await self.catch_up()
         return True
 

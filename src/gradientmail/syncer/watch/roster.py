@@ -27,13 +27,13 @@ class Roster:
         self._announce = announce
         self.book = LeaseBook(lease_timeout)
         self.out = frozenset[str]()
-        """The nodes that ``gradientmail stop --node`` has taken out. Others count them as gone."""
+        """The nodes removed by ``gradientmail stop --node``. The others count them as gone."""
         self.is_out = False
-        """Whether ``gradientmail stop --node`` has taken this node out."""
+        """Whether ``gradientmail stop --node`` has removed this node."""
         self._holders = frozenset({learner})
         """All nodes whose leases have not timed out."""
         self.live = frozenset[str]() if layout.is_merger(learner) else self._holders
-        """The learners whose leases have not timed out. A merger is none: no round waits for it."""
+        """The learners whose leases have not timed out. Mergers are excluded, and not awaited."""
         self.present = self.live
         """The live learners, without those whose leases are left over."""
         self.others: tuple[str, ...] = ()
@@ -41,12 +41,13 @@ class Roster:
         self.next_expiry = math.inf
         """The time at which the first lease of another node may expire."""
         self._left_over: dict[str, int | None] = {}
-        """By learner, the newest beat of each leftover lease."""
+        """By learner, the newest heartbeat of each leftover lease."""
 
     def find_left_over(self, keys: Iterable[str], records: Collection[RoundRecord]) -> None:
         """Find the leases that are not new, and whose learners are in none of the last rounds.
 
-        A new lease has the number after that of the sweep's note (see ``exchange/lease.py``).
+        A lease is new if its number directly follows the one that garbage collection has noted (see
+        ``exchange/lease.py``).
         """
         known = {part.learner for record in records for part in record.participants}
         known |= {node for record in records for node, _ in record.rejected} | {self._learner}
@@ -63,7 +64,7 @@ class Roster:
             self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
 
     def update(self) -> bool:
-        """Follow ``book`` and ``out``. Return whether a node has come or gone."""
+        """Update from the lease ``book`` and ``out``. Return whether a node has joined or left."""
         expiries = {
             node: expiry for node, expiry in self.book.live().items() if node not in self.out
         }
@@ -89,7 +90,7 @@ class Roster:
         return node in self._holders
 
     def merger_beats(self) -> dict[str, int | None]:
-        """The newest beat of each live merger."""
+        """Return the newest heartbeat of each live merger."""
         return {node: self.book.newest_beat(node) for node in self._holders - self.live}
 
     def observe_round(self, record: RoundRecord) -> None:
@@ -100,7 +101,7 @@ class Roster:
             self._left_over.pop(part.learner, None)
 
     def silent_beats(self) -> list[str]:
-        """The keys of others' beats that are old enough to be swept."""
+        """Return the keys of other nodes' heartbeats that are old enough to delete."""
         own = layout.beats_prefix(self._learner)
         silent = self.book.silent(kept_seconds(self._lease_timeout))
         return [key for key in silent if not key.startswith(own)]

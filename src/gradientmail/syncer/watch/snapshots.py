@@ -81,7 +81,7 @@ class FoundSnapshots:
                     del known[round_number]
 
     def take_late(self) -> Sequence[SnapshotRecord]:
-        """Each learner's newest sound record that has missed its round, since the last call."""
+        """Return each learner's newest valid record that missed its round, since the last call."""
         late = self._late
         self._late = dict[str, SnapshotRecord]()
         return [record for record in late.values() if record.steps > 0 and record.tokens > 0]
@@ -98,7 +98,7 @@ class FoundSnapshots:
             with suppress(ProtocolError):
                 report = SnapshotRecord.from_bytes(raw or b"")
                 self._late[report.learner] = report
-        # Only now, since it makes the sweep delete them.
+        # Set this only after reading them, since it makes the sweep delete them.
         swept_round = self._progress.next_round - 2  # the newest commit's sweep may be under way
         self.were_late = bool(late) or any(number <= swept_round for number, _ in listed)
         seen = self.of(round_number)

@@ -34,7 +34,7 @@ from gradientmail.syncer.watch.stopping import StopRequests
 from gradientmail.timing import polls
 
 LISTING_SHARE = 0.1
-"""The closer spends at most this share of its time on looking for new learners."""
+"""The closer spends at most this fraction of its time looking for new learners."""
 
 type Seeker = Literal["learner", "closer", "next round"]
 """Who wants a round's snapshots. The closer collects the next round's while it commits."""
@@ -42,7 +42,7 @@ type Seeker = Literal["learner", "closer", "next round"]
 
 @dataclass(frozen=True, slots=True)
 class Listeners:
-    """Whom a watch tells what it finds."""
+    """The callbacks that a watch notifies."""
 
     announce: Callable[[Event], None]
     observe: Observe
@@ -81,7 +81,7 @@ class Watch:
         self.ending = Ending(exchange, run, self.progress, self.changed)
         self._commits = polls.CommitTimes(settings.shortest_poll, clock.now())
         self._latencies = deque([0.0] * 2, maxlen=polls.TIMED_REQUESTS)
-        """The seconds of the last requests for a record. The zeros outvote a slow start."""
+        """The latencies of recent record requests. The zeros offset a slow start in the median."""
         self.shortest_poll = settings.shortest_poll
         """The shortest time between polls that the settings and the store allow."""
         self._poke = Signal()
@@ -109,7 +109,7 @@ class Watch:
 
     @property
     def stands_by(self) -> bool:
-        """Whether this node neither publishes nor closes: it was taken out, or the run is over."""
+        """Whether this node neither publishes nor closes: it was removed, or the run is over."""
         return self.roster.is_out or self.ending.is_over
 
     @property
@@ -131,7 +131,7 @@ class Watch:
 
     @property
     def until_late(self) -> float:
-        """The seconds until the next commit counts as late, but a poll at least."""
+        """The seconds until the next commit counts as late, and at least one poll interval."""
         return max(self.late_at - self._clock.now(), self.poll)
 
     @property
@@ -140,7 +140,7 @@ class Watch:
         return self.progress.merges(self._settings.learner) and not self.ending.is_due
 
     async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
-        """Wait a poll, or up to ``seconds`` while ``round_number`` is open. A flag ends it."""
+        """Wait one poll, or up to ``seconds`` while the round is open. Any flag ends the wait."""
         poll = self.poll
         ends = self._clock.now() + seconds - poll / 2
         while not await wait_or_sleep(self._clock, poll, *flags):
@@ -188,9 +188,10 @@ class Watch:
             self._update_roster()
 
     async def _allow(self, learner: str, beat_number: int) -> None:
-        """Give an overdue lease twice the time that its beat names between renewals."""
+        """Extend an overdue lease's timeout to twice the renewal interval in its heartbeat."""
         beat = await self._exchange.beat(layout.beat_key(learner, beat_number))
-        # A beat that is gone was renewed or released just now; the next listing shows which.
+        # If a heartbeat is gone, its lease was just renewed or released. The next listing shows
+        # which.
         every = self._settings.lease_timeout if beat is None else beat.every or 0.0
         self.roster.book.allow(learner, beat_number, 2 * every)
 
@@ -243,7 +244,7 @@ class Watch:
             await wait_or_sleep(self._clock, pause, poke)
 
     def _pause(self) -> float:
-        """The time until a request is due, or the leases may need a look."""
+        """Return the time until a request is due, or the leases may need to be listed."""
         due = min([self._record_due(), *map(self._snapshots_due, self._sought_rounds())])
         longest = min(self.until_late, max(self._settings.poll_interval, self.poll))
         return min(max(due - self._clock.now(), self.poll / 100), longest)

@@ -45,12 +45,12 @@ class Budget:
     accumulators: int = 0
     """The largest tensors of a fragment in float32, one for each thread of the pool."""
     staging: int = 0
-    """What the pool's threads take for the pieces that they work on."""
+    """The temporary memory of the pool's threads, for the chunks that they work on."""
     is_thin: bool = False
     ranks: int = 1
     """The number of the node's ranks that run on this machine."""
     rounded: Self | None = None
-    """The same sizes in memory, where an allocator may round them up. Files are not rounded."""
+    """The same sizes in RAM, where an allocator may round them up. File sizes are exact."""
 
     @classmethod
     def of_run(
@@ -103,9 +103,10 @@ class Budget:
 
     @property
     def other_ranks(self) -> int:
-        """Bytes that all ranks but the first take: each a commit, and the origin for its carry.
+        """Bytes needed by all ranks but the first: each holds a commit, and its carry's origin.
 
-        That is for replicas. A rank with a shard takes only its share, and that of the snapshots.
+        That applies to replicas. A rank with a shard holds only its share of those, and of the
+        snapshots.
         """
         return (self.ranks - 1) * 2 * (self.rounded or self).theta
 

@@ -30,7 +30,7 @@ async def open_scratch(
     gives_way: Callable[[], bool],
     announce: Callable[[Event], None],
 ) -> tuple[Memory, Memory]:
-    """Choose a session's memories, and report how much RAM they need.
+    """Choose a session's two ``Memory`` objects, and report how much RAM they need.
 
     The first is for the node's state. The second is for the deltas of large rounds, which "auto"
     puts into files even if the model is small.

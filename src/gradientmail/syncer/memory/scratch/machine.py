@@ -14,7 +14,7 @@ IN_MEMORY = frozenset({"tmpfs", "ramfs"})
 OVERWRITING = frozenset({"ext4", "xfs", "overlay"})
 """File systems that overwrite allocated blocks in place, which succeeds even on a full disk."""
 MOST_THREADS = 8
-"""Each further thread takes memory, and the interpreter's lock from the training."""
+"""Each additional thread takes memory, and competes with training for the GIL."""
 
 
 def available_memory(root: Path = Path("/")) -> int | None:
@@ -58,7 +58,7 @@ def cores(root: Path = Path("/")) -> int:
 
 
 def spare_cores(cores: int, ranks: int) -> int:
-    """Half of the cores that the ranks' loops leave: data loaders and hashes need some too."""
+    """Return half of the cores that no rank uses: data loading and hashing need some too."""
     return min(max(math.ceil((cores - ranks) / 2), 1), MOST_THREADS)
 
 
