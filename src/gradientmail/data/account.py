@@ -89,13 +89,15 @@ class Account:
         usual = max(GRANT_ROUNDS / max(now.round - opened.round, 1), GRANT_SECONDS / seconds)
         usual = max(min(usual, GROWTH), min(turns, GROWTH * live))
         last = math.inf
-        if opened.progress < now.progress < ALMOST:  # from then on, all steps are beyond the end
+        # at ``ALMOST``, all further steps are beyond the run's end
+        if opened.progress < now.progress < ALMOST:
             last = (1 - now.progress) / (now.progress - opened.progress) / LAST_GRANTS
             if now.round - opened.round < 2:  # the progress lacks the other nodes' samples
                 last /= live
         batches = math.ceil(min(usual, last) * grant_queue.stepped.positions / per_batch)
         fewest = 1 if last < usual and grant_queue.stepped.positions else FEW_BATCHES
-        if not grant_queue.stepped.positions:  # the loader fills its workers, or the first step
+        # no step is complete yet, as while the loader's workers prefetch
+        if not grant_queue.stepped.positions:
             batches = grant_queue.drawn // per_batch
         return max(batches, fewest) * per_batch, last < usual
 

@@ -219,7 +219,8 @@ class Dealer:
         least = max(grant_queue.reached, account.highest) if grant_queue.is_forward_only else 0
         claimed, cursor = claim(cursor, wanted, least)
         if grants != cursor.grants:  # otherwise another node has revoked this one's grant
-            # A slow node that is alone with its data would never get past what was dropped.
+            # Dropped positions are returned only if other readers exist. A slow node that is the
+            # only reader would get them back, and never advance.
             cursor = with_returned(cursor, account.unread + (account.dropped if grants else ()))
         number = max(context.watch.next_round, cursor.round)
         if account.held or claimed:

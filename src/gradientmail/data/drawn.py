@@ -142,7 +142,8 @@ class DrawnOrder:
         while passes.position <= number:
             if passes.can_leap(number, REPLAYED_LISTS):
                 passes.leap_towards(number)
-                for generator in self._generators:  # or it would draw its first passes again
+                # otherwise the sampler would repeat its first passes
+                for generator in self._generators:
                     generator.shift(passes.number)
                 self._kept.clear()
                 self._kept_indices = 0

@@ -167,7 +167,7 @@ def undealt_pairing(loader: Any, options: FeedOptions) -> Pairing:
         BY_NUMBER if is_in_order else None,
         options.limit or length_of(loader),
         is_dealt=bool(options.deal),
-        restores_itself=bool(options.deal),  # nothing else keeps a loader from being dealt
+        restores_itself=bool(options.deal),  # the only reason not to shard despite ``deal``
         is_forward_only=True,
     )
 

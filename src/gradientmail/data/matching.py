@@ -20,7 +20,8 @@ def partner_of(data: DataDescription, entries: Sequence[CatalogEntry]) -> Catalo
         for entry in entries
         if entry.data.order == data.order and is_same_data(data, entry.data)
     ]
-    # Equal batch sizes and other draws mean other seeds or shards. Other sizes show nothing.
+    # With equal batch sizes, different draws mean different seeds or shards. With different batch
+    # sizes, the draws cannot be compared.
     comparable = [
         entry
         for entry in alike
@@ -52,7 +53,7 @@ def _examples_agree(ours: DataDescription, theirs: DataDescription) -> bool:
     largest = max(varied, key=lambda field: field.size)
     if compared[largest]:
         return True
-    # A stream is read only once, so its floats may be augmented by a generator out of our reach.
+    # A stream is read only once, so random augmentation that we cannot seed may change its floats.
     exact = [field for field in varied if field.kind != "floats"]
     return not ours.length and bool(exact) and all(compared[field] for field in exact)
 
@@ -77,7 +78,7 @@ def _compared(ours: DataDescription, theirs: DataDescription) -> dict[FieldDiges
 
 def difference_from_partner(data: DataDescription, partner: CatalogEntry) -> Difference | None:
     """Return the difference to warn about, if any, for data that shares ``partner``'s cursor."""
-    if not _examples_agree(data, partner.data):  # only the user's name has joined them
+    if not _examples_agree(data, partner.data):  # they match only by the name that the user gave
         return Difference("examples", partner.learner) if data.length else None
     differing = [field for field, agrees in _compared(data, partner.data).items() if not agrees]
     names = tuple(field.name for field in differing)

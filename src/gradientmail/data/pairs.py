@@ -54,7 +54,8 @@ def have_one_order(first: Pairing, later: Pairing) -> bool:
     """Whether the two loaders would give matching batches on one machine."""
     if first.order is None or (first.order, first.is_dealt) != (later.order, later.is_dealt):
         return False
-    if first.restores_itself != later.restores_itself:  # alone, they would part at each restart
+    # on one machine, they would lose sync at each restart
+    if first.restores_itself != later.restores_itself:
         return have_one_length(first, later)
     if first.generator is not None and first.generator is later.generator:
         return False

@@ -115,7 +115,7 @@ def batching_of(batcher: Any, ranks: int) -> Batching | None:
         shares = shard.num_processes
         size = batcher.batch_size if shard.split_batches else batcher.batch_size * shares
         return Batching(sampler, size, batcher.drop_last, shares, shard.process_index)
-    # Ranks that nothing divides may differ by their seeds alone, and must go on differing.
+    # Without a distributed sampler, ranks may differ only by their seeds, which must be preserved.
     if ranks > 1 and class_of(sampler) != "torch.DistributedSampler":
         return None
     return Batching(sampler, batcher.batch_size, batcher.drop_last)

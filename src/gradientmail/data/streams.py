@@ -99,7 +99,7 @@ class StreamFeed(Feed):
         """Yield this node's batches, with ``END`` between two passes."""
         joined = self._reader.join(self._pairing)
         if name := self._options.name:
-            # Nodes that cannot share a cursor must not draw the same either.
+            # Nodes that cannot share a cursor must get different seeds, or they would repeat data.
             salt = digest([name, self._shape.turns, self._reader.number])
             self._seed_pass = self._reader.pass_seeder(salt)
             self._scope = RandomScope(global_generators())
@@ -113,11 +113,13 @@ class StreamFeed(Feed):
     def _open(self, query: CursorQuery, joined: Bookmark | None) -> Bookmark:
         """Follow the paired loader's bookmark ``joined``, or else start claiming batches."""
         reader = self._reader
-        cursor = reader.find_cursor(lambda: query)  # for a pair too, since it warns of other data
+        # even for a paired loader, to warn if the data differs
+        cursor = reader.find_cursor(lambda: query)
         if joined is not None:
             if joined.assignments.grant_queue is not None:
                 joined.assignments.grant_queue.is_forward_only = True
-            if self._gets_epochs:  # its passes may differ in length, so both must leap alike
+            # passes may differ in length, so both loaders must skip the same ones
+            if self._gets_epochs:
                 self._passes.follow(joined.assignments)
             return joined
         size = self._shape.batch_positions
@@ -232,7 +234,7 @@ class StreamFeed(Feed):
         place = digest([self.name, canonical(self._first_batch), self._passes.position])
         if not dealer.goes_on_alike(place, batch):
             grant_queue.go_alone()
-            # Pairs and ranks must all read the rest of the present piece.
+            # Paired loaders and ranks must all finish the current range of positions.
             self._reads_all = self._reader.ranks == 1 and len(assignments.bookmarks) == 1
 
     def _tell_if_slow(self, seconds: float, left: int) -> None:

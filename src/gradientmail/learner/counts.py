@@ -1,21 +1,29 @@
-"""How many steps and samples each fragment holds that no commit has merged yet."""
+"""Counts, for each fragment, the local steps and samples that no commit has merged yet."""
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 LEAST_HELD = 1 / 3
-"""If rounds close without a learner, ``carry`` keeps a part of its steps for a later one. Once a
-fragment holds less than this share of them, the older ones count as dropped."""
+"""Steps count as dropped once a fragment retains less than this fraction of them.
+
+If rounds close without a learner, ``carry`` keeps only part of its steps for a later round. Below
+this fraction, the older steps are given up.
+"""
 MOST_DROPPED = 256
 USUAL_DELAY = 2
-"""Even on the best link a commit comes up to so many steps after its snapshot, since the learners'
-steps end at different moments."""
+"""Even on the fastest link, a commit arrives up to this many steps after its snapshot.
+
+The reason is that the learners' steps end at different moments.
+"""
 
 
 @dataclass(slots=True)
 class FragmentCounts:
-    """One fragment's counters, as readings of the learner's totals. So a step changes none."""
+    """One fragment's counters, stored as offsets into the learner's totals.
+
+    A step therefore updates only the totals.
+    """
 
     base_steps: int = 0
     base_tokens: int = 0
@@ -34,7 +42,7 @@ class Counts:
         self.step = 0
         """The learner's steps, including those before a restart from a checkpoint."""
         self.tokens = 0
-        """A running count of samples. Only the difference between two readings has a meaning."""
+        """A running count of samples. Only differences between its values are meaningful."""
         self.fragments = [FragmentCounts() for _ in range(fragments)]
         self.resumed_at = 0
         self.in_transit = 0
@@ -42,7 +50,7 @@ class Counts:
         self.restored = (0,) * fragments
         """By fragment, the unmerged steps that a checkpoint brought into this session."""
         self._dropped: tuple[tuple[int, int], ...] = ()
-        """Sorted, disjoint ranges of dropped steps: after the first number, up to the second."""
+        """Sorted, disjoint ranges of dropped steps: start exclusive, end inclusive."""
 
     def unmerged(self, fragment: int) -> tuple[int, int]:
         """The steps and samples in the fragment's delta."""
@@ -53,13 +61,14 @@ class Counts:
         """Take steps out of the fragment's delta, since an unreadable commit has merged them."""
         counters = self.fragments[fragment]
         bases = counters.base_steps + steps, counters.base_tokens + tokens
-        counters.base_steps, counters.base_tokens = bases  # Ctrl-C must not part these two
+        # one statement, so Ctrl-C cannot split it
+        counters.base_steps, counters.base_tokens = bases
 
     def restart(self, fragment: int, *, taken: tuple[int, int] = (0, 0), kept: float = 0.0) -> int:
-        """Count a write of a commit that has merged ``taken`` steps and samples.
+        """Reset the counters for a loaded commit, which merged ``taken`` steps and samples.
 
-        The fragment keeps the share ``kept`` of the other steps, at the same samples per step.
-        Returns the number of those other steps.
+        The fragment keeps the fraction ``kept`` of the remaining steps, at the same samples per
+        step. Returns the number of those remaining steps.
         """
         counters = self.fragments[fragment]
         steps, tokens = self.unmerged(fragment)
@@ -73,7 +82,7 @@ class Counts:
         return steps
 
     def commit(self, fragment: int, merged: int, later: int) -> None:
-        """After ``restart``, count the ``merged`` steps, which ``later`` ones have followed."""
+        """After ``restart``, count the ``merged`` steps. ``later`` steps were made after them."""
         counters = self.fragments[fragment]
         held, _ = self.unmerged(fragment)
         counters.merged += merged
@@ -102,7 +111,7 @@ class Counts:
         return min(counters.committed for counters in self.fragments)
 
     def resume(self, step: int, rows: Sequence[tuple[int, int, int]]) -> None:
-        """Go on from a checkpoint: each fragment's steps, samples, and steps since its commit."""
+        """Resume from a checkpoint's steps, samples and steps since the commit, by fragment."""
         self.tokens = max(tokens for _, tokens, _ in rows)
         self.fragments = [
             FragmentCounts(
@@ -124,5 +133,5 @@ class Counts:
         return min(merged / made, 1.0) if made else None
 
     def made(self) -> list[int]:
-        """By fragment, the steps that this session could have got merged."""
+        """Return, by fragment, the steps of this session that commits could have merged."""
         return [self.step - self.resumed_at + restored for restored in self.restored]

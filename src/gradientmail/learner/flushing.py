@@ -31,7 +31,7 @@ class Flush:
             self._learner.plan()
 
     def begin_to_leave(self) -> None:
-        """Take no more steps. In a flush, commits keep all steps from now on."""
+        """Stop training. During a flush, loading a commit now keeps all local steps."""
         handoff = self._handoff
         handoff.is_copying = False  # a signal handler may have interrupted a step
         self._snapshots.post()
@@ -39,7 +39,7 @@ class Flush:
         flushes = self._algorithm.flush_on_close or handoff.signal or handoff.needs_all_steps
         if flushes and not came_after_the_end:
             self._snapshots.is_flushing = True
-            self._learner.take_news()  # or final snapshots would be spent on closed rounds
+            self._learner.take_news()  # otherwise final snapshots might go to closed rounds
 
     def publish_last(self) -> tuple[int, ...]:
         """Publish what can go out now, and return the rounds in flight. Repeat while there are any.
@@ -53,7 +53,7 @@ class Flush:
         while True:
             is_owed = flushes and len(self._finals) < tries * self._fragments
             is_lost = snapshots.next_round() <= snapshots.highest_round
-            # Copies that wait for the link would only take memory.
+            # More snapshots would only take memory while they wait for the link.
             most = self._algorithm.in_flight if self._handoff.outbox else snapshots.most_in_flight()
             if not ((is_owed or is_lost) and snapshots.can_take(most)):
                 return snapshots.in_flight()

@@ -1,4 +1,4 @@
-"""How far a run has come towards its ``total_samples``, as one learner knows it."""
+"""Tracks a run's progress towards its ``total_samples``, as one learner sees it."""
 
 import math
 
@@ -7,7 +7,7 @@ ALMOST = math.nextafter(1.0, 0.0)
 
 
 class Length:
-    """Counts the run's samples. ``own`` is always a reading of the learner's own total."""
+    """Counts the run's samples. ``own`` is always the learner's own running sample count."""
 
     def __init__(self, total: int | None, committed: int) -> None:
         self._total = total

@@ -1,4 +1,4 @@
-"""Warns a loop that trains on although ``session.stopping`` is true."""
+"""Warns if a loop keeps training although ``session.stopping`` is true."""
 
 from gradientmail.events import StopIgnored
 from gradientmail.learner.handoff import Handoff
@@ -7,9 +7,10 @@ from gradientmail.timing.due import NEVER
 
 
 class Overrun:
-    """Commits keep such steps until the run is over. From then on, the first one draws a warning.
+    """Detects steps that are made after the loop should have stopped.
 
-    Used on the training thread.
+    Commits merge such steps until the run is over. After that, the first one causes a warning. Used
+    on the training thread.
     """
 
     def __init__(self, handoff: Handoff) -> None:
@@ -22,7 +23,7 @@ class Overrun:
         """The step at which the next warning is due."""
 
     def check(self, step: int) -> None:
-        """Warn if that is due. Call it after a step has taken the news."""
+        """Warn if a warning is due. Call it after a step has applied the new commits."""
         handoff = self._handoff
         if not handoff.has_ended():
             self._ended_at = None

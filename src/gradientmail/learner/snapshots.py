@@ -95,7 +95,7 @@ class Snapshots:
         due = due_at(
             counters, self._run.schedule, algorithm.in_flight, closing=closing, least=least
         )
-        if self.came_late:  # the steps before a loop notices must not reach the model
+        if self.came_late:  # steps made before the loop notices the end must not be merged
             due = max(due, self._counts.resumed_at + OVERRUN_STEPS)
         return max(due, held_back_until(counters, self._run.timing, handoff.stop_round))
 

@@ -1,4 +1,4 @@
-"""Measures how long a learner's steps take, and what the rounds take from them."""
+"""Measures a learner's step time, and how much the rounds slow its training loop."""
 
 from collections import deque
 from itertools import pairwise
@@ -8,8 +8,10 @@ from typing import NamedTuple
 STRETCHES = 3
 """The step time is the median over this many stretches of steps, so one pause does not count."""
 LOST_PER_STALL = 2.0
-"""Work beside a busy loop costs it about twice the time for which it stalls the background thread,
-because the two also share caches and memory, and a local store works on the same cores."""
+"""A busy loop loses about this multiple of the time that background work stalls it.
+
+The two threads also share caches and memory bandwidth, and a local store uses the same cores.
+"""
 
 
 class _Moment(NamedTuple):
@@ -60,9 +62,10 @@ class LoopLoad(NamedTuple):
     """The share of its time in which the thread computes."""
 
     def overhead(self, background_seconds: float) -> float:
-        """The time that a round takes from the loop, if other threads work so long on it.
+        """Return the time that a round costs the loop, given the other threads' work on it.
 
-        They cost nothing if the loop never stalls, or if it mostly waits anyway, as for a device.
+        That work costs nothing if the loop never stalls, or if it mostly waits anyway, as for a
+        GPU.
         """
         explained = min(self.stalled_seconds, max(background_seconds, 0.0))
         return self.copy_seconds + self.busy_share * LOST_PER_STALL * explained

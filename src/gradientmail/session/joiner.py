@@ -300,7 +300,7 @@ class Joiner:
             self._exchange, self._payloads, draft, self._settings, self._clock, self._announce
         )
         self._at_hand = dict(enumerate(payloads))
-        # The id alone would not tell, since a restart shares it.
+        # The learner id alone does not identify the creator, since a restarted node reuses it.
         has_own_parameters = stored.init == tuple(payload.ref for payload in payloads)
         if has_own_parameters and stored.created_by == self._settings.learner:
             made = len(stored.plan)

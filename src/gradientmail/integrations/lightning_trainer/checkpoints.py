@@ -239,7 +239,7 @@ class LightningCheckpoints:
         wrap(trainer, "save_checkpoint", self._save_with_notes, self._undo)
         resumed = self._resumed
         if resumed is None:
-            # A file that names no origin may be the run's best.
+            # An existing checkpoint without our metadata may be the run's best, so keep it.
             if member.is_finished and self._ask(self._has_files):
                 self._save_nothing()
             return

@@ -25,12 +25,13 @@ class Stream:
         """Whether the next iterator is a dummy, for the trainer's prefetch before joining."""
 
     def __iter__(self) -> Iterator[Any]:
-        if self.is_held_back:  # the loader stays untouched, and the trainer begins again
+        # do not touch the loader yet; its iterator is recreated after joining
+        if self.is_held_back:
             self.is_held_back = False
             return iter([None])
         if self.feed is None:
             return iter(self.loader)
-        if length := operator.length_hint(self):  # the trainer expects so many in each epoch
+        if length := operator.length_hint(self):  # the trainer expects this many batches per epoch
             return itertools.islice(self.feed.uncounted_batches(), length)
         return self.feed.uncounted_epoch()
 

@@ -115,8 +115,8 @@ class Fit:
         self._wrapping.holds_back = False
         self._loaders = Loaders(trainer, session, self.member.arguments.deal)
         undo.callback(self._loaders.close)
-        # Data that is not dealt would begin again after a shortened epoch, and its end would never
-        # be read. A stream without a length ends its pass with the run's anyway.
+        # Unsharded data would restart after a shortened epoch, so its end would never be read. A
+        # stream without a length already ends its pass when the run does.
         is_dealt = all(feed.is_dealt for feed in self._loaders.feeds)
         if is_dealt and math.isfinite(trainer.num_training_batches):
             self._epochs = LightningEpochs(trainer, position)
@@ -236,10 +236,12 @@ class Fit:
         """Save an interrupted epoch before its end hooks run, since they run again on resume."""
         if self._epochs is not None:
             self._epochs.end_epoch()
-        if self.member.stop_signal and internals.is_inside_epoch(trainer):  # the epoch is to go on
+        # the epoch continues on resume
+        if self.member.stop_signal and internals.is_inside_epoch(trainer):
             self._save(trainer, internals.savers(trainer), resume_at="batch")
             return
-        # A saver by epochs that has saved this step did so before the epoch, and will not save now.
+        # If a per-epoch saver has saved this step, that was before this epoch, and it will not save
+        # now.
         inside = [
             saver
             for saver in internals.savers(trainer)
@@ -249,12 +251,12 @@ class Fit:
             saver.monitor for saver in internals.savers(trainer) if saver not in inside
         )
         if awaits_metric and self.member.session is not None:
-            return  # a file that is chosen by a metric must first get the measured parameters
+            return  # a checkpoint that is ranked by a metric must first save the evaluated weights
         if inside and internals.is_inside_epoch(trainer):
             self._close(trainer)
             self._save(trainer, inside, resume_at="epoch")
         elif inside and internals.has_stopped_by_skipping(trainer):
-            # The schedulers have counted this epoch, so only the older file can begin it again.
+            # The schedulers have counted this epoch, so only the older checkpoint can restart it.
             self._close(trainer)
             self._outdated -= {
                 id(saver) for saver in inside if not internals.saves_inside_epochs(trainer, saver)

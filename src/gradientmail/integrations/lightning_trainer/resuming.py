@@ -92,7 +92,8 @@ class LightningResuming(Restoration):
             obstacle = SHARDED
         load = partial(self._load_optimizers, checkpoint)
         if not self.attempt("optimizer", load, unless=obstacle):
-            return  # the loop begins again, so hooks that change the optimizer at some epoch run
+            # the loop restarts, so that hooks that change the optimizer in some epoch run again
+            return
         self.restore_schedulers(checkpoint, origin)
         for owner in (trainer.precision_plugin, trainer.datamodule):
             if (name := type(owner).__qualname__) in checkpoint:

@@ -21,7 +21,7 @@ def validate_now(trainer: Any, undo: ExitStack) -> None:
     undo.callback(setattr, trainer, "should_stop", trainer.should_stop)
     trainer.should_stop = True
     every = trainer.check_val_every_n_epoch
-    if every != 1:  # with 1, savers work at an epoch's end
+    if every != 1:  # with 1, checkpoints are saved at the end of the epoch
         undo.callback(setattr, trainer, "check_val_every_n_epoch", every)
         trainer.check_val_every_n_epoch = None
 

@@ -163,7 +163,7 @@ class TransformersCheckpoints:
         state = _session_state(path / STATE_FILE) if is_first else None
         if ask(lambda: state is not None):
             state = dict(state or {})
-            if self.is_loaded_here:  # data that is not dealt begins again, so in another order
+            if self.is_loaded_here:  # unsharded data restarts, so give it a different order
                 state.pop("seed", None)
             member.restore(state)
 

@@ -21,7 +21,7 @@ class TransformersEpochs:
         """Correct ``state.epoch``, and end the epoch if the run has reached the next one."""
         # The trainer has just set it from its own loop, which may be ahead after a checkpoint.
         epoch = max(state.epoch, self._position.step / self._epoch_steps)
-        # The last epoch ends only with the training, so that its evaluation is of the commit.
+        # The last epoch ends only when training does, so that it evaluates the merged model.
         last_epoch = math.ceil(self._position.last_step / self._epoch_steps) - 1
         completed = min(math.floor(epoch), last_epoch)
         if completed > self._completed:

@@ -109,8 +109,8 @@ class TrainCall:
             state = self._trainer.state
             state.max_steps += max(state.global_step - math.floor(position.step), 0)
         self._open_feed(session, loader, plan)
-        # A stream's pass ends with the run's anyway. Data that is not dealt would begin again
-        # after a shortened epoch, and its end would never be read.
+        # A stream's pass already ends when the run's does. Unsharded data would restart after a
+        # shortened epoch, so its end would never be read.
         is_dealt = self._feed is not None and self._feed.is_dealt
         epoch_steps = math.ceil(operator.length_hint(loader) / plan.accumulation)
         if is_dealt and epoch_steps and not isinstance(self._feed, StreamFeed):
@@ -125,7 +125,7 @@ class TrainCall:
 
     def _open_feed(self, session: Session, loader: Any, plan: TrainerPlan) -> None:
         done = 0 if self._trainer.args.ignore_data_skip else plan.done * plan.accumulation
-        # The trainer gives its loader each epoch, if that takes one.
+        # The trainer calls the loader's ``set_epoch``, if it has one.
         reshuffle = hasattr(loader, "set_epoch")
         options = FeedOptions(deal=self.member.arguments.deal, reshuffle=reshuffle, done=done)
         self._feed = open_feed(member_of(session), loader, options, plan.accumulation)
