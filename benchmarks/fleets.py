@@ -1,23 +1,24 @@
-"""How much sooner a fleet reaches its held-out loss than one machine does.
+"""Simulates a fleet's speedup: how much sooner it reaches its validation loss than one machine.
 
-    uv run benchmarks/fleets.py                  all fleets, with no options
+    uv run benchmarks/fleets.py                  all fleets, with default options
     uv run benchmarks/fleets.py home rented --options "" "sync_every=32" "DiLoCo(100, 8)"
     uv run benchmarks/fleets.py --fleet 4 124e6 1 20 100 2000 --json
     uv run benchmarks/fleets.py home --task adamw --seed 0 1
     uv run benchmarks/fleets.py home --ssh       in one node's folder, rather than in a bucket
 
-The library runs in virtual time, and a small model really trains: a network of 28,000 parameters,
-or a transformer of 0.8 M with AdamW or Muon, which takes some minutes a run. Its bytes and the
-host's work on them take as long as those of the fleet's model would, on 8 cores. Four threads
-are assumed to compute 3.6 times as quickly as one; two were measured, at 1.9 to 2.1 times.
+The library runs in virtual time, and really trains a small model: a network of 28,000 parameters,
+or a transformer of 0.8 M with AdamW or Muon, which takes some minutes per run. Transfers and host
+computation are scaled to take as long as they would for the fleet's model, on 8 cores. Four threads
+are assumed to be 3.6 times as fast as one; two were measured, at 1.9 to 2.1 times.
 
-The speedup is the time that one machine needs for the fleet's last loss, over the time from joining
-to the last close. With the network, that machine gets the best of three learning rates, and the
-fleet the middle one; with the transformer, all have one rate. Data parallelism has a free link.
+The speedup is the time that one machine needs to reach the fleet's final loss, divided by the time
+from joining until the last node closes. With the small network, that machine gets the best of three
+learning rates, and the fleet the middle one. With the transformer, all use the same learning rate.
+The data-parallel baseline has no communication cost.
 
-Over ssh, the host's link is as quick as any other node's, and carries the payloads of all of them.
-Its own node uses the folder at 1 GB/s. The others' requests take 180 ms, against 60 in a bucket.
-Neither ssh's window nor its encryption is simulated.
+With --ssh, the host has the same bandwidth as any other node, and its link carries the payloads of
+all nodes. Its own node accesses the folder at 1 GB/s. The other nodes' requests take 180 ms,
+compared with 60 ms in a bucket. Neither ssh's window nor its encryption is simulated.
 """
 
 import os

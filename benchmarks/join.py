@@ -1,8 +1,8 @@
-"""How fast a late node joins over a shaped link, from an S3 server. Linux, as root.
+"""Times a late node's join from an S3 server, with limited bandwidth. Linux, as root.
 
     python benchmarks/join.py --mbit 1000 --billions 0.5
 
-The model is bfloat16 in 24 fragments. The time is that of all of ``Session(...)``.
+The model is bfloat16 in 24 fragments. The time covers the whole call of ``Session(...)``.
 """
 
 import argparse

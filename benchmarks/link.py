@@ -1,28 +1,29 @@
-"""Real training over slow links: held-out loss against the clock. Linux, as root.
+"""Compares real training over slow links, as validation loss over wall time. Linux, as root.
 
-    python benchmarks/link.py --rivals PYTHON    five methods in turn, three times, in 45 minutes
-    python benchmarks/link.py --methods ddp      one again, beside the others' earlier results
+    python benchmarks/link.py --rivals PYTHON    five methods, three runs each, in 45 minutes
+    python benchmarks/link.py --methods ddp      rerun one, and keep the others' results
     python benchmarks/link.py --methods          run nothing: only the table and the picture
     python benchmarks/link.py --short            a tiny model, to see that everything works
-    python benchmarks/link.py --traffic          the period that 20 Mbit/s up, 100 down allow
+    python benchmarks/link.py --traffic          the sync interval at 20 Mbit/s up, 100 down
 
-Every node has a network namespace, a shaped link without added latency and, if there are enough, a
-core of its own. Each method's background work shares those cores, and so does GradientMail's S3
-server (SeaweedFS: `weed` on the path). For "one machine", all nodes train without exchanging
-anything, so that as many cores are busy. A host's speed drifts, so the methods take turns, and the
-table has the median and the range of each method's newest --repeats runs.
+Every node has a network namespace, a link with limited bandwidth but no added latency and, if there
+are enough cores, one of its own. Each method's background work shares those cores, and so does
+GradientMail's S3 server (SeaweedFS: `weed` on the path). For "one machine", all nodes train without
+communicating, so that the same number of cores is busy. A host's speed drifts, so the methods are
+interleaved, and the table has the median and the range of each method's newest --repeats runs.
 
-All methods train the transformer of examples/byte_lm.py, with its batch on each node and its peak
-learning rate, for the same time. links/methods.py has their settings. The clock starts when all
-nodes have joined. The loss is that of the first node's own model, saved on the way and evaluated
-afterwards. The rate falls to 0 with the clock, since at a constant rate mere averaging would look
-like progress. So a method passes one machine's final loss before its own rate has fallen.
+All methods train the transformer of examples/byte_lm.py for the same time, with that example's peak
+learning rate and its batch size on each node. links/methods.py has their settings. The clock starts
+when all nodes have joined. The loss is that of the first node's local model, saved during training
+and evaluated afterwards. The learning rate decays to 0 over the wall time, since at a constant rate
+mere averaging would look like progress. So a method reaches one machine's final loss before its own
+learning rate has fully decayed.
 
-Steps run as quickly as they can, so all background work slows the training. With --pace 0.2 they
-take about half of a core. That stands for a GPU, beside which the host has time for exchanges.
-With --width 512 --depth 2 --mbit 100, the model is large enough for 4-bit deltas and slices.
+By default steps run at full speed, so all background work slows the training. With --pace 0.2 they
+use about half a core, which models a GPU whose host has spare time for syncing. With --width 512
+--depth 2 --mbit 100, the model is large enough for 4-bit deltas and slices.
 
---rivals names the Python of an environment with the same Python and torch, and with numpy,
+--rivals names the Python of an environment with the same Python and torch versions, and with numpy,
 safetensors, torchft==0.2.0, opentelemetry-sdk==1.39.1 and hivemind==1.1.12.
 """
 

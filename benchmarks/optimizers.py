@@ -1,11 +1,11 @@
-"""Pretraining on many nodes: what they gain with AdamW and with Muon as the inner optimizer.
+"""Measures the speedup of multi-node pretraining, with AdamW and with Muon as inner optimizer.
 
     uv run benchmarks/optimizers.py    10 minutes of a core with --steps 200 --seeds 0
 
 The model, the optimizers and the schedule are those of ``examples/pretrain.py --tiny``, with one
-batch in a step. The nodes run the library itself, with no options, in virtual time on a quick link.
-A speedup is the steps that one machine needs for the same held-out loss with the same optimizer,
-over a node's steps. Losses are nats per byte of Python's standard library.
+batch per step. The nodes run the real library with default options, in virtual time on a fast link.
+The speedup is the steps that one machine needs for the same validation loss with the same
+optimizer, divided by one node's steps. Losses are nats per byte of Python's standard library.
 """
 
 import argparse

@@ -1,11 +1,12 @@
-"""Ordinary training with no options: held-out loss beside one machine and data parallelism.
+"""Compares the validation loss with default options against one machine and data parallelism.
 
     uv run benchmarks/ordinary.py    the whole table, about 15 minutes of one core
     uv run benchmarks/ordinary.py --steps 300 --nodes 2
 
-The nodes run the library itself in virtual time, with the defaults of a session on a folder and
-steps of about 20 ms. "One machine" makes as many steps as one node. "Data parallel" makes them with
-all nodes' samples in each. The percentage is the part of the way from the first to the second.
+The nodes run the real library in virtual time, with the defaults of a session on a folder and steps
+of about 20 ms. "One machine" makes as many steps as one node. "Data parallel" makes that many
+steps, each with the samples of all nodes. The percentage is how much of the gap in loss from the
+first to the second the nodes close.
 """
 
 import os

@@ -1,10 +1,10 @@
-"""Held-out loss beside data parallelism, when both read the same number of batches.
+"""Compares the validation loss with that of data parallelism, at an equal number of batches.
 
     uv run benchmarks/quality.py --study long    about 10 minutes of one core for each seed
     uv run benchmarks/quality.py --nodes 4 --options '{"sync_every": 100}'
 
 The small transformer of ``examples/byte_lm.py`` trains on the text of that example. The nodes run
-the library itself in virtual time, on a quick link. Losses are bits per byte.
+the real library in virtual time, on a fast link. Losses are bits per byte.
 """
 
 import argparse

@@ -1,15 +1,17 @@
-"""Whether the simulation of fleets.py predicts real processes. Linux, as root, with `weed`.
+"""Checks the simulation of fleets.py against real processes. Linux, as root, with `weed`.
 
     python benchmarks/real_fleet.py 20 100 300
     python benchmarks/real_fleet.py 20 100 500 --starts 0 20 40 360
     python benchmarks/real_fleet.py 100 100 40 --layers 1 --vocabulary 4000      a small trial
 
-Four nodes with GPT-2's shapes and no options exchange through SeaweedFS over shaped links. Their
-steps take a second by the clock, and train nothing. Each makes SECONDS steps after it has joined,
-less those that the run had made when the node was started. Simulated nodes always start together.
+Four nodes with GPT-2's tensor shapes and default options sync through SeaweedFS, over links with
+limited bandwidth. A step takes one second of wall time, and trains nothing. After joining, each
+node makes SECONDS steps, minus those that the run had made when the node was started. Simulated
+nodes always start together.
 
-Periods are medians, joining and closing the longest of any node. The nodes share this machine's
-cores: the last column says how many they kept busy together, without the store.
+Periods (sync intervals) are medians. The times to join and to close are the longest of any node.
+The nodes share this machine's cores: the last column says how many they kept busy in total,
+excluding the store.
 """
 
 import argparse

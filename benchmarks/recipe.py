@@ -1,9 +1,9 @@
-"""The README's recipe on two nodes and on one machine, by real processes with one core each.
+"""Runs the README's recipe on two nodes and on one machine, as real processes with one core each.
 
     uv run --group trainers benchmarks/recipe.py
 
-The nodes share a local folder. The plain command runs twice at the same time, so that both cores
-are busy in both cases. It needs Linux, and a machine on which nothing else runs.
+The nodes share a local folder. The single-machine command runs twice concurrently, so that both
+cores are busy in both cases. It needs Linux, and an otherwise idle machine.
 """
 
 import argparse

@@ -1,6 +1,7 @@
-"""One script with a fixed seed on three nodes, undisturbed and with one killed and replaced.
+"""Runs a seeded script on three nodes: once undisturbed, once with a node killed and replaced.
 
-The run's creator, which closes the rounds, gets SIGKILL. Its replacement has an empty folder.
+The run's creator, which is also its aggregator, gets SIGKILL. Its replacement starts with an empty
+folder.
 """
 
 import argparse

@@ -1,9 +1,9 @@
-"""Nanoseconds an element for each operation of the background work, as ``fleets.py`` charges them.
+"""Measures each background operation in nanoseconds per element, as ``fleets.py`` models it.
 
     uv run benchmarks/costs/arithmetic.py [--backend torch] [--threads 2] [--no-kernels] [--json]
 
-Tensors have 8 M float32 elements, and quantized ones have 4 bits. ``sum_decoded`` makes a merge's
-two sums of eight deltas.
+Tensors have 8 M float32 elements, and quantized ones have 4 bits. ``sum_decoded`` computes the two
+sums of a merge over eight deltas.
 """
 
 import argparse

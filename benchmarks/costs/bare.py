@@ -1,4 +1,4 @@
-"""The work of a round without the library: what an exchange costs at least, on this machine, now.
+"""Does a round's work without the library, as a lower bound on its cost on this machine.
 
 The same bytes are copied, subtracted, hashed, written, read, summed and stepped, in plain calls of
 PyTorch, hashlib and the file system, one after the other on one thread beside the training, and

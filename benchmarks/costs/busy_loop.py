@@ -1,14 +1,14 @@
-"""How much a node slows a training loop that keeps Python busy, as one that feeds a GPU does.
+"""Measures how much a node slows a training loop that keeps Python busy, as feeding a GPU does.
 
     uv run benchmarks/costs/busy_loop.py [--loops calls] [--roles closer] [--frameworks torch]
 
-A node without options has 32 M parameters. A step is a fixed number of tiny operations (``calls``),
-or of pure Python. A follower's rounds are closed by ``gradientmail merge``, on the same machine.
-The loop's own time is measured in three ways, in turn:
+The node has default options and 32 M parameters. A step is a fixed amount of tiny tensor operations
+(``calls``) or of pure Python. For a follower, ``gradientmail merge`` aggregates on the same
+machine. The loop is timed in three settings, interleaved:
 
 * with nothing else running;
 * ``in_process``: in the node's process;
-* ``elsewhere``: in another process, while the node does the same work and sleeps for its steps.
+* ``elsewhere``: in another process, while the node does the same work but sleeps in place of steps.
 
 The figures are the medians of the last two, relative to the first. Needs two idle cores.
 """

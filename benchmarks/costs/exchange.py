@@ -1,12 +1,15 @@
-"""Whole exchanges between processes on this machine: CPU, memory, closing time, requests.
+"""Measures syncs between processes on this machine: CPU, memory, closing time and requests.
 
 ``uv run benchmarks/costs/exchange.py [--json] [--only NAME] [--steps 60]``
 
-Workload W: 64 M fp32 parameters (256 MB), 4 fragments, ``sync_every`` 20, 2 nodes, a folder, poll
-0.5 s, a training step of 50 ms that touches little. The others change one thing each. CPU is of
-all threads of a node, training included; the floor is ``measure.Floor.exchange``. After a workload
-of plain fp32 comes a row of the same work without the library, which ``bare.py`` does. ``agree``:
-all models are alike in the end; not so where one node had left before the other's last round.
+Workload W has 64 M fp32 parameters (256 MB), 4 fragments, ``sync_every`` 20, 2 nodes, a folder as
+mailbox, a poll interval of 0.5 s, and a 50 ms training step that touches little memory. Each other
+workload changes one of these.
+
+CPU time covers all threads of a node, including training. The floor is the baseline
+``measure.Floor.exchange``. Each plain fp32 workload is followed by a row for the same work without
+the library (``bare.py``). ``agree`` says whether all nodes end with the same model. They do not if
+one node left before another's last round.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""What every benchmark here shares: bare floors, repeated timing, one way to print."""
+"""Helpers that these benchmarks share: baselines (floors), repeated timing, and printing."""
 
 import hashlib
 import json

@@ -1,12 +1,13 @@
-"""Host memory of a node beside its bfloat16 model, by kind. Linux only.
+"""Measures the host memory that a node needs on top of its bfloat16 model, by kind. Linux only.
 
     uv run benchmarks/costs/memory.py                            # 0.25, 1 and 4 billion parameters
     uv run benchmarks/costs/memory.py --billions 0.25 --nodes 3  # a closer and two followers
     uv run benchmarks/costs/memory.py --billions 1 --scratch none
     uv run benchmarks/costs/memory.py --billions 0.25 --auto --embedding 0.6
 
-Each node is a process that trains until every fragment has been committed. Memory is the peak of
-its anonymous and shared pages, which the system cannot drop, from before joining to after leaving.
+Each node is a process that trains until every fragment has been committed. The figure is the peak
+of its anonymous and shared pages, which the system cannot evict, from before joining to after
+leaving.
 """
 
 import argparse

@@ -1,11 +1,11 @@
-"""The time to close a round whose deltas are all there, by the number of threads.
+"""Measures the time to merge a round whose deltas have all arrived, by the number of threads.
 
     uv run benchmarks/costs/merge.py [--deltas 2 8 32] [--threads 1 2] [--backend numpy] [--json]
 
-A merger closes the rounds of a run without options: it hashes, measures and merges 4-bit deltas,
-flattens the spectrum, takes the outer step, and encodes the update. The mailbox is memory. A
-fragment holds one block of a transformer. Times are the median from commit to commit. The fused
-kernels are loaded first, as they are after a run's first rounds.
+A dedicated aggregator merges the rounds of a run with default options: it hashes, measures and
+merges 4-bit deltas, flattens the spectrum, takes the outer step, and encodes the update. The
+mailbox is in memory. A fragment holds one transformer block. Times are the median from commit to
+commit. The fused kernels are loaded beforehand, as they would be after a run's first rounds.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Payloads: sealing, opening, codecs and the folder, each beside its bare floor.
+"""Times sealing and opening payloads, the codecs and the folder mailbox, each against a baseline.
 
 ``uv run benchmarks/costs/payload.py [--json] [--mb 64] [--backend torch]``
 """

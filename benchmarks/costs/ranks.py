@@ -1,4 +1,4 @@
-"""What a node of several ranks costs: a step between exchanges, a snapshot, and a commit.
+"""Measures the overhead on a multi-rank node: a step between syncs, a snapshot, and a commit.
 
     uv run benchmarks/costs/ranks.py [--megabytes 256] [--steps 600]
 

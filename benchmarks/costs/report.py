@@ -1,10 +1,10 @@
-"""The requests, the memory and the page of ``gradientmail report`` for a week's run.
+"""Measures the requests, memory and page size of ``gradientmail report`` for a week-long run.
 
     uv run benchmarks/costs/report.py
 
-The run is made up, and takes 2 GB in a temporary folder. It has four nodes, of which one is away
-for a fifth of the time. Every tenth round has a rare metric, and the held-out loss is measured
-100 times. A listing counts as one request for each 1,000 keys, as in a bucket.
+The run is synthetic, and takes 2 GB in a temporary folder. It has four nodes, of which one is
+offline for a fifth of the time. Every tenth round has an extra metric, and the validation loss is
+measured 100 times. A listing counts as one request per 1,000 keys, as in a bucket.
 """
 
 import argparse

@@ -1,17 +1,17 @@
-"""Small requests and large payloads through S3Mailbox, beside plain boto3, on SeaweedFS.
+"""Compares S3Mailbox with plain boto3 on SeaweedFS, for small requests and large payloads.
 
-Each figure comes from processes of their own, which keep one object in memory and move it several
-times. The two take turns on a store made anew for each pair of them, and begin it by turns, too.
-``seconds`` and ``cpu`` are medians over all moves, ``spread`` the least and the greatest ratio of
-a pair; ``memory`` is the peak over what the process had before, divided by the object: for a put,
-the source included. ``--folder /dev/shm`` keeps the disk out of it.
+Each measurement runs in its own process, which keeps one object in memory and transfers it several
+times. The two clients run in pairs, on a fresh store for each pair, and alternate in going first.
+``seconds`` and ``cpu`` are medians over all transfers. ``spread`` is the lowest and highest ratio
+within a pair. ``memory`` is the peak increase in the process's memory, as a multiple of the
+object's size; for a put, it includes the source. ``--folder /dev/shm`` excludes the disk.
 
-For a small request, ``cpu ms`` is the median CPU time of the whole process. The mailbox's includes
-the hand-over between an event loop and its threads; boto3 is called directly.
+For a small request, ``cpu ms`` is the median CPU time of the whole process. The mailbox's figure
+includes the handoff between an event loop and its threads; boto3 is called directly.
 
-Like with like: both send checksums as they do by default, CRC-32 with every part. This package's
-payloads of up to 32 MiB carry the sha256 that is in their key instead, and larger ones are not
-hashed as a whole by either.
+Both clients send their default checksums, a CRC-32 with every part. GradientMail's payloads of up
+to 32 MiB instead send the SHA-256 that is in their key. Neither client hashes a larger payload as a
+whole.
 """
 
 import argparse

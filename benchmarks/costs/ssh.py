@@ -1,14 +1,14 @@
-"""Payloads and beats through ``ssh://``, over a link of 100 Mbit/s with a round trip of 50 ms.
+"""Measures payloads and heartbeats over ``ssh://``, at 100 Mbit/s with a round trip of 50 ms.
 
     uv run benchmarks/costs/ssh.py [--mib 48]
     uv run --with asyncssh benchmarks/costs/ssh.py --asyncssh
 
-A real sshd stands behind a relay on 127.0.0.1 that delays and paces the bytes, and loses none. The
-main thread sleeps, or keeps Python ``busy``. The columns are:
+A real sshd runs behind a relay on 127.0.0.1 that adds latency and limits bandwidth, without packet
+loss. The main thread either sleeps or keeps Python ``busy``. The columns are:
 
-* ``mbit``: a payload's bits over the whole time of its put or get;
+* ``mbit``: the throughput over the whole put or get of a payload;
 * ``beat_ms``: the slowest put of a small object during the transfer;
-* ``cpu_ms_per_mb``: the CPU time of this process's other threads, which share the loop's lock;
+* ``cpu_ms_per_mb``: the CPU time of this process's other threads, which compete for the GIL;
 * ``loop_speed``: the busy loop's speed during the transfer, relative to its speed alone.
 
 ``--asyncssh`` adds that library's plain write and read, which encrypt in this process.

@@ -1,4 +1,4 @@
-"""What ``step`` costs the training thread when nothing is due, and when a fragment is copied.
+"""Times ``step`` on the training thread, when no sync is due and when it copies a fragment.
 
 ``uv run benchmarks/costs/step.py [--json]``
 """

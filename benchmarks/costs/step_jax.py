@@ -1,4 +1,4 @@
-"""What ``step`` costs a JAX loop with 500 leaves when nothing is due.
+"""Times ``step`` in a JAX loop with 500 leaves when no sync is due.
 
 ``uv run --group frameworks benchmarks/costs/step_jax.py [--json]``
 """

@@ -1,10 +1,10 @@
-"""A run of many nodes in virtual time: how long an hour of it takes on one core.
+"""Measures how long one core takes to simulate an hour of a run with many nodes.
 
 ``uv run benchmarks/costs/world.py [--nodes 100 1000] [--hours 1] [--json]``
 
-Every node is the real loop half and the real learner, over one simulated store with a latency;
-tensors have four numbers. Steps that only count pass on one timer. What is left is what nodes do
-all the time (polls, leases, records, snapshots), so this shows what that costs, too.
+Every node runs the real syncer and learner in virtual time, over one simulated store with latency.
+Tensors have four elements, and steps without sync work share one timer. What remains is a node's
+routine work (polls, leases, records, snapshots), so this also shows the cost of that.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The yardstick: how many steps one machine needs for a loss. Its runs are kept in ~/.cache."""
+"""The baseline: the steps that one machine needs to reach a loss. Runs are cached in ~/.cache."""
 
 import functools
 import hashlib

@@ -1,4 +1,4 @@
-"""Records which examples a tool trains on, without a change to the tool or a word from the library.
+"""Records which examples a tool trains on, without changing the tool or relying on the library.
 
 Each example has a token of its own. The observer writes the tokens that reach the model's embedding
 into the file TRIAL_LOG. It also makes the tiny model behave more like a real one: the nodes begin
