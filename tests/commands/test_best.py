@@ -154,6 +154,19 @@ def test_a_run_that_its_script_has_ended_is_finished(cli):
         assert cli(command).status == 0
 
 
+def test_a_stopped_run_is_not_called_finished(cli):
+    model = new_model()
+    with session_of(model, total_samples=100_000) as session:
+        assert cli("stop run --at-round 3").status == 0
+        while not session.stopping:
+            model["a"] += 1
+            session.step(samples=1)
+    status = cli("status run")
+    assert status.status == 0
+    assert "finished" not in status.out
+    assert "start its nodes again" in status.out
+
+
 def test_a_run_can_be_ended_before_its_first_round_and_from_a_callback(cli):
     ended = threading.Event()
 

@@ -212,9 +212,9 @@ def _ending(status: Status) -> Iterator[str]:
         elif status.stop_reached:
             outcome = ", which it has reached"
         yield f"asked to stop after {point}{outcome}"
-    if status.is_finished or (status.stop_reached and not expected(status)):
+    if status.is_finished:
         yield "the run is finished: gradientmail export writes its model"
-    elif status.stopped_early and not expected(status):
+    elif (status.stopped_early or status.stop_reached) and not expected(status):
         yield (
             "the run has stopped early: gradientmail export writes its model. To continue it, "
             "start its nodes again"
