@@ -41,9 +41,15 @@ class Merge:
     """Whether the length of a slice's deltas is their ``root_mean_square``."""
 
     def run(
-        self, specs: Sequence[TensorSpec], use: Callable[[TensorSpec, Combination], object]
+        self,
+        specs: Sequence[TensorSpec],
+        use: Callable[[TensorSpec, Combination], object],
+        spare: Mapping[str, memoryview] | None = None,
     ) -> float | None:
-        """Pass each merged tensor to ``use``, on any thread. Return the cosine, if there is one."""
+        """Pass each merged tensor to ``use``, on any thread. Return the cosine, if there is one.
+
+        A tensor that has an F32 buffer in ``spare`` is summed there, which saves a buffer.
+        """
 
         def merge_tensor(spec: TensorSpec) -> float:
             deltas = TensorDeltas(
@@ -55,6 +61,7 @@ class Merge:
                 commits=self.commits,
                 is_buffer=spec.name in self.averaged,
                 rms=self.rms,
+                spare=spare.get(spec.name) if spare else None,
             )
             rule = WeightedMean() if self._is_direct(spec) else self.rule
             merged = rule.merge(deltas) if deltas.norms else ()

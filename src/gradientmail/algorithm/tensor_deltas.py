@@ -75,7 +75,9 @@ class TensorDeltas:
         commits: int,
         is_buffer: bool,
         rms: bool = False,
+        spare: memoryview | None = None,
     ) -> None:
+        """The first ``sum`` is written into ``spare``, if it is given, instead of a new buffer."""
         self.spec = spec
         self.backend = backend
         self.take = take
@@ -91,6 +93,7 @@ class TensorDeltas:
         self._deltas = deltas
         self._nonzero = [delta for delta in deltas if delta.squares[spec.name]]
         self._pair_products: float | None = None
+        self._spare = spare
 
         total_weight = math.fsum(delta.weight for delta in deltas)
         self.norms = [math.sqrt(delta.squares[spec.name]) for delta in self._nonzero]
@@ -121,7 +124,8 @@ class TensorDeltas:
             array = self._nonzero[0].tensors.whole(self.backend, self.spec, self.take)
             return DeltaSum(factor, array, None, factor * self.norms[0], rounding_error)
 
-        buffer = self.take(4 * self.spec.count)
+        buffer = self._spare or self.take(4 * self.spec.count)
+        self._spare = None
         array = self.backend.array(buffer, "F32", self.spec.shape)
         write_sum = self._sum_two if len(self._nonzero) == 2 else self._sum_many
 

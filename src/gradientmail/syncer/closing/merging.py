@@ -72,9 +72,21 @@ def compute(
         bounded=run.manifest.bounded,
         rms=rms,
     )
-    cosine = merge.run(collector.fragment.specs, move)
+    cosine = merge.run(collector.fragment.specs, move, _spare(payloads["theta"]))
     without_momentum = state.version > 0 and state.outer is None
     return ComputedStep(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)
+
+
+def _spare(theta: PayloadBuffer) -> dict[str, memoryview]:
+    """Return the F32 tensors of the new parameters, in which their deltas can be summed.
+
+    The outer step reads each element of a merged delta before it writes that of the parameter.
+    """
+    return {
+        name: theta.buffer[slot.start : slot.stop]
+        for name, slot in theta.layout.slots.items()
+        if slot.dtype == "F32"
+    }
 
 
 def _buffers(
