@@ -1,10 +1,12 @@
-"""Measures payloads and heartbeats over ``ssh://``, at 100 Mbit/s with a round trip of 50 ms.
+"""Measures payloads and heartbeats over ``ssh://``, on a link with limited bandwidth and latency.
 
-    uv run benchmarks/costs/ssh.py [--mib 48]
+    uv run benchmarks/costs/ssh.py                                   100 Mbit/s, 50 ms round trip
+    uv run benchmarks/costs/ssh.py --mbit 1000 --ms 100 --mib 192    a distant rented machine
     uv run --with asyncssh benchmarks/costs/ssh.py --asyncssh
 
 A real sshd runs behind a relay on 127.0.0.1 that adds latency and limits bandwidth, without packet
-loss. The main thread either sleeps or keeps Python ``busy``. The columns are:
+loss. The main thread either sleeps or keeps Python ``busy``. The mailbox first makes an untimed
+transfer, during which it may open more connections. The columns are:
 
 * ``mbit``: the throughput over the whole put or get of a payload;
 * ``beat_ms``: the slowest put of a small object during the transfer;
@@ -26,6 +28,7 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count, product
 from pathlib import Path
@@ -35,34 +38,34 @@ import gradientmail as gm
 sys.path.insert(0, str(Path(__file__).parents[2]))
 from tests.mailbox.ssh.server import Sshd
 
-BYTES_A_SECOND = 100e6 / 8
-DELAY_SECONDS = 0.025
 QUEUE_SECONDS = 0.05
 """A sender waits while the link's queue is longer than this."""
 
 type Transfer = Callable[[], Awaitable[object]]
 
 
+@dataclass
 class Direction:
     """One direction of the link, which all connections share."""
 
-    free_at = 0.0
+    bytes_a_second: float
+    delay_seconds: float
+    free_at: float = 0.0
 
     async def carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Pass on the bytes of one connection."""
         loop = asyncio.get_running_loop()
         with suppress(OSError):
-            while data := await reader.read(2**16):
-                self.free_at = max(self.free_at, loop.time()) + len(data) / BYTES_A_SECOND
-                loop.call_at(self.free_at + DELAY_SECONDS, writer.write, data)
+            while data := await reader.read(2**18):
+                self.free_at = max(self.free_at, loop.time()) + len(data) / self.bytes_a_second
+                loop.call_at(self.free_at + self.delay_seconds, writer.write, data)
                 await asyncio.sleep(self.free_at - QUEUE_SECONDS - loop.time())
-        loop.call_later(QUEUE_SECONDS + 2 * DELAY_SECONDS, writer.close)
+        loop.call_later(QUEUE_SECONDS + 2 * self.delay_seconds, writer.close)
 
 
-def relay(listener: socket.socket, port: int) -> None:
+def relay(listener: socket.socket, port: int, up: Direction) -> None:
     """Lead the connections of ``listener`` over the link to ``port``, until killed."""
-    up = Direction()
-    down = Direction()
+    down = replace(up)
 
     async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
@@ -134,8 +137,10 @@ async def of_mailbox(port: int, data: bytes, beats: "count[int]") -> dict[str, T
     """The transfers of a mailbox that has logged in."""
     box = gm.open_mailbox(f"ssh://host:{port}/~/run-{next(beats)}")
     key = f"blobs/{hashlib.sha256(data).hexdigest()}.safetensors"
-    await box.put_if_absent("login", data[: 2**16])
-    await box.get(key)
+    first = data[::-1]
+    first_key = f"blobs/{hashlib.sha256(first).hexdigest()}.safetensors"
+    await box.put_if_absent(first_key, first)
+    await box.get(first_key)
     return {
         "put": partial(box.put_if_absent, key, data),
         "get": partial(box.get, key),
@@ -158,6 +163,8 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--mib", type=int, default=48, help="of the payload")
+    parser.add_argument("--mbit", type=float, default=100, help="the link's bandwidth")
+    parser.add_argument("--ms", type=float, default=50, help="the link's round trip")
     parser.add_argument("--asyncssh", action="store_true")
     parser.add_argument("--json", action="store_true")
     args = parser.parse_args()
@@ -171,7 +178,8 @@ def main() -> None:
     ):
         os.environ["PATH"] = f"{server.bin}{os.pathsep}{os.environ['PATH']}"
         context = multiprocessing.get_context("spawn")
-        context.Process(target=relay, args=(listener, server.port), daemon=True).start()
+        link = Direction(args.mbit * 1e6 / 8, args.ms / 1000 / 2)
+        context.Process(target=relay, args=(listener, server.port, link), daemon=True).start()
         port = listener.getsockname()[1]
         clients = {"gradientmail": partial(of_mailbox, port, data, count())}
         if args.asyncssh:

@@ -38,7 +38,8 @@ MOST_LATE = 32
 DELAY_POLLS = 2
 """Finding a round's snapshots, storing its record and finding that takes about this many polls."""
 MOST_OVERHEAD = 1 / 12
-"""Rounds take at most this share of a loop's time, unless that costs half of the possible gain."""
+"""Rounds take at most this share of a loop's time, unless that costs half of the possible gain.
+The objective alone gives shorter periods, with which a CPU-bound loop reached no loss sooner."""
 FILE_SECONDS = 0.001
 """A round's record, which is never deleted, counts in C with this time. A run of a day then leaves
 about 100,000."""
