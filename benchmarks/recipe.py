@@ -17,7 +17,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 TRAIN = ["trl", "sft", "--config", "examples/sft.yaml"]
-QUESTION = "File this under 3 May 2021."
+QUESTION = "File this under 23 May 2021."
 
 
 def output_of(command: list[str | Path]) -> str:

@@ -1,6 +1,6 @@
 """Print a chat model's answer to one question.
 
-    python examples/ask.py runs/adapter "File this under 3 May 2021."
+    python examples/ask.py runs/adapter "File this under 23 May 2021."
 
 The folder holds a model or a LoRA adapter, with its tokenizer.
 """
