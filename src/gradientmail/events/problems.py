@@ -360,7 +360,9 @@ class NothingShared(Event):
                 f"{self.learner} never called session.step, so the changes to its model are "
                 "discarded. Call session.step after every optimizer step"
             )
-        fix = "Raise quorum_size, so that rounds wait for it" if self.flushes else _FLUSH
+        fix = _FLUSH
+        if self.flushes:
+            fix = "If it did not join at the very end, raise quorum_size so that rounds wait for it"
         steps = counted(self.steps, "step")
         return (
             f"none of the {steps} of {self.learner} reached a round, so they are discarded. {fix}"

@@ -1,4 +1,4 @@
-"""Predicts a run's period, by the functions that its nodes use."""
+"""Predicts a run's sync interval, with the same functions that its nodes use."""
 
 import math
 from collections.abc import Iterator
@@ -61,7 +61,7 @@ def lines_of_advice(found: list[Alternative]) -> Iterator[str]:
     limit = f", limited by {cause}" if cause else ""
     yield (
         "\n"
-        f"With these options, the period on this link is {usual.sync_every:,} steps between syncs "
+        f"With these options, the sync interval on this link is {usual.sync_every:,} steps "
         f"({shown_seconds(usual.seconds)}){limit}."
     )
     if thin.sync_every < usual.sync_every:
