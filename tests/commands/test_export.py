@@ -10,6 +10,7 @@ import pytest
 import torch
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
+from tests.promises.programs import PROGRAMS
 from tests.promises.test_recorded_programs import RECORDED
 from tests.session.models import QUICK
 from torch import nn
@@ -120,9 +121,11 @@ def test_the_runs_of_releases_are_exported(recorded, cli):
     assert cli(f"export {recorded / 'run'} m.safetensors").status == 0
     found = load_file("m.safetensors")
     expected = json.loads((recorded / "reached.json").read_text())["newest"][1]
-    assert found.keys() == expected.keys()
-    for name, values in expected.items():
-        assert found[name].flatten().tolist() == pytest.approx(values, rel=1e-5), name
+    parameters = PROGRAMS[recorded.name].net().named_parameters()
+    frozen = {name for name, parameter in parameters if not parameter.requires_grad}
+    assert found.keys() == expected.keys() - frozen
+    for name, tensor in found.items():
+        assert tensor.flatten().tolist() == pytest.approx(expected[name], rel=1e-5), name
 
 
 def test_a_run_that_sweeps_during_the_export_gives_its_newer_parameters(newest, cli, monkeypatch):

@@ -233,7 +233,7 @@ def test_stale_leases_do_not_fill_the_screen(seen, cli):
 def test_the_runs_of_releases_have_a_status(recorded, cli):
     newest = json.loads((recorded / "reached.json").read_text())["newest"][0]
     ended = cli(f"status {recorded / 'run'}")
-    is_paused = recorded.name in ("auto-thin", "auto-waiting")  # before their total_samples
+    is_paused = recorded.name in ("auto-thin", "auto-waiting", "adapters")  # before total_samples
     assert (ended.status, f"round {newest}" in ended.out) == (is_paused, True)
 
 
