@@ -25,6 +25,18 @@ def test_a_lone_node_gets_every_number_and_random_batches_of_its_own():
     assert train().isdisjoint(train())
 
 
+def test_a_loop_that_makes_all_its_steps_reports_the_run_as_finished():
+    store = gm.MemoryMailbox()
+    seen = []
+    for script in Script(), Script():
+        with script.session(store, callbacks=[seen.append]) as session:
+            for _ in session.steps(20):
+                script.step()
+    reasons = [event.reason for event in seen if isinstance(event, gm.events.Closed)]
+    states = [event.state for event in seen if isinstance(event, gm.events.RunResumed)]
+    assert (reasons, states) == (["finished", "finished"], ["finished"])
+
+
 def test_two_nodes_miss_no_interval_and_hold_the_result_in_the_last_iteration():
     store = gm.MemoryMailbox()
     meeting = threading.Barrier(2, timeout=60)

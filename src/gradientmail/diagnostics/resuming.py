@@ -12,7 +12,7 @@ def resumed_state(
     """The state for ``RunResumed``; None if there is nothing to say. ``now`` is wall time."""
     latest = watch.progress.latest
     if watch.ending.is_due:
-        return "ended" if watch.ending.is_requested else "finished"
+        return "finished" if watch.ending.has_its_length else "ended"
     if latest is not None and watch.stops.is_passed(latest):
         return "stopped"
     return "idle" if _is_idle(watch, learner, now or 0.0) and has_other_weights() else None

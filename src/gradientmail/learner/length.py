@@ -23,6 +23,11 @@ class Length:
         """Whether the commits hold all samples of the run, or it was cut short."""
         return self.is_reached_by(self.committed)
 
+    @property
+    def has_all_samples(self) -> bool:
+        """Whether the commits hold ``total_samples``, even if a node also asked for the end."""
+        return self._total is not None and self.committed >= self._total
+
     def is_reached_by(self, samples: int) -> bool:
         """Whether a commit that holds this many samples finishes the run."""
         return self.is_cut_short or (self._total is not None and samples >= self._total)

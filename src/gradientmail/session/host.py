@@ -413,10 +413,10 @@ class Host:
 def _reason(life: Lifecycle) -> str:
     """Why a session has closed, for ``Closed``."""
     handoff = life.handoff
+    if handoff.length.has_all_samples:
+        return "finished"
     if handoff.length.is_cut_short:
         return "ended"
-    if handoff.length.is_reached:
-        return "finished"
     if handoff.signal:
         return "signal"
     if handoff.has_ended():
