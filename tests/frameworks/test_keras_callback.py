@@ -196,7 +196,7 @@ def test_a_plan_needs_data_with_a_length():
 
 def test_a_length_in_steps_draws_a_warning(caplog):
     fit(new_model(), GradientMailCallback("run", total_samples=100), epochs=20)
-    assert caplog.text.count("total_samples=100 counts samples here, about 32 in a step") == 1
+    assert caplog.text.count("total_samples=100 counts samples here, about 32 per step") == 1
 
 
 @pytest.mark.parametrize("others", [[], [WAITING]])
