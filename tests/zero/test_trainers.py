@@ -184,7 +184,10 @@ def with_lightning(config, checkpoint):
         fit(Module(seed=0, crash_at=2))
     resumed = fit(Module(seed=0), checkpoint)
     check_result(resumed.strategy.deepspeed_engine, creator)
-    check_restored(events)
+    if checkpoint:
+        check_restored(events)
+    else:  # DeepSpeed's files cannot be read with weights_only, so only the script may ask for them
+        assert not any(isinstance(event, StateRestored) for event in events)
     last = f"out/step={resumed.global_step}.ckpt"
     saved = get_fp32_state_dict_from_zero_checkpoint(last)
     rounded = {name: master.bfloat16() for name, master in saved.items()}
@@ -197,7 +200,7 @@ def with_lightning(config, checkpoint):
 @pytest.mark.parametrize(
     ("config", "checkpoint"),
     [({}, "out/step=2.ckpt"), (ZERO_3, "out/step=2.ckpt"), (ZERO_3, None)],
-    ids=["stage-2", "stage-3", "stage-3-by-itself"],
+    ids=["stage-2", "stage-3", "stage-3-from-the-commit"],
 )
 def test_lightning_joins_saves_and_resumes(on_ranks, config, checkpoint):
     on_ranks(with_lightning, config, checkpoint)
