@@ -7,9 +7,10 @@
     uv run benchmarks/fleets.py home --ssh       in one node's folder, rather than in a bucket
 
 The library runs in virtual time, and really trains a small model: a network of 28,000 parameters,
-or a transformer of 0.8 M with AdamW or Muon, which takes some minutes per run. Transfers and host
-computation are scaled to take as long as they would for the fleet's model, on 8 cores. Four threads
-are assumed to be 3.6 times as fast as one; two were measured, at 1.9 to 2.1 times.
+or a transformer of 0.8 M with AdamW or Muon, which takes some minutes per run, and half an hour
+more until its baselines are cached. Transfers and host computation are scaled to take as long as
+they would for the fleet's model, on 8 cores. Four threads are assumed to be 3.6 times as fast as
+one; two were measured, at 1.9 to 2.1 times.
 
 The speedup is the time that one machine needs to reach the fleet's final loss, divided by the time
 from joining until the last node closes. With the small network, that machine gets the best of three

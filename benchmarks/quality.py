@@ -1,6 +1,6 @@
 """Compares the validation loss with that of data parallelism, at an equal number of batches.
 
-    uv run benchmarks/quality.py --study long    about 10 minutes of one core for each seed
+    uv run benchmarks/quality.py --study long    about 20 minutes of one core for each seed
     uv run benchmarks/quality.py --nodes 4 --options '{"sync_every": 100}'
 
 The small transformer of ``examples/byte_lm.py`` trains on the text of that example. The nodes run
