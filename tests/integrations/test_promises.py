@@ -4,6 +4,7 @@ import json
 import shutil
 
 import pytest
+from tests.promises.checkpoints import TRAINERS, resumed
 from tests.promises.commands import run_script, tokens_of_files
 from tests.promises.interface import GOLDEN, RELEASES, broken_promises
 
@@ -28,3 +29,15 @@ def test_a_command_goes_on_with_the_same_rows_and_rates(release, tmp_path):
 def test_training_files_give_the_same_tokens(release):
     recorded = GOLDEN / f"version-{release}" / "training_files.json"
     assert tokens_of_files() == json.loads(recorded.read_text("utf-8"))
+
+
+@pytest.mark.filterwarnings("ignore")  # Lightning warns that the folder has moved
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.8.0") :])
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_a_checkpoint_resumes_as_it_did_in_its_release(release, trainer, tmp_path):
+    recorded = GOLDEN / f"version-{release}" / "checkpoints" / trainer
+    expected = json.loads((recorded / "next.json").read_text("utf-8"))
+    found = resumed(recorded, tmp_path)
+    for step, then in zip(found["steps"], expected["steps"], strict=True):
+        assert (step["rows"], step["rate"]) == (then["rows"], pytest.approx(then["rate"]))
+    assert found["weights"] == pytest.approx(expected["weights"], rel=1e-4)

@@ -12,10 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from tests.promises.checkpoints import record_checkpoints
 from tests.promises.commands import record_command, tokens_of_files
 from tests.promises.dealing import record_dealing
 from tests.promises.finished import record_finished
 from tests.promises.interface import described, flags, to_implement
+from tests.promises.loops import record_loops, record_sealed
 from tests.promises.programs import (
     PROGRAMS,
     Program,
@@ -115,6 +117,9 @@ if __name__ == "__main__":
     take_units(target / "queue", "node-0", 3)
     record_dealing(target / "dealing")
     record_finished(target / "finished")
+    record_sealed(target / "sealed")
+    record_loops(target / "loops")
+    record_checkpoints(target / "checkpoints")
     record_reading(target / "reading")
     record_command(target / "command")
     (target / "training_files.json").write_text(json.dumps(tokens_of_files()) + "\n")

@@ -28,3 +28,6 @@ def values():
     yield gm.DiLoCo.auto(total_samples=1000, rate_factor="sqrt")
     yield gm.events.RateScaled(factor=1.5)
     yield gm.events.RunCreated(fragments=2, parameters=48)
+    yield gm.DiLoCo.auto(total_samples=1000, merge=gm.Sum(), fine_tuning=True)
+    yield gm.DiLoCo.auto(best_metric="eval_accuracy", best_mode="max")
+    yield gm.events.Closed(learner="a", rounds_seen=3, clean=True, reason="early")
