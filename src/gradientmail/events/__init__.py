@@ -43,6 +43,7 @@ from gradientmail.events.lifecycle import (
     TrainingProgress,
     WaitingForCreator,
 )
+from gradientmail.events.loops import AverageNotUpdated, OptimizerKeepsWeights
 from gradientmail.events.metrics import to_json_lines, to_tensorboard, to_wandb
 from gradientmail.events.problems import (
     AdaptersMerged,
@@ -84,6 +85,7 @@ from gradientmail.events.resources import (
 )
 from gradientmail.events.restarts import (
     CursorDamaged,
+    EndNotStored,
     RunResumed,
     RunUnfinished,
     SameBatches,
@@ -94,6 +96,7 @@ from gradientmail.events.restarts import (
 __all__ = [
     "AdaptersMerged",
     "Aligned",
+    "AverageNotUpdated",
     "BestMetricChosen",
     "BuffersQuantized",
     "BuffersStayLocal",
@@ -109,6 +112,7 @@ __all__ = [
     "DeltasParallel",
     "DeltasUnequal",
     "Downloading",
+    "EndNotStored",
     "Event",
     "GaveUp",
     "HandedOver",
@@ -129,6 +133,7 @@ __all__ = [
     "MomentumReset",
     "NeverClosed",
     "NothingShared",
+    "OptimizerKeepsWeights",
     "ParametersNotFinite",
     "ParametersOutOfRange",
     "ParametersStandStill",

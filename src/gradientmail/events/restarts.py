@@ -43,6 +43,17 @@ class StopIgnored(Event):
 
 
 @event_class(WARNING)
+class EndNotStored(Event):
+    """``end_run`` has returned, although the store has not accepted its request yet."""
+
+    def __str__(self) -> str:
+        return (
+            "the request to end the run is not stored yet, so the other nodes train on. This node "
+            "keeps trying until it has left. If it fails, stop the others with gradientmail stop"
+        )
+
+
+@event_class(WARNING)
 class RunUnfinished(Event):
     """The last node is leaving well before ``total_samples``, without being asked to stop."""
 

@@ -1,0 +1,35 @@
+"""Warnings about a script's training loop."""
+
+from logging import WARNING
+
+from gradientmail.events.base import Event, event_class
+
+
+@event_class(WARNING)
+class AverageNotUpdated(Event):
+    """The tensors that were passed as ``ema=`` have not changed in the script's first steps."""
+
+    steps: int
+
+    def __str__(self) -> str:
+        return (
+            f"the script has not updated the tensors that it passed as ema= in {self.steps} steps. "
+            "If its moving average replaces its tensors, it misses the other nodes' steps. Pass a "
+            "function that returns the current ones, as in ema=lambda: ema.shadow_params"
+        )
+
+
+@event_class(WARNING)
+class OptimizerKeepsWeights(Event):
+    """The optimizer pulls the model towards its own copy of the weights, which gets no commits."""
+
+    optimizer: str
+    """The name of its class."""
+
+    def __str__(self) -> str:
+        return (
+            f"the optimizer, a {self.optimizer}, moves the model towards its own copy of the "
+            "weights, as schedule-free optimizers and Lookahead do. That copy never gets the other "
+            "nodes' updates, so this node would pull the run back. With several nodes, use an "
+            "optimizer without such a copy, such as AdamW with a learning-rate schedule"
+        )
