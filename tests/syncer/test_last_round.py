@@ -1,14 +1,15 @@
 """A finished run has one last round, and every node leaves with it."""
 
 import asyncio
+import json
 from dataclasses import replace
 
 import pytest
 from tests.simulation.endings import BY_LENGTH, ON_REQUEST
-from tests.syncer.worlds import World, model_of, same, train_until
+from tests.syncer.worlds import World, happened, model_of, same, train_until
 
 import gradientmail as gm
-from gradientmail.events import StopIgnored
+from gradientmail.events import EndNotStored, StopIgnored
 from gradientmail.exchange import layout
 from gradientmail.syncer.last_round import Facts, State, decide
 from gradientmail.testing.plans import Strike, ending_plan
@@ -105,6 +106,24 @@ def test_one_node_ends_the_run_for_all(total):
     run_virtual(main)
 
 
+def test_a_node_that_trains_on_in_a_sealed_run_writes_nothing_but_its_lease():
+    async def main():
+        world = World(gm.DiLoCo.auto(total_samples=10**6))
+        (first,) = await joined(world, "a")
+        await first.train(20)
+        await first.life.end_run()
+        await first.close()
+        assert json.loads(world.archive.ever[max(world.archive.now("rounds/"))][0])["sealed"]
+        written = set(world.archive.ever)
+
+        (later,) = await joined(world, "b")
+        await later.train(50)
+        await later.close()
+        assert [key for key in world.archive.ever.keys() - written if "leases/" not in key] == []
+
+    run_virtual(main)
+
+
 def test_an_early_stop_ends_neither_the_other_nodes_nor_the_run():
     async def main():
         world = World(gm.DiLoCo.auto(total_samples=10**6))
@@ -127,15 +146,16 @@ def test_an_early_stop_ends_neither_the_other_nodes_nor_the_run():
     run_virtual(main)
 
 
-def test_end_run_returns_only_once_the_request_is_stored():
+def test_end_run_warns_in_an_outage_and_otherwise_returns_once_the_request_is_stored():
     async def main():
         world = World(gm.DiLoCo.auto())
         (node,) = await joined(world, "a")
         node.mailbox.connected = False
-        with pytest.raises(gm.MailboxUnavailable, match="not stored"):
-            await node.life.end_run()
+        await node.life.end_run()
+        assert not world.archive.now(layout.END)
         node.mailbox.connected = True
         await node.life.end_run()
+        assert len(happened(node, EndNotStored)) == 1
         await node.kill()
         (again,) = await joined(world, "a")
         assert again.learner.outlook().stopping

@@ -13,11 +13,11 @@ from random import Random
 from typing import Any, cast
 
 from gradientmail.clock import Clock, MonotonicClock, Offload, inline
-from gradientmail.errors import MailboxUnavailable
 from gradientmail.events import (
     Callback,
     Closing,
     ClosingWaits,
+    EndNotStored,
     GaveUp,
     TaskFailed,
 )
@@ -78,17 +78,15 @@ class Lifecycle:
         self.learner.hurry(signal)
 
     async def end_run(self) -> None:
-        """Request the run's end, and wait until that is stored, or raise ``MailboxUnavailable``."""
+        """Request the run's end, and wait until that is stored. After a long outage, only warn."""
         call = self._machine.call
         self.handoff.length.is_cut_short = True
         task = await call(inline(self.node.end_run), None)
         began = self._machine.clock.now()
         while not task.done():
             if self._machine.clock.now() - began > self.limited(self.handoff.patience):
-                raise MailboxUnavailable(
-                    "the request to end the run is not stored yet, so the other nodes train on. "
-                    "This node keeps trying until it has left"
-                )
+                self.handoff.announce(EndNotStored())
+                return
             await call(asyncio.wait([task], timeout=0.2), None)
 
     def _hurried_seconds(self) -> tuple[float, float]:
