@@ -3,6 +3,7 @@
 import asyncio
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ from tests.session.models import QUICK
 from tests.syncer.worlds import World
 
 import gradientmail as gm
+from gradientmail.algorithm.summing import gain_of, momentum_for
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange.records import RoundRecord
@@ -151,3 +153,10 @@ def test_a_session_reports_the_factor_only_if_its_loop_reads_it(reads_factor):
             model["weight"] += session.rate_factor if reads_factor else 1
             session.step(samples=1)
     assert model["weight"] == pytest.approx(12)
+
+
+def test_the_momentum_stops_at_a_gain_of_four():
+    """Of 36 nodes' gain, their factor of 3 leaves 12."""
+    merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=3.0)] * 36
+    assert gain_of(merged) == pytest.approx(12)
+    assert momentum_for(merged, warmed_up=0.9) == 0.75
