@@ -1,6 +1,7 @@
 """Finds parameters that a model's PyTorch optimizer trains, although they are not in the model.
 
-It also passes the first gradients on to the comparison of the nodes' batches.
+It also passes the first gradients on to the comparison of the nodes' batches, and checks that the
+optimizer does not pull the model towards a copy of the weights.
 
 A session may not know the optimizer. So one global hook sees the steps of all optimizers, and each
 session examines the first that trains its model. The hook stays, since removing it could break
@@ -11,10 +12,13 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from gradientmail.diagnostics.same_batches import FirstBatches
-from gradientmail.events import Event, ParametersStayLocal
+from gradientmail.events import Event, OptimizerKeepsWeights, ParametersStayLocal
+
+if TYPE_CHECKING:
+    from gradientmail.diagnostics.weight_copies import CopyDetector
 
 _watches: list[weakref.ref["OptimizerWatch"]] = []
 
@@ -36,6 +40,7 @@ class OptimizerWatch:
         self._announce = announce
         self._first_batches = first_batches
         self._optimizer_id: int | None = None
+        self._copies: CopyDetector | None = None
         if "torch.optim.optimizer" in sys.modules:
             _install_hook()
             _watches.append(weakref.ref(self, _watches.remove))
@@ -45,8 +50,11 @@ class OptimizerWatch:
         trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
         if self.exchanged.isdisjoint(map(id, trained)):
             return
+        from gradientmail.diagnostics.weight_copies import CopyDetector
+
         self.is_waiting = False
         self._optimizer_id = id(optimizer)
+        self._copies = CopyDetector()
         private = tuple(
             self._names.get(id(tensor), f"one of the shape {list(tensor.shape)}")
             for tensor in trained
@@ -54,6 +62,17 @@ class OptimizerWatch:
         )
         if private:
             self._announce(ParametersStayLocal(tensors=private))
+
+    def check_copies(self, optimizer: Any) -> None:
+        """Warn if the step that ``optimizer`` has made shows that it keeps its own weights."""
+        copies = self._copies
+        if id(optimizer) != self._optimizer_id or copies is None or not copies.is_observing:
+            return
+        try:
+            if copies.has_pulled(optimizer):
+                self._announce(OptimizerKeepsWeights(optimizer=type(optimizer).__name__))
+        except Exception:  # its state may hold anything, and training must go on
+            copies.is_observing = False
 
     def note_gradient(self, optimizer: Any) -> None:
         """Pass on the norm of the last dense gradient matrix, which varies with the loss."""
@@ -83,3 +102,4 @@ def _after_step(optimizer: Any, *_: object) -> None:
         if watch.is_waiting:
             watch.examine(optimizer, watches)
         watch.note_gradient(optimizer)
+        watch.check_copies(optimizer)
