@@ -174,3 +174,28 @@ def test_an_unusable_length_creates_no_run(length, tmp_path):
     with refusal, script.session(tmp_path) as session:
         session.shard(script.loader, **length)
     assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("loop", ["shard", "shard and step", "batches", "step"])
+@pytest.mark.parametrize("accumulation", [1, 3])
+def test_steps_that_fire_no_hook_count_and_are_kept(loop, accumulation):
+    """As in the replay of a CUDA graph, the weights change without the optimizer's Python code."""
+    script = Script()
+    store = gm.MemoryMailbox()
+    events = []
+    run = gm.DiLoCo(8, 2, overlap_steps=0, flush_on_close=True, outer_lr=1, outer_momentum=0)
+    bias = script.model[2].bias.detach()
+    expected = bias.item() + 12 // accumulation
+    with script.session(store, algorithm=run, callbacks=[events.append]) as session:
+        loader = session.shard(script.loader, epochs=1) if "shard" in loop else script.loader
+        if loop == "batches":
+            loader = session.batches(loader)
+        assert session.rounds_seen == -1
+        for count, _ in zip(range(1, 14), loader, strict=False):
+            if count == 13:
+                break
+            bias += count % accumulation == 0
+            if "step" in loop:
+                session.step(samples=8)
+    assert steps_in(events) == 12 // accumulation
+    assert bias.item() == pytest.approx(expected)

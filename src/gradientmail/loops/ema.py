@@ -4,7 +4,7 @@ If the weights θ stay the same for k updates with decay d, the average a become
 ``θ + dᵏ·(a − θ)``. That takes one pass over the weights, however large k is.
 """
 
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,28 +12,50 @@ import torch
 from torch import Tensor, nn
 
 from gradientmail.backend.statistics import is_running_statistic
+from gradientmail.backend.torch.samples import sample_of
+from gradientmail.backend.torch.shards import resharding
+from gradientmail.events import AverageNotUpdated, Event
+
+WATCHED_STEPS = 128
+"""The script's own updates are observed for at most this many steps, as that waits for the GPU."""
 
 
 class MovingAverage:
-    """The script's EMA of a model. The script still updates it after each of its own steps."""
+    """The script's EMA of a model. The script still updates it after its own steps."""
 
-    def __init__(self, model: nn.Module, average: Any, decay: float | None) -> None:
+    def __init__(
+        self, model: nn.Module, average: Any, decay: float | None, announce: Callable[[Event], None]
+    ) -> None:
         """Raise ``TypeError`` or ``ValueError`` unless ``average`` matches ``model``."""
         if decay is None or not 0 <= decay <= 1:
             raise ValueError(f"ema= needs ema_decay=, from 0 to 1 for each step, not {decay!r}")
-        if not isinstance(average, (nn.Module, Iterable)):
+        if not (callable(average) or isinstance(average, Iterable)):
             raise TypeError(
-                "ema must be the averaged copy of the model, or a list of its parameters, not a "
-                f"{type(average).__name__}"
+                "ema must be the averaged copy of the model, a list of its parameters, or a "
+                f"function that returns such a list, not a {type(average).__name__}"
             )
         self._model = model
-        self._average = average if isinstance(average, (nn.Module, list)) else list(average)
+        modules = [module for module in (model, average) if isinstance(module, nn.Module)]
+        self._reshard = resharding(nn.ModuleList(modules))
+        """After an evaluation, FSDP2 still shows whole tensors. All ranks must call this."""
+        self._average = list(average) if isinstance(average, Iterator) else average
         self._decay = decay
+        self._announce = announce
+        self._is_observed = True
+        self._steps = 0
+        """The script's steps that were observed."""
+        self._updates: list[int] = []
+        """Those of them in which it has updated the average."""
+        self._sample: Tensor | None = None
+        self._owed = 0.0
+        """The other nodes' steps that are not applied yet."""
+        self._reshard()
         self._pairs()
 
     @contextmanager
     def following_join(self) -> Generator[None]:
         """If the EMA equals the model, keep the two equal while the run's weights are loaded."""
+        self._reshard()
         is_copy = all(torch.equal(old, new.to(old)) for old, new in self._pairs())
         yield
         if is_copy:
@@ -41,14 +63,66 @@ class MovingAverage:
                 old.copy_(new)
 
     def advance(self, steps: float) -> None:
-        """Apply this many updates with the model's present weights."""
-        for old, new in self._pairs():
-            old.lerp_(new.to(old), 1 - self._decay**steps)
+        """Add this many steps of other nodes, once it is known how often the script updates."""
+        self._reshard()
+        self._owed += steps
+        if not self._is_observed or not self._steps:
+            self._apply()
+
+    def end_step(self) -> None:
+        """Observe whether the script has updated the average in the step that has just ended."""
+        self._reshard()
+        if not self._is_observed:
+            return
+        averaged, weights = zip(*self._pairs(), strict=True)
+        before = self._sample
+        self._sample = sample_of(averaged)
+        self._steps += 1
+        if before is not None and not torch.equal(before, self._sample):
+            self._updates.append(self._steps)
+            if interval := self._interval():
+                self._adapt_decay(interval, self._sample - before, sample_of(weights) - before)
+                self.settle()
+        if self._steps == WATCHED_STEPS:
+            self.settle()
+
+    def settle(self) -> None:
+        """Stop observing the script, and apply the steps that are owed."""
+        self._reshard()
+        if self._is_observed and self._steps > 2 and not self._updates:
+            self._announce(AverageNotUpdated(steps=self._steps))
+        self._is_observed = False
+        self._apply()
+
+    def _interval(self) -> int | None:
+        """The steps between two of the script's updates, once it has shown the same twice."""
+        match self._updates:
+            case [*_, second, third] if third - second == 1:
+                return 1
+            case [*_, first, second, third] if third - second == second - first:
+                return third - second
+            case _:
+                return None
+
+    def _adapt_decay(self, interval: int, change: Tensor, gap: Tensor) -> None:
+        """Spread the decay of one update over its ``interval``, unless the user has done so."""
+        forgotten = change.dot(gap) / gap.dot(gap)
+        if_spread = 1 - self._decay**interval
+        if not abs(forgotten - if_spread) < 0.25 * if_spread:
+            self._decay **= 1 / interval
+
+    def _apply(self) -> None:
+        if self._owed:
+            for old, new in self._pairs():
+                old.lerp_(new.to(old), 1 - self._decay**self._owed)
+        self._owed = 0.0
 
     def _pairs(self) -> list[tuple[Tensor, Tensor]]:
         """Pair each EMA tensor that training changes with the model's corresponding tensor."""
-        average = self._average
-        averaged = list(average.parameters()) if isinstance(average, nn.Module) else average
+        average: Any = self._average
+        if callable(average) and not isinstance(average, nn.Module):
+            average = average()
+        averaged = list(average.parameters() if isinstance(average, nn.Module) else average)
         weights = list(self._model.parameters())
         if len(averaged) != len(weights):
             weights = [weight for weight in weights if weight.requires_grad]

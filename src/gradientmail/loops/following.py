@@ -98,6 +98,7 @@ class PlanFollower:
             loop.is_idle = is_late or has_stale_rate or self.run.done >= self.plan.stop
         for scheduler in loop.schedulers:
             scheduler.begin_iteration(is_idle=loop.is_idle)
+        loop.hooks.begin_iteration()
         self._is_in_iteration = True
         self._has_stepped = False
         self._open_iterations += 1
@@ -109,6 +110,7 @@ class PlanFollower:
         if not self._is_in_iteration:
             return False
         self._is_in_iteration = False
+        self.loop.hooks.end_iteration()
         self.count_step()
         has_stepped = self._has_stepped
         for scheduler in self.loop.schedulers:
@@ -127,6 +129,8 @@ class PlanFollower:
         self._has_stepped = True
         reported = loop.take_reported()
         if not loop.is_idle:
+            if loop.ema is not None:
+                loop.ema.end_step()
             if reported is not None:
                 self._session.note({"samples": reported})
             self._count(max(self.run.take_samples(), 1))
@@ -156,6 +160,8 @@ class PlanFollower:
         """Close the session at the plan's end, so that the model holds the run's result."""
         if self.has_finished or self.loop.is_released:
             return
+        if self.loop.ema is not None:
+            self.loop.ema.settle()
         self.run.add(max(self.plan.stop - self.run.done, 0))
         if samples := self.run.take_samples():
             self._count(samples)

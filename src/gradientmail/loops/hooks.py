@@ -1,6 +1,6 @@
 """Observes the steps of PyTorch optimizers through their public hooks."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cache
 from typing import Any
@@ -11,6 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gradientmail.events.reporting import logger
 from gradientmail.loops.rates import innermost, scale_rates
+from gradientmail.loops.replays import ReplayDetector
 
 
 class OptimizerHooks:
@@ -37,6 +38,10 @@ class OptimizerHooks:
         """The ``id`` of each optimizer that has stepped since the last ``take_step``."""
         self._given = {id(innermost(optimizer)) for optimizer in optimizers}
         self._parameters = set(map(id, model.parameters()))
+        self._replays = ReplayDetector(trained_by(map(innermost, optimizers)))
+        self._has_fired = False
+        """Whether a step was taken from ``stepped`` since the last ``end_iteration``."""
+        self._is_replayed = False
         self._has_warned = False
         self._before_step = before_step
         self._after_step = after_step
@@ -76,14 +81,27 @@ class OptimizerHooks:
 
     def note_any_step(self, optimizer: Any) -> None:
         """Record the step that ``optimizer`` has made, if it trains the model."""
-        trained = (id(tensor) for group in optimizer.param_groups for tensor in group["params"])
-        if not self.stepped and not self._parameters.isdisjoint(trained):
+        if not self.stepped and not self._parameters.isdisjoint(map(id, trained_by([optimizer]))):
             self.stepped.add(id(optimizer))
+
+    def end_iteration(self) -> None:
+        """If the iteration has fired no hook, find out whether it has replayed a step."""
+        if self.stepped or self._has_fired:
+            self._replays.note_hook()
+        else:
+            self._is_replayed = self._replays.has_replayed()
+
+    def begin_iteration(self) -> None:
+        """Call this after the session has counted the last step, and may have loaded weights."""
+        self._has_fired = False
+        self._replays.begin_iteration()
 
     def take_step(self) -> bool:
         """Return whether an optimizer has stepped since the last call."""
         if not self.stepped:
-            return False
+            is_replayed = self._is_replayed
+            self._is_replayed = False
+            return is_replayed
         if self._given.isdisjoint(self.stepped) and not self._has_warned:
             self._has_warned = True
             logger.warning(
@@ -91,11 +109,18 @@ class OptimizerHooks:
                 "count, but the session cannot adjust its learning rate. Add it to optimizer="
             )
         self.stepped.clear()
+        self._has_fired = True
         return True
 
     def remove(self) -> None:
         """Remove the hooks from the optimizers."""
         self._undo.close()
+
+
+def trained_by(optimizers: Iterable[Any]) -> list[torch.Tensor]:
+    """Return the parameters of all groups of the ``optimizers``."""
+    groups = (group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ()))
+    return [tensor for group in groups for tensor in group["params"]]
 
 
 _by_optimizer = WeakValueDictionary[int, OptimizerHooks]()

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from torch import Tensor, nn
 
+from gradientmail.events import Event
 from gradientmail.events.reporting import logger
 from gradientmail.learner.learner import Outlook
 from gradientmail.loops.batch_size import samples_or_one
@@ -48,6 +49,10 @@ class LoopSession(Protocol):
         """Add metrics to the next step."""
         ...
 
+    def announce(self, event: Event) -> None:
+        """Send an event to the node's callbacks."""
+        ...
+
     def finish(self, *, end_run: bool) -> None:
         """Close the session from inside its loop. The script may go on calling ``step``."""
         ...
@@ -77,7 +82,7 @@ class TrainingLoop:
         self.session = session
         self._model = model
         self.schedulers: list[ScriptScheduler] = script_schedulers(_listed(scheduler))
-        self.ema = None if ema is None else MovingAverage(model, ema, ema_decay)
+        self.ema = None if ema is None else MovingAverage(model, ema, ema_decay, session.announce)
         self.plan: LoopPlan | None = None
         self.count_step: Callable[[], object] = self._count_unplanned_step
         """Counts the pending step, if there is one. A loop with a plan replaces it."""
@@ -90,6 +95,8 @@ class TrainingLoop:
         self.on_release = ExitStack()
         self._kept_buffers: list[tuple[Tensor, Tensor]] = []
         self._reported_samples: int | None = None
+        self._reports = False
+        """Whether the script calls ``Session.step``, which then marks the end of an iteration."""
         self._drawn_samples = 0
         self._has_warned = False
         self._thread = threading.get_ident()
@@ -116,13 +123,20 @@ class TrainingLoop:
             yield
         if self.session.outlook().rounds_seen >= 0:  # the gradients belong to the replaced weights
             self._model.zero_grad(set_to_none=False)
+        self.hooks.begin_iteration()
 
     def report(self, samples: int | None) -> None:
         """Record the ``samples`` that the script passed to ``Session.step``."""
         if samples is not None:
             self._reported_samples = (self._reported_samples or 0) + samples
+        self._reports = True
         if self.plan is None:
-            self.count_step()
+            self._end_unplanned_iteration()
+
+    def _end_unplanned_iteration(self) -> None:
+        self.hooks.end_iteration()
+        self.count_step()
+        self.hooks.begin_iteration()
 
     def take_reported(self) -> int | None:
         """The samples that the script has reported since the last call, if any."""
@@ -135,8 +149,12 @@ class TrainingLoop:
         for batch in batches:
             self._drawn_samples += samples_or_one(batch)
             yield batch
-            if self.plan is None and threading.get_ident() == self._thread:
+            if self.plan is not None or threading.get_ident() != self._thread:
+                continue
+            if self._reports:
                 self.count_step()
+            else:
+                self._end_unplanned_iteration()
         while self.plan is not None and not self.is_released:  # repeat until the plan is complete
             is_empty = True
             for batch in loader:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.events import Event
 from gradientmail.learner.learner import Outlook
 from gradientmail.loops.plan import LoopPlan
 from gradientmail.loops.position import RunProgress
@@ -64,6 +65,10 @@ class LoopAdapter:
     def note(self, metrics: Mapping[str, object]) -> None:
         """Add metrics to the next step."""
         self.member().note(metrics)
+
+    def announce(self, event: Event) -> None:
+        """Send an event to the node's callbacks."""
+        self.member().announce(event)
 
     def finish(self, *, end_run: bool) -> None:
         """Close the session. With ``end_run``, the other nodes finish too."""

@@ -70,9 +70,10 @@ class Session:
             applies ``rate_factor`` to all parameter groups.
         scheduler: a learning-rate scheduler, or a list of them. Keep calling its ``step``. If you
             do so after each optimizer step, the session advances it over the other nodes' steps.
-        ema: an exponential moving average of the model: a module, or a list of tensors in the
-            order of its parameters. Keep updating it. The session adds the other nodes' steps.
-        ema_decay: the decay of ``ema`` for one optimizer step, such as 0.999.
+        ema: an exponential moving average of the model: a module, a list of tensors in the order
+            of its parameters, or a function that returns that list. Keep updating it. The session
+            adds the other nodes' steps.
+        ema_decay: the decay of ``ema`` in one update, such as 0.999.
         algorithm: the run's options. Default: those of the existing run. A new run gets
             ``DiLoCo.auto()``.
         learner_id: 1 to 64 characters from ``a-z``, ``0-9`` and ``-``, unique among the run's live
@@ -586,10 +587,10 @@ class Session:
         later, fork the run. In a group, only the first rank's call counts.
 
         It returns once the request is in the mailbox, so the run ends even if this node then dies.
-        In an event callback, it returns at once instead.
+        In an event callback, it returns at once instead. If the store fails for as long as
+        ``close`` would wait, it warns and returns, so that the script can still save its model.
 
         Raises:
-            MailboxUnavailable: the request is not stored after as long as ``close`` would wait.
             SessionClosed: the session has been closed.
 
         """
