@@ -15,14 +15,14 @@ from gradientmail.commands.base import (
     Subcommands,
     amount,
     customer_key,
-    open_exchange,
     option_value,
     run_option,
 )
 from gradientmail.data.loaders import checked_deal
 from gradientmail.events.reporting import STORY
+from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.mailbox.urls import open_with_key, path_of
+from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
 from gradientmail.run import matching_run, read_run
 from gradientmail.session.session import Session
 from gradientmail.syncer.joining import find_manifest
@@ -233,7 +233,7 @@ async def _check_mailbox(url: str, algorithm: DiLoCo) -> None:
     store = await asyncio.to_thread(open_with_key, url, customer_key())
     if isinstance(store, MemoryMailbox):
         raise ValueError("no other node can reach memory://: pass a folder or a bucket")  # noqa: TRY004
-    manifest = await find_manifest(await open_exchange(url))
+    manifest = await find_manifest(Exchange(with_few_retries(store)))
     if manifest is not None:
         existing = read_run(manifest)
         matching_run(manifest, existing.schema, algorithm, existing.averaged)

@@ -6,15 +6,18 @@ from collections import defaultdict
 from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from random import Random
 from urllib.parse import quote
 
-from gradientmail.clock import MonotonicClock
 from gradientmail.mailbox.base import Browsable, Mailbox
 from gradientmail.mailbox.cloud.store import CloudMailbox
-from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.s3.store import S3Mailbox
-from gradientmail.mailbox.urls import cloud_address, open_to_read, path_of, s3_arguments
+from gradientmail.mailbox.urls import (
+    cloud_address,
+    open_to_read,
+    path_of,
+    s3_arguments,
+    with_few_retries,
+)
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
 WHOLE_BUCKET = re.compile(r"(?P<scheme>s3|gs|az|abfss)://[^/?]+/?(\?.*)?", re.IGNORECASE)
@@ -74,7 +77,7 @@ def open_to_browse(url: str, *, at_once: int, customer_key: str = "") -> Mailbox
         store = S3Mailbox(**arguments, max_concurrency=at_once)
     else:
         store = CloudMailbox(replace(cloud_address(any_run), prefix=""), max_concurrency=at_once)
-    return RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=3)
+    return with_few_retries(store)
 
 
 async def folder_lister(mailbox: Mailbox) -> FolderLister:

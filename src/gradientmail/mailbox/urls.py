@@ -144,6 +144,11 @@ def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
         store = open_with_key(url, customer_key, create=False, **options)
     if isinstance(store, S3Mailbox):
         store.limit_ranges(RANGES_AT_ONCE)
+    return with_few_retries(store)
+
+
+def with_few_retries(store: Mailbox) -> Mailbox:
+    """Wrap ``store`` for a command: it gives up if no call succeeds for a few seconds."""
     return RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=3)
 
 

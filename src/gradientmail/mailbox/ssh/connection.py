@@ -45,7 +45,6 @@ class SshConnection:
 
     def __init__(self, address: SshAddress, *, uses_master: bool = False) -> None:
         """Begin to connect, through the user's ``ControlMaster`` if ``uses_master`` is set."""
-        self._started_at = time.monotonic()
         self.window = Window()
         self.failure: SshFailure | None = None
         self.extensions: frozenset[str] = frozenset()
@@ -64,12 +63,12 @@ class SshConnection:
         return self._greeted.is_set() and self.failure is None
 
     def wait_for_login(self, seconds: float) -> bool:
-        """Return whether the login has succeeded or failed, at most ``seconds`` after it began."""
-        return self._greeted.wait(self._started_at + seconds - time.monotonic())
+        """Wait at most ``seconds``, and return whether the login has succeeded or failed."""
+        return self._greeted.wait(seconds)
 
-    def stalled(self) -> SshFailure:
-        """Describe a login that is still in progress."""
-        return self._program.stalled(time.monotonic() - self._started_at)
+    def stalled(self, seconds: float) -> SshFailure:
+        """Describe a login that is still in progress after ``seconds``."""
+        return self._program.stalled(seconds)
 
     def flushes(self, *handles: bytes) -> list[SftpRequest]:
         """The requests that flush open files to the disk; none if the server has no fsync."""
