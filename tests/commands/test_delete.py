@@ -16,6 +16,9 @@ import gradientmail as gm
 from gradientmail.commands.runs import liveness, removal
 from gradientmail.exchange import layout
 
+SEED = 1_482_093_377
+"""A node's seed has 31 random bits."""
+
 
 def files(folder="run"):
     found = (path for path in Path(folder).rglob("*") if path.is_file())
@@ -59,7 +62,7 @@ def test_nothing_is_left_of_any_kind_of_object(cli):
     marker = layout.Marker("a_1f", 1, "shard 1.tar")
     keys = [
         *(layout.END, layout.SCALE, layout.WANTED, f"{layout.UPLOADS}001", layout.JOBS + "a" * 32),
-        *(layout.start_key(0), layout.sample_key("a" * 32), layout.seed_key(7, "a")),
+        *(layout.start_key(0), layout.sample_key("a" * 32), layout.seed_key(SEED, "a")),
         *(layout.catalog_key(0), layout.cursor_key("a" * 32, 3, "past"), layout.gate_key(2)),
         *(layout.stop_key("round", 5), layout.out_key("a"), layout.swept_key(1)),
         *(layout.unit_key("u", 1), layout.done_key("u")),
@@ -71,6 +74,19 @@ def test_nothing_is_left_of_any_kind_of_object(cli):
         plant(key, b"")
     plant(layout.unit_key("u"), b"a")
     plant(layout.done_key("of a fork"), b"-1")
+    assert cli("delete run --yes").status == 0
+    assert not Path("run").exists()
+
+
+@pytest.mark.parametrize("name", [None, "late"])
+def test_nothing_is_left_of_a_node_that_resumed_and_trained_nothing(name, cli, monkeypatch):
+    monkeypatch.setattr("secrets.randbits", lambda _: SEED)
+    model = {"w": np.zeros(3, np.float32)}
+    with gm.Session(model, "run", learner_id="first") as session:
+        state = session.state_dict()
+    with gm.Session(model, "run", learner_id=name) as session:
+        session.load_state_dict(state)
+    assert layout.seed_key(SEED, session.learner_id) in files()
     assert cli("delete run --yes").status == 0
     assert not Path("run").exists()
 

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from gradientmail.errors import GradientMailError, ProtocolError
 from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import RESERVED, Mailbox, get_at_most
 from gradientmail.mailbox.filesystem.cautions import RUN_FOLDERS
 from gradientmail.mailbox.filesystem.staging import NO_LINKS, OWN_NAME
@@ -31,8 +30,8 @@ CONTENTS = {
 """In these folders, a user's file may be named like a run's object, so its content must match too.
 The first prefix that fits a key applies."""
 LONGEST_CONTENT = 64
-NAMING_ROUNDS = 1000
-"""The nodes of a run are looked up in this many of its newest records."""
+LEAST_DRAWN_SEED = 2**17
+"""A node's seed has 31 random bits. A smaller number is taken for a seed that a person chose."""
 
 
 async def remove_run(mailbox: Mailbox, on_progress: Callable[[int, int], None]) -> None:
@@ -72,12 +71,12 @@ async def _written_keys(mailbox: Mailbox) -> list[str]:
     keys = [key for key in named if not _is_freely_named(key)]
     reads = read_concurrently(filter(_is_freely_named, named), partial(_fitting_content, mailbox))
     contents = {key: content async for key, content in reads if content is not None}
-    has_seeds = any(map(layout.parse_seed_key, contents))
-    nodes = await _node_names(mailbox, keys) if has_seeds else set[str]()
     for key, content in contents.items():
-        # An empty file proves nothing, so the run must know the node or the unit that it names.
-        if seed := layout.parse_seed_key(key):
-            is_written = seed[1] in nodes
+        # An empty file proves nothing, so it must name a drawn seed, or a unit that was claimed.
+        # The node that a seed's key names may have left no other trace in the run.
+        if claim := layout.parse_seed_key(key):
+            seed, _ = claim
+            is_written = seed >= LEAST_DRAWN_SEED
         elif key.startswith(layout.QUEUE_DONE) and not content:
             is_written = layout.UNITS + key.removeprefix(layout.QUEUE_DONE) in contents
         else:
@@ -95,17 +94,6 @@ async def _fitting_content(mailbox: Mailbox, key: str) -> bytes | None:
         return None
     pattern = next(pattern for prefix, pattern in CONTENTS.items() if key.startswith(prefix))
     return content if pattern.fullmatch(content) else None
-
-
-async def _node_names(mailbox: Mailbox, keys: list[str]) -> set[str]:
-    """The nodes that hold a lease, or have contributed to one of the newest rounds."""
-    rounds = [number for number in map(layout.parse_round_key, keys) if number is not None]
-    names = {learner for learner, _ in layout.beats_among(keys)}
-    records = read_concurrently(rounds[-NAMING_ROUNDS:], Exchange(mailbox).readable_round)
-    async for _, record in records:
-        if record is not None:
-            names.update(part.learner for part in record.participants)
-    return names
 
 
 async def remove_folders(mailbox: Mailbox, url: str) -> None:
