@@ -66,6 +66,66 @@ def test_an_undealt_list_before_a_stream_stays_its_pair():
         assert train(session, pairs, 32) == [0] * 64
 
 
+def rows_beside_validation(monkeypatch, validates_at, order=("list", "stream")):
+    """An epoch of a list with ``deal=False``. Its loop draws from a stream in the given steps."""
+    monkeypatch.setattr("secrets.randbits", lambda _: 1)  # the node's seed
+    read = []
+    with node(gm.MemoryMailbox()) as session:
+        loops = {"list": session.batches(ALL, deal=False)}
+        if "stream" in order:
+            loops["stream"] = session.batches(Stream(), deal=False)
+        for step in range(len(ALL)):
+            for kind in order:
+                if kind == "list":
+                    read.append(next(loops[kind]))
+                elif step in validates_at:
+                    next(loops[kind])
+            session.step(samples=1)
+    return read
+
+
+@pytest.mark.parametrize(("validates_at", "undecided"), [((), 1), ((9, 19), 1), ((0, 20), 3)])
+def test_an_undealt_list_is_shuffled_beside_an_unrelated_stream(
+    validates_at, undecided, monkeypatch
+):
+    alone = rows_beside_validation(monkeypatch, (), order=["list"])
+    assert sorted(alone) == ALL != alone
+    beside = rows_beside_validation(monkeypatch, validates_at)
+    assert beside == ALL[:undecided] + [row for row in alone if row >= undecided]
+
+
+def test_a_list_stops_following_a_stream_that_its_loop_rarely_reads(monkeypatch):
+    alone = rows_beside_validation(monkeypatch, (), order=["list"])
+    beside = rows_beside_validation(monkeypatch, (0, 20), order=["stream", "list"])
+    assert beside == ALL[:3] + alone[:-3]
+
+
+def test_two_undealt_lists_stay_a_pair_beside_an_unrelated_stream():
+    with node(gm.MemoryMailbox()) as session:
+        validation = session.batches(Stream(), deal=False)
+        inputs, targets = (session.batches(rows, deal=False) for rows in (ALL, NEGATED))
+        pairs = zip(prefetched(inputs, 3), targets, strict=False)
+        read = train(session, map(torch.tensor, pairs), 60)
+        next(validation)
+    assert sorted(read[::2]) == ALL != read[::2]
+    assert read[::2] == [-row for row in read[1::2]]
+
+
+@pytest.mark.parametrize("steps_per_batch", [1, 2])
+@pytest.mark.parametrize("turned", [False, True])
+def test_an_undealt_list_stays_the_pair_of_a_stream_if_its_lead_varies(turned, steps_per_batch):
+    wrappers = [lambda batches: prefetched(batches, 3), in_fours]
+    if turned:
+        wrappers.reverse()
+    with node(gm.MemoryMailbox()) as session:
+        loops = (session.batches(rows, deal=False) for rows in (ALL, Stream(NEGATED)))
+        pairs = zip(*(wrap(loop) for wrap, loop in zip(wrappers, loops, strict=True)), strict=False)
+        for first, second in itertools.islice(pairs, 70):
+            assert first == -second
+            for _ in range(steps_per_batch):
+                session.step(samples=1)
+
+
 def test_a_list_and_a_stream_with_two_names_only_draw_a_warning(caplog):
     with node(gm.MemoryMailbox()) as session:
         loops = (session.batches(IN_ORDER[kind](ALL), deal=kind) for kind in ("list", "stream"))

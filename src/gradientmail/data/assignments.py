@@ -59,7 +59,7 @@ class Assignments:
         self.grant_queue = grant_queue
         self.pairing = pairing
         self.bookmarks: list[Bookmark] = []
-        self.first = Bookmark(self, number=0)
+        self.first = Bookmark(self, number=0, pairing=pairing)
         """The bookmark of the first loader, whose data the cursor describes."""
         self.asked = 0
         """How many other loaders started in the first loader's step, and may pair with it."""
@@ -71,6 +71,8 @@ class Assignments:
         self.steps = steps
         self._first_step = steps.count()
         self._sorted_at = 0
+        self._drawing_steps = 0
+        """The number of past steps in which any of the loaders was drawn."""
         self._kept = deque[Assignment]()
         self._first_kept = 0
         self._granted_ahead = 0
@@ -84,6 +86,12 @@ class Assignments:
     def is_in_first_step(self) -> bool:
         """Whether the first loader is still in its first step, so that others can pair with it."""
         return bool(self.bookmarks) and self.age == 0
+
+    @property
+    def may_need_order(self) -> bool:
+        """Whether a loader that can only be read sequentially is paired, or may still pair."""
+        has_one = any(bookmark.pairing.is_forward_only for bookmark in self.bookmarks)
+        return has_one or self.is_in_first_step
 
     def at(self, index: int) -> Assignment:
         """Return the node's batch number ``index``, waiting for a grant if necessary."""
@@ -109,16 +117,20 @@ class Assignments:
         self._sorted_at = self.age
         if last_step == self._sorted_at:
             return
+        self._drawing_steps += 1
         groups: dict[int, int] = {}  # loaders that leave with equal counts may be pairs still
         for bookmark in self.bookmarks.copy():
-            lead = abs(bookmark.used - self.first.used)
+            behind, ahead = sorted((bookmark, self.first), key=lambda each: each.used)
+            lead = ahead.used - behind.used
             is_in_step = bookmark.drawn_in_step == self.first.drawn_in_step == last_step
+            is_left_out = ahead.drawn_in_step == last_step and behind.used < self._drawing_steps
+            is_exact = is_in_step or is_left_out
             earlier_draws = bookmark.step_draws
             bookmark.count_draws()
             is_mixed = is_in_step and is_mixture(earlier_draws, bookmark.step_draws)
             if bookmark.first_lead is None:
                 bookmark.first_lead = lead
-            elif is_mixed or has_drifted(lead, bookmark.first_lead, is_in_step=is_in_step):
+            elif is_mixed or has_drifted(lead, bookmark.first_lead, is_exact=is_exact):
                 self.apart[bookmark.number] = groups.setdefault(bookmark.used, bookmark.number)
                 bookmark.close()
         if groups and self.grant_queue is not None and self.first.is_open:
@@ -128,8 +140,9 @@ class Assignments:
 class Bookmark:
     """One loader's read position in an ``Assignments``."""
 
-    def __init__(self, assignments: Assignments, number: int) -> None:
+    def __init__(self, assignments: Assignments, number: int, pairing: Pairing) -> None:
         self.assignments = assignments
+        self.pairing = pairing
         self.number = number
         """0 for the first loader. The others count from 1, in the order in which they began."""
         self.used = 0

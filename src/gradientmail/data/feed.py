@@ -28,7 +28,7 @@ class FeedOptions:
     limit: int | None = None
     """The maximum number of batches in a pass."""
     waiting: tuple[Pairing, ...] = ()
-    """The sequential loaders with ``deal=False`` that are about to start."""
+    """The sequential loaders with ``deal=False`` that have not started yet."""
 
     @property
     def name(self) -> str:

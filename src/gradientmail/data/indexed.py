@@ -58,15 +58,34 @@ class ListFeed(Feed):
         joined = reader.join(pairing)
         if joined is not None:
             return joined
-        if any(have_one_order(pairing, later) for later in self._options.waiting):
-            return reader.open_undealt(itertools.count(), replace(pairing, is_shuffled=False))
         if not self.is_dealt:
-            first = random_epoch(length, Random(reader.seed + reader.samples_seen))
-            numbers = (shuffled(position, length) for position in itertools.count(first))
-            return reader.open_undealt(numbers, pairing)
+            return self._open_undealt(pairing)
         cursor = reader.find_cursor(self._query)
         source = Source(cursor.name, length, per_batch=1)
         return reader.open(cursor, source, partial(_shuffled_numbers, length), pairing)
+
+    def _open_undealt(self, pairing: Pairing) -> Bookmark:
+        """Shuffle the whole list, except while a sequential loader may be read in lockstep with it.
+
+        Only the first steps show whether a loader that has not started yet is the list's pair.
+        """
+        reader = self._reader
+        length = self._length
+        first = random_epoch(length, Random(reader.seed + reader.samples_seen))
+        may_get_pair = any(have_one_order(pairing, later) for later in self._options.waiting)
+
+        def numbers() -> Iterator[int]:
+            in_order = 0
+            while may_get_pair and bookmark.assignments.may_need_order:
+                yield in_order
+                in_order += 1
+            for position in itertools.count(first):
+                number = shuffled(position, length)
+                if position >= first + length or number >= in_order % length:  # else it was read
+                    yield number
+
+        bookmark = reader.open_undealt(numbers(), replace(pairing, is_shuffled=not may_get_pair))
+        return bookmark
 
     def _query(self) -> CursorQuery:
         found = probe(self.loader, spread(range(self._length)))

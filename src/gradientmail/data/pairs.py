@@ -95,11 +95,12 @@ def is_mixture(before: tuple[int, int], now: tuple[int, int]) -> bool:
     return before != now and sum(before) == sum(now) and all((*before, *now))
 
 
-def has_drifted(lead: int, first_lead: int, *, is_in_step: bool) -> bool:
+def has_drifted(lead: int, first_lead: int, *, is_exact: bool) -> bool:
     """Whether a loader that is ``lead`` batches away from the first is no longer its pair.
 
     Pairs may keep the lead that they had after their first step, because one may be prefetched. The
-    limit is tight only if ``is_in_step``: the training thread drew from both loaders in the last
-    step. Otherwise one of them may be between two bursts, or filling a queue.
+    limit is tight only if the lead ``is_exact``: the training thread drew from both loaders in the
+    last step, or it drew from one while the other has yielded too few batches to supply each step.
+    Otherwise one of them may be between two bursts, or filling a queue.
     """
-    return lead > first_lead + (1 if is_in_step else READ_AHEAD)
+    return lead > first_lead + (1 if is_exact else READ_AHEAD)

@@ -86,7 +86,7 @@ class Reader:
             self.number = self.number or other.asked
             if other.asked not in other.apart:
                 self._parted_from = None
-                return Bookmark(other, other.asked)
+                return Bookmark(other, other.asked, pairing)
             self.part_from(other, other.asked)
             candidates = self._of_own_group()
         return None
