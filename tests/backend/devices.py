@@ -1,6 +1,6 @@
 """A GPU of any kind that whole sessions can use: tensors in host memory that obey a device's rules.
 
-Everything happens at once here. ``test_cuda_copies.py`` has a stand-in whose streams are late.
+Everything happens at once here. ``late_gpu.py`` has a CUDA device whose streams are late.
 """
 
 import math

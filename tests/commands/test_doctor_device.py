@@ -8,37 +8,49 @@ from tests.backend.devices import OnGpu, simulated
 from tests.session.models import no_threads_left
 
 from gradientmail.backend.torch.model import TorchParameters
-from gradientmail.commands import devices
+from gradientmail.commands.devices import examining, lockstep, tensors
 
-CHECKS = ["device", "NaN", "float32", "bfloat16", "float16", "4-bit"]
+CASES = ["float32", "bfloat16", "float16", "4-bit", "slices, buffers"]
+
+
+def only(monkeypatch, *names):
+    """Let the command run only these checks, after the one that reaches the device."""
+    checks_for = examining.checks_for
+
+    def chosen(kind):
+        return {name: checks_for(kind)[name] for name in ("device", *names)}
+
+    monkeypatch.setattr(examining, "checks_for", chosen)
 
 
 @pytest.fixture
 def one_case(monkeypatch):
-    monkeypatch.setattr(devices, "CASES", {"4-bit": devices.CASES["4-bit"]})
-    monkeypatch.setattr(devices, "SHAPES", {"matrix": (8, 8), "odd": (3,), "row": (9,), "z": ()})
+    only(monkeypatch, "NaN", "4-bit")
+    monkeypatch.setattr(lockstep, "SHAPES", {"matrix": (8, 8), "odd": (3,), "row": (9,), "z": ()})
+    monkeypatch.setattr("gradientmail.commands.devices.base.BUSY_WIDTH", 2)
+    monkeypatch.setattr("gradientmail.commands.devices.base.BUSY_SECONDS", 0.0)
 
 
 def on_the_gpu(monkeypatch, name, broken):
     """Replace a method of ``TorchParameters`` for the models that are not on the CPU."""
     sound = getattr(TorchParameters, name)
 
-    def method(self, *arguments):
+    def method(self, *arguments, **options):
         is_there = any(isinstance(tensor, OnGpu) for tensor in self.tensors().values())
-        return (broken if is_there else sound)(self, *arguments)
+        return (broken if is_there else sound)(self, *arguments, **options)
 
     monkeypatch.setattr(TorchParameters, name, method)
 
 
 @pytest.mark.full_size
 def test_the_cpu_gives_its_own_results(cli):
-    ended = cli("doctor --device cpu --json")
+    ended = cli("doctor --device cpu --json --seconds 280")
     assert (ended.status, ended.json["usable"]) == (0, True)
     findings = ended.json["findings"]
     assert [(finding["check"], finding["state"]) for finding in findings] == [
-        (check, "ok") for check in CHECKS
+        (check, "ok") for check in ("device", "NaN", *CASES, "training loop", "step time")
     ]
-    assert all("within 0.00%" in finding["detail"] for finding in findings[2:])
+    assert all("within 0.00%" in finding["detail"] for finding in findings[2:-2])
 
 
 @pytest.mark.usefixtures("one_case")
@@ -86,8 +98,8 @@ def test_a_device_with_other_results_fails_the_matching_check(
 @pytest.mark.usefixtures("one_case")
 def test_a_device_that_hangs_is_given_up(cli, monkeypatch):
     released = threading.Event()
-    monkeypatch.setattr(devices, "_find_nan", lambda _: released.wait())
-    monkeypatch.setattr(devices, "END_SECONDS", 0.0)
+    monkeypatch.setattr(tensors, "find_nan", lambda _: released.wait())
+    monkeypatch.setattr(examining, "END_SECONDS", 0.0)
     try:
         ended = cli("doctor --device cpu --seconds 0.2")
     finally:

@@ -86,8 +86,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     add("url", nargs="?", help=url)
     add("--json", action="store_true", help="print one JSON object")
     device = (
-        "check a PyTorch device such as cuda or mps instead, by comparing its training results "
-        "with the CPU's"
+        "check a PyTorch device such as cuda or mps instead: train two nodes on it, and compare "
+        "their results with the expected ones"
     )
     add("--device", metavar="NAME", help=device)
     large = "size of the test payload (default: 64)"
@@ -229,13 +229,15 @@ async def run(arguments: argparse.Namespace) -> int:
 async def _run_on_device(arguments: argparse.Namespace) -> int:
     if arguments.url is not None or arguments.given:
         raise ValueError("--device checks only the device: omit the url and the run's options")
-    from gradientmail.commands.devices import examine_device
+    from gradientmail.commands.devices.examining import examine_device
 
+    if not arguments.json:
+        print(f"checking the device for up to {arguments.seconds:g} s", file=sys.stderr)
     findings = await examine_device(arguments.device, arguments.seconds)
     states = {finding.state for finding in findings}
     usable = states == {"ok"}
     if usable:
-        verdict = "Training on this device gives the same results as on the CPU."
+        verdict = "Training on this device gives the expected results."
     elif "fault" in states:
         verdict = "This device cannot be used."
     else:
