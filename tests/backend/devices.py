@@ -111,9 +111,10 @@ class OnGpu(torch.Tensor):
                 return [tensor.copy_(tensor.float() * arguments[1]) for tensor in arguments[0]]
 
             def placed(output):
-                return (
-                    output if any(output is other for other in given) else output.as_subclass(cls)
-                )
+                if any(output is other for other in given):
+                    return output
+                with torch._C._DisableTorchDispatch():  # PyTorch 2.4 cannot do this in a mode
+                    return output.as_subclass(cls)
 
             result = function(*arguments, **options)
             is_plain = isinstance(result, torch.Size)

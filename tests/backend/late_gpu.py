@@ -20,6 +20,7 @@ from functools import partial
 from unittest.mock import patch
 
 import torch
+import torch._dynamo  # the first optimizer would import it while torch.cuda is patched
 from tests.backend.devices import OnGpu
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
