@@ -9,8 +9,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
 
-from torch.utils.data import DataLoader, TensorDataset
-
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.commands.devices.base import DeviceFault, Sessions, Workload
 from gradientmail.mailbox.memory import MemoryMailbox
@@ -40,7 +38,8 @@ class Script:
         self.scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(
             self.optimizer, EPOCHS * BATCHES
         )
-        self.loader = DataLoader(_examples(BATCHES * BATCH_SIZE, seed=1), BATCH_SIZE, shuffle=True)
+        examples = torch.utils.data.TensorDataset(*_examples(BATCHES * BATCH_SIZE, seed=1))
+        self.loader = torch.utils.data.DataLoader(examples, BATCH_SIZE, shuffle=True)
         self._scaler = torch.amp.GradScaler(device.type)
         self._device = device
         self._workload = workload
@@ -69,7 +68,7 @@ class Script:
 
     def validation_loss(self) -> float:
         """The loss on examples that the script does not train on."""
-        tokens, targets = (tensor.to(self._device) for tensor in _examples(4096, seed=2).tensors)
+        tokens, targets = (tensor.to(self._device) for tensor in _examples(4096, seed=2))
         self.model.eval()
         with torch.no_grad():
             loss = torch.nn.functional.mse_loss(self.model(tokens), targets).item()
@@ -179,10 +178,10 @@ def _model() -> torch.nn.Module:
     return model
 
 
-def _examples(count: int, *, seed: int) -> TensorDataset:
+def _examples(count: int, *, seed: int) -> tuple[Tensor, Tensor]:
     """Tokens from all parts of the embedding, each with a noisy copy of its true vector."""
     vectors = torch.randn(TOKENS, OUTPUTS, generator=torch.Generator().manual_seed(3))
     draw = torch.Generator().manual_seed(seed)
     numbers = torch.randint(TOKENS, (count,), generator=draw)
     noise = NOISE * torch.randn(count, OUTPUTS, generator=draw)
-    return TensorDataset(numbers * (ROWS // TOKENS), vectors[numbers] + noise)
+    return numbers * (ROWS // TOKENS), vectors[numbers] + noise
