@@ -26,7 +26,7 @@ from tests.integrations.test_plain_script import (
     progress,
     transformers,
 )
-from tests.integrations.test_second_day import WithAdam
+from tests.integrations.test_second_day import WithAdam, at_rate
 
 import gradientmail as gm
 from gradientmail.integrations.transformers import GradientMailCallback
@@ -255,19 +255,22 @@ def test_a_script_may_close_the_session_after_ctrl_c_between_steps():
 # Jobs
 
 
-def fine_tune(base=0, alpha=8, seed=0, **config):
+def fine_tune(base=0, alpha=8, seed=0, size=2, **config):
     model = kit.language_model(base)
     model.config.update(config)
     torch.manual_seed(seed)
     model = get_peft_model(model, LoraConfig(r=2, lora_alpha=alpha, task_type="CAUSAL_LM"))
     ours = GradientMailCallback(RUN, total_samples="trainer", algorithm=EVERY_STEP)
-    return kit.weights(test_transformers.trained(ours, model=model).model)
+    return kit.weights(
+        test_transformers.trained(ours, model=model, per_device_train_batch_size=size).model
+    )
 
 
 def test_a_finished_run_knows_its_job_by_the_model_too():
     result = fine_tune(_name_or_path="here")
     others = {
         "lora_alpha": {"alpha": 32},
+        "lora_alpha is 16": {"alpha": 16, "size": 1},
         "base weights": {"base": 1},
         "attention_dropout": {"attention_dropout": 0.5},
     }
@@ -295,12 +298,42 @@ def test_pretrained_weights_identify_a_job_but_random_ones_do_not(train):
 
 def test_the_same_script_on_more_devices_is_the_same_job(monkeypatch):
     result = transformers(WithAdam(), max_steps=4).weight
-    with pytest.raises(gm.RunConfigMismatch, match="examples"):
-        transformers(WithAdam(), max_steps=4, size=4)
     monkeypatch.setattr(hf.TrainingArguments, "n_gpu", 2)
     late = transformers(WithAdam(), max_steps=4, output_dir="late")
     assert len(late.batches[0]) == 4
     assert torch.equal(late.weight, result)
+
+
+@in_both_trainers
+@pytest.mark.parametrize(
+    ("limit", "rate", "batching"),
+    [
+        ({"max_steps": 4}, 0.01, {"size": 1}),
+        ({"max_steps": 4}, 0.04, {"accumulation": 4}),
+        ({}, 0.005, {"size": 1, "accumulation": 2}),
+        ({}, 0.03, {"size": 18}),  # its epoch of two steps counts as 36 examples instead of 24
+    ],
+)
+def test_a_late_node_may_have_other_batches_and_scale_its_rate(train, limit, rate, batching):
+    result = train(WithAdam(), **limit).weight
+    assert torch.equal(at_rate(rate, train, **limit, **batching).weight, result)
+    with pytest.raises(gm.RunConfigMismatch, match=r"lr is 0\.2 instead of 0\.01"):
+        at_rate(0.2, train, **limit, **batching)
+
+
+def test_a_late_node_may_round_its_epochs_and_its_warmup_differently():
+    options = {"dataloader_drop_last": True, "num_train_epochs": 2}
+    result = transformers(WithAdam(), size=10, warmup_steps=1, **options).weight
+    for batching in ({"size": 5, "accumulation": 2}, {"size": 2, "accumulation": 5}):
+        late = transformers(WithAdam(), warmup_steps=2, **batching, **options)
+        assert torch.equal(late.weight, result)
+
+
+@in_both_trainers
+def test_with_the_same_batches_one_more_step_is_another_job(train):
+    train(WithAdam(), max_steps=20)
+    with pytest.raises(gm.RunConfigMismatch, match="total_samples=42"):
+        train(WithAdam(), max_steps=21)
 
 
 def test_a_job_that_resumes_after_a_plateau_is_the_same_job():
@@ -328,6 +361,7 @@ def test_a_checkpoint_and_a_job_without_settings_are_compared_as_in_version_0_7(
     transformers(WithAdam())
     with pytest.raises(gm.RunConfigMismatch):
         transformers(WithAdam(), learning_rate=0.5)
+    transformers(WithAdam(), learning_rate=0.02, size=4)
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ of itself there.
 """
 
 import json
+import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 
@@ -16,6 +17,10 @@ from gradientmail.mailbox.base import Mailbox
 
 ROUNDING = 0.1
 """The relative difference in sample counts that rounding to different batch sizes can explain."""
+OF_THE_MODEL = ("model.", "adapter.")
+"""The prefixes of the settings that do not scale with the batch size."""
+RETIRED = {"devices": 1, "examples": 0}
+"""Version 0.8.0 cannot read a job without these members. It does not compare these values."""
 
 type Settings = dict[str, str]
 """Values by dotted name, such as ``{"optimizer.0.lr": "0.001"}``."""
@@ -30,29 +35,50 @@ class Job:
     settings: Settings = field(default_factory=dict)
     weights: dict[str, dict[str, str]] = field(default_factory=dict)
     """The fingerprints of some pretrained matrices, by name."""
-    devices: int = 1
-    """The node's devices. With a fixed number of steps, the examples grow with them."""
-    examples: int = 0
-    """The examples that the trainer plans, with ``total_samples="trainer"``."""
+    batching: list[int] = field(default_factory=list)
+    """The node's batch size, accumulation steps and ranks. Empty before version 0.9.0."""
+    steps: int = 0
+    """The steps that the trainer plans, with ``total_samples="trainer"``."""
 
-    def differences(self, recorded: "Job") -> list[str]:
-        """Describe each way in which this job differs from a ``recorded`` one."""
-        found = changes(self.settings, recorded.settings)
-        if not recorded.settings and self.digest != recorded.digest:
+    def differences(self, recorded: "Job", creator_step: int = 0) -> list[str]:
+        """Describe each way in which this job differs from a ``recorded`` one.
+
+        The nodes of one job may differ in their ``batching``, and scripts scale numbers such as the
+        learning rate by it. So those numbers may differ by as much as the batching does. A job that
+        has recorded none is assumed to have ``creator_step`` examples in a step, if that is known.
+        """
+        factor = self._batching_factor(recorded, creator_step)
+        unscaled = {
+            name: value
+            for name, value in self.settings.items()
+            if name.startswith(OF_THE_MODEL)
+            or not _is_scaled(value, recorded.settings.get(name, ""), factor)
+        }
+        found = changes(unscaled, recorded.settings)
+        if not recorded.settings and factor == 1 and self.digest != recorded.digest:
             found.append("its optimizer, its schedule or its data differs")
         common = sorted(self.weights.keys() & recorded.weights.keys())
         other = [name for name in common if differing(self.weights[name], recorded.weights[name])]
         if len(other) > len(common) / 2:  # a few may have random rows, as for added tokens
             found.append(f"its base weights differ, for example {other[0]}")
-        per_device = self.examples / self.devices, recorded.examples / recorded.devices
-        if _differ(self.examples, recorded.examples) and _differ(*per_device):
-            found.append(f"it plans {self.examples} examples instead of {recorded.examples}")
         return found
 
+    def _batching_factor(self, recorded: "Job", creator_step: int) -> float:
+        """Return the factor, at least 1, by which the batching of the two jobs differs."""
+        pairs = list(zip(self.batching, recorded.batching, strict=False))
+        pairs = pairs or [(math.prod(self.batching), creator_step)]
+        return math.prod(max(pair) / min(pair) for pair in pairs if min(pair) > 0)
 
-def _differ(*counts: float) -> bool:
-    """Whether all counts are known, and further apart than rounding explains."""
-    return 0 < min(counts) < (1 - ROUNDING) * max(counts)
+
+def _is_scaled(first: str, second: str, factor: float) -> bool:
+    """Whether both are numbers that scaling by up to ``factor``, and rounding, can explain."""
+    try:
+        low, high = sorted((abs(float(first)), abs(float(second))))
+    except ValueError:
+        return False
+    if low.is_integer() and high.is_integer():  # such as the steps of a warmup
+        low += 1
+    return factor > 1 and high <= low * factor * (1 + ROUNDING)
 
 
 def changes(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:
@@ -66,25 +92,36 @@ def changes(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:
 
 async def enter_job(mailbox: Mailbox, job: Job) -> None:
     """Record that ``job`` takes part in the run, unless an equal job is recorded."""
-    described = [recorded for recorded in await _recorded_jobs(mailbox) if recorded.settings]
-    if all(job.differences(recorded) for recorded in described):
-        text = json.dumps(asdict(job))
-        await mailbox.put_if_absent(layout.JOBS + digest(text), text.encode())
+    alike = [
+        recorded
+        for recorded in await recorded_jobs(mailbox)
+        if (recorded.batching, recorded.steps) == (job.batching, job.steps)
+    ]
+    if all(job.differences(recorded) for recorded in alike):
+        await record_job(mailbox, job)
 
 
-async def find_difference(mailbox: Mailbox, job: Job) -> str:
+async def record_job(mailbox: Mailbox, job: Job) -> None:
+    """Store ``job`` in the run."""
+    text = json.dumps(asdict(job) | RETIRED)
+    await mailbox.put_if_absent(layout.JOBS + digest(text), text.encode())
+
+
+async def find_difference(mailbox: Mailbox, job: Job, creator_step: int) -> str:
     """Say how ``job`` differs from the most similar recorded one; empty if there is none."""
-    differences = [job.differences(recorded) for recorded in await _recorded_jobs(mailbox)]
+    differences = [job.differences(other, creator_step) for other in await recorded_jobs(mailbox)]
     return "; ".join(min(differences, key=len)[:3]) if differences else ""
 
 
-async def _recorded_jobs(mailbox: Mailbox) -> list[Job]:
+async def recorded_jobs(mailbox: Mailbox) -> list[Job]:
+    """Read the jobs that have taken part in the run."""
+    names = {member.name for member in fields(Job)}
     jobs: list[Job] = []
     for key in await mailbox.list(layout.JOBS):
         data = bytes(await mailbox.get(key) or b"")
         try:
-            stored = json.loads(data)
-            jobs.append(Job(*(stored[member.name] for member in fields(Job))))
-        except (ValueError, LookupError, TypeError):  # the objects of version 0.7.0 are empty
+            stored = dict(json.loads(data))
+            jobs.append(Job(**{name: stored[name] for name in names & stored.keys()}))
+        except (ValueError, TypeError):  # the objects of version 0.7.0 are empty
             jobs.append(Job(key.removeprefix(layout.JOBS)))
     return jobs

@@ -19,7 +19,13 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import Unit
 from gradientmail.exchange.scale import propose_scale, read_scale
-from gradientmail.integrations.common.jobs import ROUNDING, Job, enter_job, find_difference
+from gradientmail.integrations.common.jobs import (
+    ROUNDING,
+    Job,
+    enter_job,
+    find_difference,
+    recorded_jobs,
+)
 from gradientmail.loops.position import has_end
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
@@ -49,6 +55,8 @@ class Steps(NamedTuple):
     """The steps in the checkpoint that the trainer resumes from."""
     samples: int
     """The number of examples in one step, summed over all ranks, according to the batch size."""
+    epochs: int = 1
+    """The passes over the data. Rounding to whole steps changes each by up to one step."""
 
 
 class TrainerSession(Session):
@@ -110,17 +118,31 @@ class TrainerSession(Session):
         """Raise ``RunConfigMismatch`` if the run is finished and belongs to a different job."""
         has_plan = self._offers_plan and self.count == "trainer"
         if has_plan:
-            job = replace(job, examples=self._planned_examples())
+            job = replace(job, steps=int(self._steps.planned))
         if self.progress != 1:
             self._ask_store(partial(enter_job, job=job))
-        elif has_plan and not self._has_the_runs_length():
+        elif has_plan and not self._ask_store(partial(self._has_a_nodes_length, job=job)):
             steps = self._steps
             wanted = self._wanted_length()
             is_longer = wanted > (self.algorithm.total_samples or 0)
             plan = f"it plans {int(steps.planned)} steps of {steps.samples} examples"
             raise other_job(plan, wanted if is_longer else None)
-        elif difference := self._ask_store(partial(find_difference, job=job)):
+        elif difference := self._ask_store(
+            partial(find_difference, job=job, creator_step=self._creator_step)
+        ):
             raise other_job(difference)
+
+    async def _has_a_nodes_length(self, mailbox: Mailbox, job: Job) -> bool:
+        """Whether ``job`` plans what a node of the run would plan with the same batching."""
+        recorded = await recorded_jobs(mailbox)
+        if plans := {other.steps for other in recorded if other.batching == job.batching}:
+            return job.steps in plans or self._has_the_runs_length()
+        return self._has_the_runs_length() or self._has_about_the_runs_length()
+
+    @property
+    def _creator_step(self) -> int:
+        """The examples in a step of the run's creator; 0 if the run does not record them."""
+        return self._terms.unit.step_samples if self._terms.unit else 0
 
     @property
     def length(self) -> float:
@@ -178,11 +200,18 @@ class TrainerSession(Session):
     def _has_the_runs_length(self) -> bool:
         """Whether the trainer plans the steps of the run's creator, or the run's samples."""
         steps = self._steps
+        if self.algorithm.total_samples == steps.planned * self._creator_step:
+            return True
+        is_like_creator = self._creator_step == steps.samples and self._scale == 1
+        return not is_like_creator and self._has_about_the_runs_length()
+
+    def _has_about_the_runs_length(self) -> bool:
+        """Whether the trainer plans the run's samples, except for rounding to whole steps."""
         total = self.algorithm.total_samples or 0
         wanted = self._wanted_length()
-        creator_step = self._terms.unit.step_samples if self._terms.unit else 0
-        slack = 0 if creator_step == steps.samples and self._scale == 1 else ROUNDING * wanted
-        return total > 0 and (total == steps.planned * creator_step or abs(wanted - total) <= slack)
+        larger_step = max(self._steps.samples * (self._scale or 1), self._creator_step)
+        slack = max(ROUNDING * wanted, self._steps.epochs * larger_step)
+        return total > 0 and abs(wanted - total) <= slack
 
     def _compare_length(self) -> None:
         """Warn if the trainer's planned length differs from the run's."""

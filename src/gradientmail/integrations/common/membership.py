@@ -1,5 +1,6 @@
 """The framework-independent part of a callback: joining, counting, state, metrics, leaving."""
 
+import math
 import signal
 import threading
 import weakref
@@ -51,6 +52,8 @@ class TrainerPlan(NamedTuple):
     accumulation: int
     done: int = 0
     """The steps in the checkpoint that it resumes from."""
+    epochs: float = 1
+    """The passes over the data. A stream may have none, or more than it has steps."""
 
 
 class Membership:
@@ -110,7 +113,10 @@ class Membership:
         """The ``stop_on`` signal that ends training. It is the same on all ranks."""
 
         step_samples = plan.batch_size * plan.accumulation * self._readers
-        steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples)
+        epochs = math.ceil(plan.epochs) if 0 < plan.epochs <= plan.steps < math.inf else 1
+        steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples, epochs=epochs)
+        if job is not None:
+            job = replace(job, batching=[plan.batch_size, plan.accumulation, self._readers])
         self._end_predecessor()
         session = TrainerSession(
             model,

@@ -60,7 +60,7 @@ class LightningResuming(Restoration):
             shared |= flattened(f"scheduler.{number}", _floats_in(scheduler.state_dict()))
             local |= flattened(f"scheduler.{number}", scheduler.state_dict())
         weights = base_weights(model, is_fresh=is_fresh)
-        self.job = Job(optimizer_digest(trainer.optimizers), shared, weights, trainer.world_size)
+        self.job = Job(optimizer_digest(trainer.optimizers), shared, weights)
         settings = trainer.strategy.broadcast(shared | local)
         super().__init__(settings, state_digest(trainer.optimizers))
         self.tensors = LocalTensors(module, model)

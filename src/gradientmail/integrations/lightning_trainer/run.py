@@ -68,6 +68,7 @@ def plan_of(trainer: Any) -> TrainerPlan:
         batch_size=next((int(size) for size in sizes if isinstance(size, Integral)), 1),
         accumulation=int(trainer.accumulate_grad_batches),
         done=trainer.global_step // max(len(trainer.optimizers), 1),  # it counts each optimizer
+        epochs=planned(trainer, "epoch"),
     )
 
 

@@ -137,7 +137,7 @@ def _job_of(trainer: Any, *, is_fresh: bool) -> Job:
     schedule = [str(args.lr_scheduler_type), args.warmup_steps, vars(args).get("warmup_ratio")]
     summary = digest([optimizer_digest([trainer.optimizer]), schedule])
     weights = base_weights(trainer.model, is_fresh=is_fresh)
-    return Job(summary, settings, weights, devices=args.world_size * max(args.n_gpu, 1))
+    return Job(summary, settings, weights)
 
 
 def _local_settings(trainer: Any, *, is_fresh: bool) -> Settings:

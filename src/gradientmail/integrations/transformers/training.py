@@ -362,6 +362,7 @@ def _plan_of(args: Any, state: Any, *, has_skipped: bool) -> TrainerPlan:
         batch_size=int(batch_size),
         accumulation=int(args.gradient_accumulation_steps),
         done=state.global_step if has_skipped else 0,
+        epochs=state.num_train_epochs,
     )
 
 
