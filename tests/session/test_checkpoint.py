@@ -1,6 +1,7 @@
 """``state_dict`` and ``load_state_dict``: a restored node stands where a paused node would."""
 
 import asyncio
+import contextlib
 import copy
 import io
 import itertools
@@ -288,6 +289,28 @@ def test_a_node_restored_under_another_id_does_not_republish_rounds_in_flight() 
     _, seen = life(box, range(12, 13), state, name="b")
     (restored,) = seen.of(events.StateRestored)
     assert (restored.kept, restored.moved) == ((1,), (0,))
+
+
+@pytest.mark.parametrize(
+    ("name", "dies_at", "steps"), [("a", 30, 31), ("b", 28, 29), ("b", 30, 31)]
+)
+def test_the_steps_of_a_restored_state_count_once(name, dies_at, steps) -> None:
+    """The first process commits at steps 10, 20 and 30, and saves at 28. The second makes one."""
+    box = gm.MemoryMailbox()
+    options = {"sync_every": 20, "fragments": 2, "sync_warmup": 0, "overlap_steps": 0}
+    algorithm = gm.DiLoCo(**options, flush_on_close=True)
+    model = net(0)
+    optimizer = sgd(model)
+    first = gm.Session(model, box, algorithm=algorithm, learner_id="a", **QUICK)
+    with contextlib.suppress(Stop), first:
+        train(first, model, optimizer, range(28))
+        state = first.state_dict()
+        train(first, model, optimizer, range(28, dies_at))
+        raise Stop
+    with gm.Session(model, box, learner_id=name, **QUICK) as second:
+        second.load_state_dict(state)
+        train(second, model, optimizer, range(1))
+    assert second.samples_seen == 6 * steps
 
 
 def test_bf16_and_numpy_models_keep_their_state_too() -> None:

@@ -403,6 +403,10 @@ class SnapshotRecord(_Record):
     rate_factor: _RateFactor = 1.0
     """What the learner multiplied its learning rate by, as a mean over the delta's steps. It is
     written only in a run that merges by ``Sum``."""
+    resumed_at: _Count = 0
+    """The ``local_step`` of the saved state that the learner has resumed from."""
+    resumed_from: _Learner = ""
+    """The learner that saved that state, if it had another name."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""

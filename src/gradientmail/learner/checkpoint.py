@@ -13,6 +13,7 @@ from typing import Any
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import HostTensors
 from gradientmail.events import CheckpointOutdated, StateRestored
+from gradientmail.exchange.layout import is_learner_id
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Version
 from gradientmail.learner.learner import Learner
@@ -182,6 +183,8 @@ class Checkpoint:
         self.learner.step_time.seconds = state["step_seconds"]
         self.learner.seed = state.get("seed", self.learner.seed)
         self.learner.resume(step, step - state["since_published"], counts)
+        if state["learner"] != self.learner.name and is_learner_id(state["learner"]):
+            self.learner.counts.resumed_from = state["learner"]
         return StateRestored(
             local_step=step,
             kept=tuple(index for index in range(len(rows)) if index not in replaced),

@@ -45,6 +45,8 @@ class Counts:
         """A running count of samples. Only differences between its values are meaningful."""
         self.fragments = [FragmentCounts() for _ in range(fragments)]
         self.resumed_at = 0
+        self.resumed_from = ""
+        """The learner that saved the checkpoint, if it had another name."""
         self.in_transit = 0
         """The unmerged steps that fell into the ``USUAL_DELAY``, summed over the fragments."""
         self.restored = (0,) * fragments

@@ -234,6 +234,8 @@ class Publisher:
             work_seconds=self._context.measurements.worker.per_round if weighs_costs else None,
             remote=self._context.settings.is_remote,
             billed=bool(self._context.settings.is_billed),
+            resumed_at=self._handoff.counts.resumed_at,
+            resumed_from=self._handoff.counts.resumed_from,
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:

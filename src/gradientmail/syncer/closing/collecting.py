@@ -109,8 +109,8 @@ class Collector:
         """The run's total of samples, including this round; None if the last record has none.
 
         For each contributor, the total grows by the steps since its previous contribution,
-        multiplied by its current samples per step. If it has restarted or has no recent
-        contribution, the total grows by the samples in its snapshot.
+        multiplied by its current samples per step. A contributor that has resumed from a saved
+        state continues the count of the learner that saved it.
 
         Only merged steps count. So a delta that the guard leaves out adds nothing. A learner that
         is too slow to be waited for misses most fragments, and adds only this fragment's share.
@@ -120,19 +120,21 @@ class Collector:
         total = context.run.manifest.samples if progress.latest is None else progress.latest.samples
         if total is None:
             return None
-        uncounted = {part.learner: part for part in self.participants() if part.scale}
+        participants = self.participants()
+        records = (progress.history[number] for number in sorted(progress.history))
+        last = {part.learner: part for record in records for part in record.participants}
+        current = {part.learner: part for part in participants}
         period = progress.latest.period if progress.latest else None
-        for learner in uncounted.keys() & (period.too_slow if period else ()):
-            total += uncounted.pop(learner).tokens // len(context.run.fragments)
-        for round_number in sorted(progress.history, reverse=True):
-            if not uncounted:
-                break
-            for earlier in progress.history[round_number].participants:
-                part = uncounted.pop(earlier.learner, None)
-                if part is not None:
-                    steps = part.local_step - earlier.local_step  # negative after a restart
-                    total += part.tokens * steps // part.steps if steps >= 0 else part.tokens
-        return min(total + sum(part.tokens for part in uncounted.values()), MOST_COUNTED)
+        too_slow = set(period.too_slow if period else ())
+        for part in filter(lambda part: part.scale, participants):
+            snapshot = self.accepted[part.learner]
+            former = snapshot.resumed_from
+            earlier = last.get(part.learner) or current.get(former) or last.get(former)
+            if part.learner in too_slow:
+                total += part.tokens // len(context.run.fragments)
+            else:
+                total += part.tokens * _new_steps(snapshot, earlier) // part.steps
+        return min(total, MOST_COUNTED)
 
     async def take_new(self) -> bool:
         """Check the snapshots that polling has newly found; return whether there were any."""
@@ -266,3 +268,13 @@ class Collector:
         self._context.announce(
             SnapshotRejected(round=self.round, learner=learner, reason=reason, detail=detail)
         )
+
+
+def _new_steps(snapshot: SnapshotRecord, earlier: Participant | None) -> int:
+    """Return the steps of ``snapshot`` that the ``earlier`` contribution did not count."""
+    if earlier is None:
+        return snapshot.steps
+    if snapshot.local_step >= earlier.local_step:
+        return snapshot.local_step - earlier.local_step
+    # It has restarted, from scratch or from a state whose steps ``earlier`` has counted.
+    return min(snapshot.steps, max(snapshot.local_step - snapshot.resumed_at, 0))
