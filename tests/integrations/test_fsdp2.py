@@ -11,6 +11,7 @@ from accelerate.utils import DistributedType
 from safetensors.torch import load_file
 from tests.integrations import kit
 from tests.integrations.kit import RUN, language_model, rows
+from tests.integrations.test_module_state import whole_reads
 from tests.integrations.test_transformers import at, trainer_with
 from tests.session.ranks.launch import on_ranks
 from torch.distributed.tensor import DTensor
@@ -66,17 +67,21 @@ def trains(folder):
         with pytest.raises(ZeroDivisionError):
             trainer(at("on_save", 2, crash)).train()
         resumed = trainer()
-        resumed.train()
+        with whole_reads() as reads:
+            resumed.train()
         resumed.save_model("result")
     assert all(
         isinstance(parameter, DTensor) for parameter in resumed.model.model.layers.parameters()
     )
-    return [event.local_step for event in kit.of_kind(events, StateRestored)]
+    restored = [event.local_step for event in kit.of_kind(events, StateRestored)]
+    return restored, [name for name, _ in reads].count("optimizer.bin")
 
 
 @pytest.mark.skipif(transformers.__version__ < "5", reason="only its launcher chooses FSDP2")
 def test_it_evaluates_resumes_by_itself_and_saves_the_runs_result(tmp_path):
-    assert on_ranks(2, trains, tmp_path)[0] == [2]
+    (restored, first_reads), (_, second_reads) = on_ranks(2, trains, tmp_path)
+    assert restored == [2]
+    assert (first_reads, second_reads) == (1, 0)  # only Accelerate reads the whole optimizer
     commit = kit.commit(language_model(seed=1))
     assert not kit.same(commit, kit.weights(language_model()))
     assert kit.same(load_file("result/model.safetensors"), commit)

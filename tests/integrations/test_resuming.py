@@ -107,15 +107,15 @@ def test_lightning_keeps_an_edited_patience():
 @in_both_trainers
 @pytest.mark.parametrize(("rate", "epochs"), [(0.01, 1), (0.001, 2)])
 def test_early_stopping_counts_anew_after_an_edit_of_the_optimizer(train, rate, epochs):
-    def stopping(rate):
-        script = WithAdam()
+    def stopping(rate, dies_at=None):
+        script = WithAdam(dies_at=dies_at)
         script.rate = rate
         if train is lightning:
             return train(script, pl.EarlyStopping("held_out", patience=2), max_epochs=12, size=6)
         options = {"load_best_model_at_end": True, "num_train_epochs": 12, "learning_rate": rate}
         return train(script, hf.EarlyStoppingCallback(2), size=6, **options)
 
-    stopping(0.01)
+    stopping(0.01, dies_at=8)
     trained_epochs = len(stopping(rate).rates) // 4
     assert min(trained_epochs, 2) == epochs
 

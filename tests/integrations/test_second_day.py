@@ -1,9 +1,12 @@
 """A trainer that is started again: after a preemption, after the run's end, and in a fork."""
 
+import asyncio
 import json
+import os
 import signal
 import subprocess
 import sys
+import threading
 from collections import Counter
 from pathlib import Path
 
@@ -117,6 +120,28 @@ def test_lightning_finishes_the_run_with_a_larger_batch_from_inside_its_last_epo
     assert progress() == 1
 
 
+@pytest.mark.parametrize("name", ["a", None])
+def test_lightning_finishes_the_run_from_a_checkpoint_that_is_ahead_of_it(name, monkeypatch):
+    """The snapshot of step 10 is committed only after the checkpoint of step 12."""
+    is_saved = threading.Event()
+    put = gm.FilesystemMailbox.put_if_absent
+
+    async def put_rounds_late(mailbox, key, data):
+        if key.startswith("rounds/"):
+            await asyncio.to_thread(is_saved.wait, 60)
+        return await put(mailbox, key, data)
+
+    monkeypatch.setattr(gm.FilesystemMailbox, "put_if_absent", put_rounds_late)
+    after_saving = L.pytorch.callbacks.LambdaCallback(
+        on_train_epoch_start=lambda trainer, _: trainer.current_epoch and is_saved.set()
+    )
+    algorithm = gm.DiLoCo.auto(sync_every=10, sync_warmup=0, fragments=1, overlap_steps=3)
+    lightning(WithAdam(dies_at=13, algorithm=algorithm, learner_id=name), after_saving)
+    assert progress() == 10 / 36
+    assert lightning(WithAdam(algorithm=algorithm, learner_id=name)).adam_steps == [*range(12, 36)]
+    assert progress() == 1
+
+
 def test_lightning_keeps_its_best_file_although_each_start_has_a_new_version_of_the_logs():
     def fit(script):
         saver = L.pytorch.callbacks.ModelCheckpoint(monitor="held_out", save_last=True)
@@ -139,31 +164,113 @@ def test_early_stopping_keeps_its_patience_over_a_restart():
     assert progress() < 0.7
 
 
+def stopping(train, script, patience=1, folder="out", **arguments):
+    if train is lightning:
+        stopper = L.pytorch.callbacks.EarlyStopping("held_out", patience=patience)
+        return train(script, stopper, max_epochs=6, default_root_dir=folder, **arguments)
+    options = {"num_train_epochs": 6, "load_best_model_at_end": True, "output_dir": folder}
+    return train(script, hf.EarlyStoppingCallback(patience), **options | arguments)
+
+
+@in_both_trainers
+def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train, caplog):
+    first = stopping(train, node())
+    assert progress() < 0.7
+    assert main(["status", RUN]) == 0
+    contributions = kit.participants()
+    for _ in range(2):
+        events = []
+        second = stopping(train, node(callbacks=[events.append]))
+        assert len(second.rates) == 1  # the step that it discards
+        assert torch.equal(second.weight, first.weight)
+        assert second.checkpoints == []
+        assert not kit.of_kind(events, gm.events.NothingShared)
+    assert kit.participants() == contributions
+    assert caplog.text.count("raise the patience") == 2
+
+
+@in_both_trainers
+@pytest.mark.parametrize("size", [2, 4])
+def test_a_machine_that_comes_after_an_early_stop_gets_the_runs_model(train, size):
+    stopping(train, node())
+    result = kit.commit(Script())
+    late = stopping(train, node(), folder="late", size=size)
+    assert len(late.rates) == 1
+    assert kit.same(kit.weights(late), result)
+    assert kit.same(kit.commit(Script()), result)
+    assert late.checkpoints
+    assert main(["status", RUN]) == 0
+
+
 @in_both_trainers
 def test_a_run_that_has_stopped_early_goes_on_with_more_patience(train, capsys):
-    def stopping(script, patience):
-        if train is lightning:
-            stopper = L.pytorch.callbacks.EarlyStopping("held_out", patience=patience)
-            return train(script, stopper, max_epochs=6)
-        return train(script, hf.EarlyStoppingCallback(patience), load_best_model_at_end=True)
-
-    stopping(node(), patience=1)
+    stopping(train, node())
+    stopping(train, node())
     assert progress() < 0.7
     for command in ("status", "list"):
         capsys.readouterr()
         assert main([command, RUN]) == 0
         assert "stopped early" in capsys.readouterr().out
-    stopping(node(), patience=100)
+    stopping(train, node(), patience=100)
     assert progress() == 1
+
+
+@in_both_trainers
+@pytest.mark.parametrize("difference", ["data", "resume", "second fit"])
+def test_after_an_early_stop_another_stage_still_trains(train, difference, monkeypatch):
+    script = stopping(train, node())
+    steps = len(kit.participants())
+    if difference == "data":
+        rows = [{"labels": -number} for number in range(EXAMPLES)]
+        monkeypatch.setattr(test_plain_script, "table", lambda count: rows[:count])
+    stopping(train, script if difference == "second fit" else node(resume=difference != "resume"))
+    assert len(kit.participants()) >= steps + 11
+
+
+@in_both_trainers
+def test_after_an_early_stop_a_lower_rate_trains_on(train):
+    stopping(train, WithAdam())
+    script = WithAdam()
+    script.rate = 0.001
+    arguments = {"learning_rate": script.rate} if train is transformers else {}
+    assert len(stopping(train, script, **arguments).rates) >= 12
+
+
+def test_lightning_stays_stopped_after_it_has_reached_a_threshold():
+    def fit(threshold):
+        stopper = L.pytorch.callbacks.EarlyStopping("held_out", stopping_threshold=threshold)
+        return len(lightning(node(), stopper).rates)
+
+    assert [fit(2.0), fit(2.0), fit(0.5)] == [12, 1, 24]
+
+
+def stopping_ranks(folder):
+    rank = str(torch.distributed.get_rank())
+    os.environ.update(RANK=rank, LOCAL_RANK=rank, WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+    steps = []
+    for train, arguments in [(lightning, {"devices": 2, "strategy": "ddp"}), (transformers, {})]:
+        os.chdir(folder / train.__name__)
+        steps += [len(stopping(train, node(), size=1, **arguments).rates) for _ in range(2)]
+    return steps
+
+
+def test_the_ranks_of_a_node_stay_stopped_together(tmp_path):
+    for name in ("lightning", "transformers"):
+        (tmp_path / name).mkdir()
+    assert on_ranks(2, stopping_ranks, tmp_path) == [[24, 1, 25, 1]] * 2
 
 
 def test_a_run_that_a_time_limit_has_stopped_goes_on():
     def stop(trainer, *_):
         trainer.should_stop = trainer.global_step == 12
 
-    lightning(node(), L.pytorch.callbacks.LambdaCallback(on_train_batch_end=stop))
+    def patient():
+        return L.pytorch.callbacks.EarlyStopping("held_out", patience=5)
+
+    lightning(node(), patient(), L.pytorch.callbacks.LambdaCallback(on_train_batch_end=stop))
     assert main(["status", RUN]) == 0
-    assert len(lightning(node()).rates) == 24
+    assert len(lightning(node(), patient()).rates) == 24
     assert progress() == 1
 
 

@@ -2,7 +2,8 @@
 
 A restart should just save the run's result. A different job would train nothing and save the old
 model as its own, so it must fail. Each job that takes part in a run therefore records a description
-of itself there.
+of itself there. It records itself again if early stopping ends it, so that a restart trains no
+further.
 """
 
 import json
@@ -39,6 +40,12 @@ class Job:
     """The node's batch size, accumulation steps and ranks. Empty before version 0.9.0."""
     steps: int = 0
     """The steps that the trainer plans, with ``total_samples="trainer"``."""
+    early_stopping: Settings = field(default_factory=dict)
+    """The settings of the trainer's early stopping."""
+    stopped_at: int | None = None
+    """If early stopping has ended the job, the last round that its node loaded."""
+    data: str = ""
+    """With ``stopped_at``, the name of the cursor that sharded its data, if any."""
 
     def differences(self, recorded: "Job", creator_step: int = 0) -> list[str]:
         """Describe each way in which this job differs from a ``recorded`` one.
@@ -111,6 +118,16 @@ async def find_difference(mailbox: Mailbox, job: Job, creator_step: int) -> str:
     """Say how ``job`` differs from the most similar recorded one; empty if there is none."""
     differences = [job.differences(other, creator_step) for other in await recorded_jobs(mailbox)]
     return "; ".join(min(differences, key=len)[:3]) if differences else ""
+
+
+async def find_early_stops(mailbox: Mailbox, job: Job, last_round: int) -> list[Job]:
+    """Return the recorded jobs like ``job`` that early stopping ended at ``last_round``."""
+    return [
+        other
+        for other in await recorded_jobs(mailbox)
+        if (other.stopped_at, other.early_stopping) == (last_round, job.early_stopping)
+        and not job.differences(other)
+    ]
 
 
 async def recorded_jobs(mailbox: Mailbox) -> list[Job]:

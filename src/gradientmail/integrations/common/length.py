@@ -7,6 +7,7 @@ A run stores its creator's counting unit, and callbacks that join later use the 
 creator never takes a step, the plan of the first node that does is used: see ``exchange/scale.py``.
 """
 
+import json
 import math
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import closing
@@ -24,6 +25,8 @@ from gradientmail.integrations.common.jobs import (
     Job,
     enter_job,
     find_difference,
+    find_early_stops,
+    record_job,
     recorded_jobs,
 )
 from gradientmail.loops.position import has_end
@@ -39,6 +42,8 @@ type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, object]]
 
 SHORT = 0.25
 """Warn if the run is shorter than this fraction of the trainer's plan."""
+RECORD_SECONDS = 10.0
+"""Seconds that a closed session waits for the store to record an early stop."""
 UNITS = {
     "trainer": "the examples in a trainer's batch size",
     "samples": "samples",
@@ -94,6 +99,7 @@ class TrainerSession(Session):
         self._steps = steps
         self._offers_plan = count == "trainer"
         self._own_examples = 0
+        self._job: Job | None = None
         self._scale: Fraction | None = Fraction(1)
         """The run's samples per sample that the callback counts; None until any node steps."""
         try:
@@ -119,6 +125,7 @@ class TrainerSession(Session):
         has_plan = self._offers_plan and self.count == "trainer"
         if has_plan:
             job = replace(job, steps=int(self._steps.planned))
+        self._job = job
         if self.progress != 1:
             self._ask_store(partial(enter_job, job=job))
         elif has_plan and not self._ask_store(partial(self._has_a_nodes_length, job=job)):
@@ -131,6 +138,35 @@ class TrainerSession(Session):
             partial(find_difference, job=job, creator_step=self._creator_step)
         ):
             raise other_job(difference)
+
+    def data_of_early_stops(self) -> list[str]:
+        """Return the ``Job.data`` of each early stop of this job that no commit has followed."""
+        job = self._job
+        if job is None or not job.early_stopping or self.stopping or self.rounds_seen < 0:
+            return []
+        last_round = self.rounds_seen
+        has_length = job.steps > 0 and self._has_about_the_runs_length()
+
+        async def find(mailbox: Mailbox) -> str:
+            stops = await find_early_stops(mailbox, job, last_round)
+            return json.dumps(
+                [stop.data for stop in stops if stop.steps == job.steps or has_length]
+            )
+
+        return json.loads(self._ask_store(find) or "[]")
+
+    def record_early_stop(self, data: str) -> None:
+        """After ``close``, record that early stopping has ended this job. Not a collective call."""
+        if self._job is None or self._member.store is None:
+            return
+        job = replace(self._job, stopped_at=self.rounds_seen, data=data)
+        store = Store(self._member.store, "gradientmail-job")
+        try:
+            store.call(record_job(store.mailbox, job), RECORD_SECONDS)
+        except Exception as error:  # the script has not saved its model yet
+            logger.warning("the early stop is not recorded, so a restart trains on (%r)", error)
+        finally:
+            store.stop()
 
     async def _has_a_nodes_length(self, mailbox: Mailbox, job: Job) -> bool:
         """Whether ``job`` plans what a node of the run would plan with the same batching."""

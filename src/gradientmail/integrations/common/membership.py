@@ -17,9 +17,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gradientmail.data.feed import Feed
-from gradientmail.events import Event, RunUnfinished
+from gradientmail.events import Event, NothingShared, RunUnfinished
 from gradientmail.events.metrics import ROUND, metrics_of
 from gradientmail.events.reporting import Announcer, inform, logger
+from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
 from gradientmail.integrations.common.counting import counter_for
@@ -69,12 +70,14 @@ class Membership:
         sharing: int = 1,
         beside: Mapping[str, object] | None = None,
         job: Job | None = None,
+        script_weights: WeightSample | None = None,
         is_fine_tuning: bool = False,
     ) -> None:
         """Join the run. If the trainer has several ``ranks``, they are one node.
 
         Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
         among ``beside`` give names to parameters that are trained, but are not in ``model``.
+        ``script_weights`` are those that ``job`` describes, if the model no longer holds them.
         ``is_fine_tuning`` says that the trainer's method is fine-tuning, whatever the weights.
         """
         rank = dist.get_rank() if ranks > 1 else 0
@@ -101,6 +104,10 @@ class Membership:
         self.closed_at: int | None = None
         """The round of the last commit that ``close`` loaded."""
         self._is_stopped_early = False
+        self._data = ""
+        """The name of the cursor that shards the first batch; empty if it is not sharded."""
+        self.repeats_early_stop = False
+        """Whether the first step has found that early stopping ended this job before."""
         self._has_told_of_rest = False
         """Whether the session has already warned that the run is unfinished."""
         self.is_completed = False
@@ -117,6 +124,8 @@ class Membership:
         steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples, epochs=epochs)
         if job is not None:
             job = replace(job, batching=[plan.batch_size, plan.accumulation, self._readers])
+        is_restart = arguments.resume and not has_ended_stage(model)
+        before = script_weights or WeightSample(model)
         self._end_predecessor()
         session = TrainerSession(
             model,
@@ -125,7 +134,7 @@ class Membership:
             arguments.unit,
             steps,
             names=_parameter_names(beside or {}),
-            job=partial(_after_joining, job, model, WeightSample(model)) if job else None,
+            job=partial(_after_joining, job, model, before) if job else None,
         )
         self.session: TrainerSession | None = session
         """The open session; None after training."""
@@ -144,6 +153,7 @@ class Membership:
         self._advice = Advice(session) if rank == 0 else None
         workers.release(arguments)  # the session has taken over
         _joined.last = weakref.ref(self)
+        self._stopped_data = session.data_of_early_stops() if is_restart else []
         _models[model] = False
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
@@ -183,8 +193,8 @@ class Membership:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the open session's run is finished."""
-        return self.session is not None and self.session.progress == 1
+        """Whether the open session's run is finished, or early stopping has ended this job."""
+        return self.session is not None and (self.session.progress == 1 or self.repeats_early_stop)
 
     def is_result(self, origin: CheckpointOrigin) -> bool:
         """Whether the run is finished, and the checkpoint of ``origin`` holds its last commit."""
@@ -247,6 +257,8 @@ class Membership:
             self._samples += self._plan.batch_size
         elif self._is_reader:
             self._samples = self._samples + self._counter(batch)
+        if not self._own_steps and feed is not None and feed.is_dealt:
+            self._data = feed.name
         if self._advice is not None:
             self._advice.see_batch(batch, feed)
 
@@ -260,7 +272,7 @@ class Membership:
         counted = self._samples
         self._samples = 0
         session = self.session
-        if session is None:
+        if session is None or self._skips_step(session):
             return
         # Count a step even if its batches had no labels. It still moves the parameters, and all
         # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
@@ -274,6 +286,21 @@ class Membership:
         if self._own_steps == 1 and self._advice is not None and not self.arguments.is_planned:
             warn_if_short(session, self._plan.steps, self._step_samples, self._unit_of(counted))
         self.stop_signal = self.stop_signal or session.stop_signal
+
+    def _skips_step(self, session: Session) -> bool:
+        """Whether to discard the step, because early stopping has already ended this job.
+
+        A loader's data is known only from its first batch on.
+        """
+        if self._data in self._stopped_data and not self.repeats_early_stop:
+            self.repeats_early_stop = True
+            if member_of(session).store is not None:  # the first rank speaks for all
+                logger.warning(
+                    "early stopping has already ended this job, so this node only loads the run's "
+                    "model. To train further, raise the patience; %s",
+                    as_user_writes("resume=False also continues, with a new optimizer"),
+                )
+        return self.repeats_early_stop
 
     def _update_position(self, session: Session) -> None:
         if self.position is None:
@@ -326,23 +353,27 @@ class Membership:
 
     @property
     def stopping(self) -> bool:
-        """Whether the run's end or a ``stop_on`` signal ends the training."""
-        return self.session is not None and self.session.stopping
+        """Whether the run's end, an earlier early stop or a signal ends the training."""
+        return self.session is not None and (self.session.stopping or self.repeats_early_stop)
 
-    def close(self, *, stopped_early: bool) -> None:
+    def close(self, *, stopped_early: bool, has_converged: bool) -> None:
         """Leave the run, with the newest commit in the model.
 
-        A trainer has ``stopped_early`` if a callback has asked it to end before its limit.
+        A trainer has ``stopped_early`` if a callback has asked it to end before its limit. It
+        ``has_converged`` if the criterion of its early stopping is met, rather than a time limit.
         """
         session = self.session
         if session is None or self._model is None:
             return
         self.session = None
+        stopped_early |= self.repeats_early_stop
         self._is_stopped_early = stopped_early
         is_at_own_limit = not (stopped_early or session.stopping)
         if stopped_early and not session.stopping:
             member_of(session).stop_early()
         session.close()
+        if stopped_early and has_converged and self._own_steps and not session.stopping:
+            session.record_early_stop(self._data)
         self.is_completed = is_at_own_limit and self.is_stage and not session.stopping
         self.last_progress = session.progress or 0.0
         ends_stage = stopped_early or not self.arguments.is_planned
@@ -381,8 +412,10 @@ class Membership:
         return metrics
 
     def _pass_on(self, announce: Announcer, event: Event) -> None:
-        """Forward an event to the user's callbacks, except restart advice after an early stop."""
-        if not (self._is_stopped_early and isinstance(event, RunUnfinished)):
+        """Forward an event to the user's callbacks, unless an early stop explains it."""
+        if self._is_stopped_early and isinstance(event, RunUnfinished):
+            return
+        if not (self.repeats_early_stop and isinstance(event, NothingShared)):
             announce(event)
 
     def _note(self, event: Event) -> None:

@@ -30,7 +30,10 @@ class CheckpointOrigin:
     settings: Settings = field(default_factory=dict)
     """The script's settings when training began."""
     trained: list[str] | None = None
-    """The tensors that training changed but the run does not hold; None in version 0.7.0."""
+    """The entries of the model's state to restore, because training has changed them.
+
+    It is None in version 0.7.0, which restored all.
+    """
 
     @classmethod
     def read(cls, stored: object) -> Self | None:

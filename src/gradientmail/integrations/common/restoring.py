@@ -4,8 +4,8 @@ import struct
 import sys
 import zipfile
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.settings import KERNEL_OPTIONS
 
 COMPLETED = "it belongs to an earlier training stage"
+NOT_INTACT = "it holds objects that weights_only does not load"
 NOT_ON_ALL_RANKS = "another rank cannot read it"
 SHARDED = "a sharded checkpoint is loaded only if the script asks for it"
 NUMPY_SCALARS = ("numpy._core.multiarray.scalar", "numpy.core.multiarray.scalar")
@@ -103,18 +104,34 @@ def _placeholder(name: str) -> Callable[..., object]:
     return _OmittedDict if isinstance(kind, type) and issubclass(kind, dict) else _Omitted
 
 
-def read_safely(path: Path) -> Any:
+def read_safely(path: Path, device: torch.device | str = "cpu") -> Any:
     """Load a file with ``weights_only``. Pass each part that is used through ``intact``.
 
     Other objects, such as a ``Namespace`` of hyperparameters, become placeholders. Before PyTorch
     2.6, they make the whole file unreadable.
     """
+    with _placeholders_for(path):
+        return torch.load(path, map_location=device, weights_only=True)
+
+
+def map_safely(path: Path) -> Any:
+    """Like ``read_safely``, but memory-map the tensors, so that they take no memory of their own.
+
+    Copy each tensor that is kept: reading it after the file was overwritten crashes the process.
+    """
+    with _placeholders_for(path), suppress(RuntimeError, OSError):
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
+    return read_safely(path)  # an old format, or a file system without memory maps
+
+
+@contextmanager
+def _placeholders_for(path: Path) -> Generator[None]:
     with ExitStack() as stack:
         if torch.__version__ >= "2.6" and zipfile.is_zipfile(path):
             names = torch.serialization.get_unsafe_globals_in_checkpoint(path)
             placeholders: list[Any] = [(_placeholder(name), name) for name in names]
             stack.enter_context(torch.serialization.safe_globals(placeholders))
-        return torch.load(path, map_location="cpu", weights_only=True)
+        yield
 
 
 def is_intact(value: object) -> bool:
@@ -129,7 +146,7 @@ def is_intact(value: object) -> bool:
 def intact[T](value: T) -> T:
     """Return ``value``, or raise ``ValueError`` unless it ``is_intact``."""
     if not is_intact(value):
-        raise ValueError("it holds objects that weights_only does not load")
+        raise ValueError(NOT_INTACT)
     return value
 
 

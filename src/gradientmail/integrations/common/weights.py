@@ -1,7 +1,6 @@
 """Detects changes in a PyTorch model's tensors by comparing samples of their elements."""
 
 import math
-from collections.abc import Mapping
 from contextlib import suppress
 
 import torch
@@ -26,61 +25,11 @@ class WeightSample:
         return all(torch.equal(_sample(parameter), sample) for parameter, sample in self._samples)
 
 
-class LocalTensors:
-    """Tracks the tensors of ``model`` that are not trainable parameters of ``exchanged``.
-
-    Training changes some of them, such as running statistics, and only a checkpoint has their
-    values. The rest, such as frozen layers and the weights of a loss, come from the script.
-    """
-
-    def __init__(self, model: nn.Module, exchanged: nn.Module) -> None:
-        self._model = model
-        self._exchanged = exchanged
-        self._initial = {name: _sample(tensor) for name, tensor in self._tensors().items()}
-        self._trained: set[str] = set()
-
-    def _tensors(self) -> dict[str, Tensor]:
-        in_run = {id(tensor) for tensor in self._exchanged.parameters() if tensor.requires_grad}
-        named = [*self._model.named_parameters(), *self._model.named_buffers()]
-        return {name: tensor for name, tensor in named if id(tensor) not in in_run}
-
-    def inherit(self, trained: list[str] | None) -> list[str]:
-        """Add the names that a checkpoint lists as ``trained``, and return those that exist.
-
-        Checkpoints of version 0.7.0 have no list. For them, take what training usually changes.
-        """
-        tensors = self._tensors()
-        if trained is None:
-            trained = [name for name, tensor in tensors.items() if tensor.requires_grad]
-            for prefix, module in self._model.named_modules():
-                if getattr(module, "track_running_stats", False):
-                    trained += dict(module.named_buffers(prefix))
-        self._trained |= tensors.keys() & trained
-        return sorted(self._trained)
-
-    def trained(self) -> list[str]:
-        """Return the names of the tensors that training has changed."""
-        for name, tensor in self._tensors().items():
-            if name in self._initial and not torch.equal(_sample(tensor), self._initial[name]):
-                self._trained.add(name)
-        return sorted(self._trained)
-
-    def edited(self, saved: Mapping[str, Tensor]) -> list[str]:
-        """Return the names of the untrained tensors that the script has changed since ``saved``."""
-        names = sorted((self._initial.keys() & saved.keys()) - self._trained)
-        return [name for name in names if not _are_close(_sample(saved[name]), self._initial[name])]
-
-    def restore(self, saved: Mapping[str, Tensor]) -> None:
-        """Copy the trained tensors from ``saved``. Raises ``ValueError`` if none of them match."""
-        fitting = [
-            (tensor, saved[name])
-            for name, tensor in self._tensors().items()
-            if name in self._trained and name in saved and saved[name].shape == tensor.shape
-        ]
-        if not fitting:
-            raise ValueError("not in the checkpoint")
-        for tensor, value in fitting:
-            tensor.detach().copy_(value)
+def seem_equal(first: Tensor, second: Tensor) -> bool:
+    """Compare samples, with a tolerance for another dtype or a moving average's rounding errors."""
+    ours = _sample(first)
+    theirs = _sample(second)
+    return ours.shape == theirs.shape and torch.allclose(ours, theirs, rtol=0.01, atol=1e-6)
 
 
 def base_weights(model: nn.Module, *, is_fresh: bool) -> dict[str, dict[str, str]]:
@@ -116,8 +65,3 @@ def _sample(tensor: Tensor) -> Tensor:
         stride = values.numel() // 256 | 1  # an even one may stay in one column
         return values[::stride].cpu().to(torch.float64).nan_to_num()
     return torch.empty(0, device="cpu")
-
-
-def _are_close(first: Tensor, second: Tensor) -> bool:
-    """Compare with a tolerance for a different dtype, or a moving average's rounding errors."""
-    return first.shape == second.shape and torch.allclose(first, second, rtol=0.01, atol=1e-6)

@@ -25,8 +25,10 @@ from gradientmail.integrations.common.restoring import (
     COMPLETED,
     NOT_ON_ALL_RANKS,
     SHARDED,
+    map_safely,
     read_safely,
 )
+from gradientmail.integrations.common.weights import WeightSample
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.resuming import (
@@ -71,6 +73,7 @@ class LightningCheckpoints:
         self._fresh: list[tuple[Any, dict[str, Any], list[dict[str, Any]]]] = []
         """Each scheduler, with its state and its optimizer's rates before any checkpoint."""
         self.job: Job | None = None
+        self.script_weights: WeightSample | None = None
         for saver in internals.savers(trainer):
             self._find_folder(saver, module)
 
@@ -112,6 +115,7 @@ class LightningCheckpoints:
         resuming = LightningResuming(trainer, model, self._callback_settings, is_fresh=is_fresh)
         self._resuming = resuming
         self.job = resuming.job
+        self.script_weights = resuming.script_weights
         for config in trainer.lr_scheduler_configs:
             groups = config.scheduler.optimizer.param_groups
             rates = [
@@ -200,7 +204,7 @@ class LightningCheckpoints:
         checkpoint: Checkpoint = {}
         reason: str | Exception = NOT_ON_ALL_RANKS
         try:
-            checkpoint = dict(read_safely(path))
+            checkpoint = dict(map_safely(path))
         except Exception as error:  # a damaged file may raise anything
             reason = SHARDED if path.is_dir() else error
         if self._trainer.strategy.reduce_boolean_decision(bool(checkpoint), all=True):
@@ -208,9 +212,15 @@ class LightningCheckpoints:
         resuming.skip(path.name, reason)
         return {}
 
-    def has_stale_state(self, member: Membership) -> bool:
-        """Whether newer commits have superseded the automatically chosen checkpoint."""
-        return self._source is not None and not member.is_current(self._resumed)
+    def has_stale_state(self, member: Membership, state: dict[str, Any]) -> bool:
+        """Whether later steps have superseded the session's ``state`` in the chosen checkpoint.
+
+        The rounds that were in flight when it was saved hold only earlier steps. The run still
+        needs the rest, because the trainer's restored counters include them.
+        """
+        if self._source is None or member.is_current(self._resumed):
+            return False
+        return member.joined_at not in self._ask(lambda: state.get("in_flight", ()))
 
     def begin_saving(self, member: Membership, plan: TrainerPlan) -> None:
         """After joining a run with a length, adapt the trainer to ``plan`` and set up saving."""
@@ -232,23 +242,27 @@ class LightningCheckpoints:
         self._origin = lambda: replace(
             member.stamped(origin),
             folder=inner_name(self._own[0]) if self._own else "",
-            trained=resuming.tensors.trained(),
         )
         for saver, root in self._roots:
             wrap(saver, "format_checkpoint_name", partial(self._claim, saver, root), self._undo)
         wrap(trainer, "save_checkpoint", self._save_with_notes, self._undo)
-        resumed = self._resumed
-        if resumed is None:
-            # An existing checkpoint without our metadata may be the run's best, so keep it.
-            if member.is_finished and self._ask(self._has_files):
-                self._save_nothing()
+        self.keep_result(member)
+        if (resumed := self._resumed) is None:
             return
         has_other_steps = resumed.step_samples != origin.step_samples
         if has_other_steps and self._has_counters:
             internals.forget_batches(trainer)
         if has_other_steps or resumed.planned_steps != plan.steps or not self._has_counters:
             self._rewind_schedules(member, plan)
-        if self._is_of_this_run(resumed) and member.is_result(resumed):
+
+    def keep_result(self, member: Membership) -> None:
+        """If the job is finished and the node has a checkpoint of its result, save no other."""
+        resumed = self._resumed
+        if resumed is None:
+            # An existing checkpoint without our metadata may be the run's best, so keep it.
+            if member.is_finished and self._ask(self._has_files):
+                self._save_nothing()
+        elif self._is_of_this_run(resumed) and member.is_result(resumed):
             self._save_nothing()
 
     def _claim(self, saver: Any, root: Path, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -305,8 +319,9 @@ class LightningCheckpoints:
 
     def note_origin(self, checkpoint: dict[str, Any]) -> None:
         """Add the origin to a checkpoint that is being saved."""
-        if self._origin is not None:
-            checkpoint[ORIGIN] = asdict(self._origin())
+        if self._origin is not None and self._resuming is not None:
+            trained = self._resuming.tensors.trained()
+            checkpoint[ORIGIN] = asdict(replace(self._origin(), trained=trained))
 
     def close(self) -> None:
         """End the ``fit``. The savers keep the node's folders, since their best files are there."""

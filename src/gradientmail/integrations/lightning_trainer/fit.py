@@ -84,6 +84,7 @@ class Fit:
             sharing=mesh["tensor_parallel"].size() if is_parallel else 1,
             beside={"": trainer.lightning_module},
             job=self._checkpoints.job,
+            script_weights=self._checkpoints.script_weights,
         )
         self.member.shows_progress = trainer.progress_bar_callback is not None
         self._was_finished = self.member.stopping
@@ -92,7 +93,9 @@ class Fit:
         """Restore the session's ``state`` from a checkpoint, and hook into the trainer."""
         has_state = trainer.strategy.broadcast(bool(state))  # with ZeRO 3, only the first rank has
         has_newer_state = self.member.restore_interrupted(has_choice=trainer.ckpt_path is not None)
-        if has_state and not (has_newer_state or self._checkpoints.has_stale_state(self.member)):
+        if has_state and not (
+            has_newer_state or self._checkpoints.has_stale_state(self.member, state)
+        ):
             self.member.restore(state)
         if self.member.position is not None:
             self._checkpoints.begin_saving(self.member, self._plan)
@@ -180,6 +183,8 @@ class Fit:
         # Lightning has divided each loss by ``accumulate_grad_batches``.
         scale = trainer.accumulate_grad_batches / max(len(losses), 1)
         self.member.step(sum(losses) * scale if losses else None)
+        if self.member.repeats_early_stop:
+            self._checkpoints.keep_result(self.member)
         in_use = [config.scheduler for config in trainer.lr_scheduler_configs]
         for schedule in self._schedules:
             if schedule.scheduler in in_use:  # a callback may replace it, as for weight averaging
@@ -272,11 +277,13 @@ class Fit:
         if self._is_validated:
             for saver in internals.savers(trainer):
                 internals.save_if_best(trainer, saver)
-        self._checkpoints.write_notes()
+        if not self.member.repeats_early_stop:  # its validation must not use up patience
+            self._checkpoints.write_notes()
 
     def _close(self, trainer: Any) -> None:
         if self.member.session is not None:
-            self.member.close(stopped_early=trainer.should_stop)
+            has_converged = lightning_run.has_converged(trainer)
+            self.member.close(stopped_early=trainer.should_stop, has_converged=has_converged)
             self._outdated = frozenset(
                 id(saver)
                 for saver in internals.savers(trainer)

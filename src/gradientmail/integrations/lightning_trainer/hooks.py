@@ -15,6 +15,7 @@ from gradientmail.integrations.common.options import CallbackOptions, upgraded
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.data import Stream
 from gradientmail.integrations.lightning_trainer.fit import Fit, Preparation
+from gradientmail.integrations.lightning_trainer.resuming import STATE_KEY
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 
@@ -97,7 +98,7 @@ class LightningHooks:
     @property
     def state_key(self) -> str:
         """The callback's name in checkpoints; each submodule may have a run of its own."""
-        return f"GradientMailCallback {self._submodule}".rstrip()
+        return f"{STATE_KEY} {self._submodule}".rstrip()
 
     @property
     def session(self) -> Session | None:

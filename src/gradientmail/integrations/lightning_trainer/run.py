@@ -9,6 +9,7 @@ from numbers import Integral
 from typing import Any
 
 from gradientmail.events.reporting import logger
+from gradientmail.integrations.common.jobs import Settings
 from gradientmail.integrations.common.membership import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.loops.position import RunPosition, has_end
@@ -24,6 +25,27 @@ def validate_now(trainer: Any, undo: ExitStack) -> None:
     if every != 1:  # with 1, checkpoints are saved at the end of the epoch
         undo.callback(setattr, trainer, "check_val_every_n_epoch", every)
         trainer.check_val_every_n_epoch = None
+
+
+def early_stopping_settings(trainer: Any) -> Settings:
+    """Return the settings that decide when the trainer's ``EarlyStopping`` callbacks stop it."""
+    return {
+        f"{stopper.state_key}.{name}": str(getattr(stopper, name))
+        for stopper in trainer.early_stopping_callbacks
+        for name in ("patience", "min_delta", "stopping_threshold")
+    }
+
+
+def has_converged(trainer: Any) -> bool:
+    """Whether an ``EarlyStopping`` has run out of patience, or has reached its threshold."""
+    for stopper in trainer.early_stopping_callbacks:
+        if stopper.wait_count >= max(stopper.patience, 1):
+            return True
+        value = trainer.callback_metrics.get(stopper.monitor)
+        threshold = stopper.stopping_threshold
+        if value is not None and threshold is not None and stopper.monitor_op(value, threshold):
+            return True
+    return False
 
 
 def tell_of_epochs(trainer: Any, session: Session) -> None:

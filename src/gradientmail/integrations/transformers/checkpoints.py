@@ -22,7 +22,12 @@ from gradientmail.integrations.common.membership import Membership, has_ended_st
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions, run_id_in
 from gradientmail.integrations.common.origin import CheckpointOrigin
-from gradientmail.integrations.common.restoring import COMPLETED, NOT_ON_ALL_RANKS
+from gradientmail.integrations.common.restoring import (
+    COMPLETED,
+    NOT_ON_ALL_RANKS,
+    intact,
+    map_safely,
+)
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.resuming import TransformersResuming
 from gradientmail.integrations.transformers.saved import (
@@ -231,7 +236,7 @@ def _write_origin(checkpoint: Path, origin: CheckpointOrigin) -> None:
 
 def _session_state(path: Path) -> dict[str, Any] | None:
     try:
-        return torch.load(path, weights_only=True)
+        return intact(map_safely(path))
     except FileNotFoundError:
         return None
     except Exception as error:  # a damaged file may raise anything; only uncommitted steps are lost

@@ -1,6 +1,7 @@
 """Restores the node-local parts of a transformers checkpoint into a running trainer."""
 
 import operator
+from collections.abc import Collection, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,9 +11,11 @@ from accelerate.utils import gather_object, load_fsdp_optimizer
 from safetensors import safe_open
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.trainer import OPTIMIZER_NAME, OPTIMIZER_NAME_BIN, SCALER_NAME, SCHEDULER_NAME
-from transformers.trainer_callback import ExportableState
+from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
+from gradientmail.backend.torch.shards import stored
 from gradientmail.data.contents import digest
+from gradientmail.integrations.common.changes import StateChanges
 from gradientmail.integrations.common.jobs import Job, Settings, changes
 from gradientmail.integrations.common.restoring import (
     NOT_ON_ALL_RANKS,
@@ -20,6 +23,7 @@ from gradientmail.integrations.common.restoring import (
     Restoration,
     intact,
     load_optimizer,
+    map_safely,
     rates_in,
     read_safely,
     set_rates,
@@ -32,7 +36,7 @@ from gradientmail.integrations.common.settings import (
     optimizer_settings,
     state_digest,
 )
-from gradientmail.integrations.common.weights import LocalTensors, base_weights
+from gradientmail.integrations.common.weights import base_weights
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.saved import BEST, Saved, ask, has_best
 
@@ -50,7 +54,7 @@ class TransformersResuming(Restoration):
         self.job: Job = ask(partial(_job_of, trainer, is_fresh=is_fresh))
         settings = self.job.settings | ask(partial(_local_settings, trainer, is_fresh=is_fresh))
         super().__init__(settings, state_digest([trainer.optimizer]))
-        self.tensors = LocalTensors(trainer.model, trainer.model)
+        self.tensors = StateChanges(partial(_local_tensors, trainer.model))
         self._rates: list[Any] = []
         """The learning rates in the checkpoint's optimizer."""
 
@@ -66,8 +70,7 @@ class TransformersResuming(Restoration):
             self.attempt("scheduler", load, unless=change("schedule"))
             if trainer.accelerator.scaler is not None:
                 self.attempt("loss scale", partial(self._load_scaler, path))
-        if names := self.tensors.inherit(saved.origin.trained):
-            self.attempt("buffers", lambda: self.tensors.restore(_read_tensors(path, names)))
+        self._restore_tensors(saved)
         other_metric = change("best", "adapter")  # old adapter weights mean another model now
         if saved.state.get("best_metric") is not None:
             self.attempt("best metric", partial(self._load_best, saved), unless=other_metric)
@@ -76,6 +79,13 @@ class TransformersResuming(Restoration):
                 load = partial(_load_callback, callback, saved)
                 obstacle = other_metric or change("optimizer")
                 self.attempt(type(callback).__name__, load, unless=obstacle)
+
+    def _restore_tensors(self, saved: Saved) -> None:
+        tensors = _local_tensors(self._trainer.model)
+        if saved.origin.trained is not None:
+            tensors = {name: tensors[name] for name in saved.origin.trained if name in tensors}
+        if tensors:
+            self.attempt("buffers", partial(_load_tensors, saved.path, tensors))
 
     def _load_counts(self, saved: Saved) -> None:
         vars(self._trainer.state).update({name: saved.state[name] for name in COUNTS})
@@ -86,7 +96,7 @@ class TransformersResuming(Restoration):
         if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
             self._load_sharded_optimizer(saved, is_requested=is_requested)
         else:
-            state = _read_on_all_ranks(saved.path / OPTIMIZER_NAME)
+            state = _read_on_all_ranks(saved.path / OPTIMIZER_NAME, trainer.args)
             load_optimizer(trainer.optimizer, state, is_scheduled=True)
             self._rates = rates_in(state["param_groups"])
 
@@ -95,7 +105,8 @@ class TransformersResuming(Restoration):
         trainer = self._trainer
         whole = saved.path / OPTIMIZER_NAME_BIN  # of FSDP's full state dict
         if ask(whole.exists):
-            intact(_read_on_all_ranks(whole))
+            if problem := ask(partial(_find_problem, whole)):  # only the first rank loads it
+                raise ValueError(problem)
         elif not is_requested:
             raise ValueError(SHARDED)
         elif saved.origin.ranks != trainer.args.world_size:
@@ -137,7 +148,17 @@ def _job_of(trainer: Any, *, is_fresh: bool) -> Job:
     schedule = [str(args.lr_scheduler_type), args.warmup_steps, vars(args).get("warmup_ratio")]
     summary = digest([optimizer_digest([trainer.optimizer]), schedule])
     weights = base_weights(trainer.model, is_fresh=is_fresh)
-    return Job(summary, settings, weights)
+    stopping = {
+        "metric": str((args.metric_for_best_model, args.greater_is_better)),
+        "arguments": str([stopper.state()["args"] for stopper in stoppers_of(trainer)]),
+    }
+    return Job(summary, settings, weights, early_stopping=stopping if stoppers_of(trainer) else {})
+
+
+def stoppers_of(trainer: Any) -> list[EarlyStoppingCallback]:
+    """Return the trainer's callbacks for early stopping."""
+    callbacks = trainer.callback_handler.callbacks
+    return [callback for callback in callbacks if isinstance(callback, EarlyStoppingCallback)]
 
 
 def _local_settings(trainer: Any, *, is_fresh: bool) -> Settings:
@@ -163,11 +184,24 @@ def _load_callback(callback: Any, saved: Saved) -> None:
     vars(callback).update(exported.get("attributes", {}))
 
 
-def _read_on_all_ranks(path: Path) -> Any:
-    """Raise on all ranks if any cannot read the file: their optimizers must stay equal."""
+def _find_problem(path: Path) -> str:
+    """Say why ``weights_only`` cannot load the file, if so, without reading its tensors."""
+    try:
+        intact(map_safely(path))
+    except Exception as error:  # a damaged file may raise anything
+        return str(error) or type(error).__name__
+    return ""
+
+
+def _read_on_all_ranks(path: Path, args: Any) -> Any:
+    """Raise on all ranks if any cannot read the file: their optimizers must stay equal.
+
+    As in transformers, several ranks load it onto their devices, so that the host holds no copies.
+    """
+    device = args.device if args.world_size > 1 and args.device.type != "cpu" else "cpu"
     state = None
     try:
-        state = read_safely(path)
+        state = read_safely(path, device)
     finally:
         is_everywhere = all(gather_object([state is not None]))
     if not is_everywhere:
@@ -175,12 +209,29 @@ def _read_on_all_ranks(path: Path) -> Any:
     return state
 
 
-def _read_tensors(folder: Path, names: list[str]) -> dict[str, torch.Tensor]:
-    """Read those of the named tensors that the checkpoint's model files have."""
-    found: dict[str, torch.Tensor] = {}
-    for path in folder.glob("model*.safetensors"):
+def _local_tensors(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return the frozen parameters and the buffers. Unlike ``state_dict``, it needs one rank."""
+    frozen = {name: tensor for name, tensor in model.named_parameters() if not tensor.requires_grad}
+    return frozen | dict(model.named_buffers())
+
+
+def _load_tensors(folder: Path, tensors: dict[str, torch.Tensor]) -> None:
+    """Copy into ``tensors`` from a checkpoint. Raises ``ValueError`` if it has none of them."""
+    is_found = False
+    for name, value in _saved_tensors(folder, tensors):
+        own = stored(tensors[name])
+        if own.shape == value.shape:
+            own.detach().copy_(value)
+            is_found = True
+    if not is_found:
+        raise ValueError("not in the checkpoint")
+
+
+def _saved_tensors(folder: Path, names: Collection[str]) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield those of the named tensors that the checkpoint's model files have, one at a time."""
+    paths = list(folder.glob("model*.safetensors"))
+    for path in paths:
         with safe_open(path, "pt") as file:
-            found |= {name: file.get_tensor(name) for name in set(names) & set(file.keys())}
-    for path in () if found else folder.glob("pytorch_model*.bin"):
-        found |= {name: tensor for name, tensor in read_safely(path).items() if name in names}
-    return found
+            yield from ((name, file.get_tensor(name)) for name in set(names) & set(file.keys()))
+    for path in () if paths else folder.glob("pytorch_model*.bin"):
+        yield from ((name, value) for name, value in map_safely(path).items() if name in names)

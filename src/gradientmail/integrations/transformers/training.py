@@ -24,6 +24,7 @@ from gradientmail.integrations.transformers.checkpoints import (
 )
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
+from gradientmail.integrations.transformers.resuming import stoppers_of
 from gradientmail.loops.position import has_end
 from gradientmail.loops.schedules import RunSchedule, can_follow, rate_of
 from gradientmail.session.reading import open_feed
@@ -137,6 +138,8 @@ class TrainCall:
             return
         was_skipped = self._trainer.accelerator.optimizer_step_was_skipped  # after an overflow
         self.member.step(None if was_skipped else self._loss)
+        if self.member.repeats_early_stop:
+            self._has_result = self._checkpoints.has_result(self.member)
         self._loss = None
         self._own_epoch = state.epoch
         if self._run_epochs is not None:
@@ -266,7 +269,11 @@ class TrainCall:
         state = self._trainer.state
         is_asked = self._stop_postponed or self._trainer.control.should_training_stop
         stopped_early = is_asked and state.global_step < state.max_steps
-        self.member.close(stopped_early=stopped_early)
+        has_converged = any(
+            stopper.early_stopping_patience_counter >= max(stopper.early_stopping_patience, 1)
+            for stopper in stoppers_of(self._trainer)
+        )
+        self.member.close(stopped_early=stopped_early, has_converged=has_converged)
 
     # The trainer's methods
 
