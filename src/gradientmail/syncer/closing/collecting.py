@@ -128,12 +128,13 @@ class Collector:
         too_slow = set(period.too_slow if period else ())
         for part in filter(lambda part: part.scale, participants):
             snapshot = self.accepted[part.learner]
-            former = snapshot.resumed_from
-            earlier = last.get(part.learner) or current.get(former) or last.get(former)
+            former = current.get(snapshot.resumed_from) or last.get(snapshot.resumed_from)
             if part.learner in too_slow:
                 total += part.tokens // len(context.run.fragments)
             else:
-                total += part.tokens * _new_steps(snapshot, earlier) // part.steps
+                total += (
+                    part.tokens * _new_steps(snapshot, last.get(part.learner), former) // part.steps
+                )
         return min(total, MOST_COUNTED)
 
     async def take_new(self) -> bool:
@@ -270,11 +271,18 @@ class Collector:
         )
 
 
-def _new_steps(snapshot: SnapshotRecord, earlier: Participant | None) -> int:
-    """Return the steps of ``snapshot`` that the ``earlier`` contribution did not count."""
-    if earlier is None:
-        return snapshot.steps
-    if snapshot.local_step >= earlier.local_step:
-        return snapshot.local_step - earlier.local_step
-    # It has restarted, from scratch or from a state whose steps ``earlier`` has counted.
-    return min(snapshot.steps, max(snapshot.local_step - snapshot.resumed_at, 0))
+def _new_steps(
+    snapshot: SnapshotRecord, own: Participant | None, former: Participant | None
+) -> int:
+    """Return the steps of ``snapshot`` that no round has counted yet.
+
+    ``own`` is its learner's last contribution, and ``former`` that of ``resumed_from``.
+    """
+    since_resuming = max(snapshot.local_step - snapshot.resumed_at, 0)
+    if own is not None and snapshot.local_step >= own.local_step:
+        return snapshot.local_step - own.local_step
+    if own is not None:  # it has restarted, from scratch or from a state that ``own`` has counted
+        return min(snapshot.steps, since_resuming)
+    if former is not None:
+        return max(snapshot.local_step - former.local_step, since_resuming)
+    return snapshot.steps
