@@ -87,7 +87,7 @@ part_deepspeed() {
 # It cannot import the tests of sharded models.
 part_oldest_torch() {
     use_versions -r .ci/oldest-torch.txt
-    pytest -n 0 tests/backend tests/commands/test_doctor_device.py tests/loops \
+    pytest -n 0 tests/backend tests/commands/test_doctor_{device,cuda}.py tests/loops \
         --ignore tests/backend/numpy/test_kernels.py -k "not mlx and not TestNumpyBackend"
 }
 

@@ -309,7 +309,7 @@ def test_the_same_script_on_more_devices_is_the_same_job(monkeypatch):
     ("limit", "rate", "batching"),
     [
         ({"max_steps": 4}, 0.01, {"size": 1}),
-        ({"max_steps": 4}, 0.04, {"accumulation": 4}),
+        ({"max_steps": 4}, 0.02, {"size": 1, "accumulation": 4}),
         ({}, 0.005, {"size": 1, "accumulation": 2}),
         ({}, 0.03, {"size": 18}),  # its epoch of two steps counts as 36 examples instead of 24
     ],
@@ -334,6 +334,13 @@ def test_with_the_same_batches_one_more_step_is_another_job(train):
     train(WithAdam(), max_steps=20)
     with pytest.raises(gm.RunConfigMismatch, match="total_samples=42"):
         train(WithAdam(), max_steps=21)
+
+
+@in_both_trainers
+def test_more_accumulation_alone_in_the_same_steps_is_another_job(train):
+    train(WithAdam(), max_steps=4)
+    with pytest.raises(gm.RunConfigMismatch, match="total_samples=32"):
+        train(WithAdam(), max_steps=4, accumulation=4)
 
 
 def test_a_job_that_resumes_after_a_plateau_is_the_same_job():

@@ -70,6 +70,10 @@ class Job:
             found.append(f"its base weights differ, for example {other[0]}")
         return found
 
+    def differs_only_in_accumulation(self, recorded: "Job") -> bool:
+        """Whether both have the same batch size and ranks, so no hardware explains the rest."""
+        return self.batching != recorded.batching and self.batching[::2] == recorded.batching[::2]
+
     def _batching_factor(self, recorded: "Job", creator_step: int) -> float:
         """Return the factor, at least 1, by which the batching of the two jobs differs."""
         pairs = list(zip(self.batching, recorded.batching, strict=False))

@@ -173,6 +173,8 @@ class TrainerSession(Session):
         recorded = await recorded_jobs(mailbox)
         if plans := {other.steps for other in recorded if other.batching == job.batching}:
             return job.steps in plans or self._has_the_runs_length()
+        if any(job.differs_only_in_accumulation(other) for other in recorded):
+            return self._has_about_the_runs_length()
         return self._has_the_runs_length() or self._has_about_the_runs_length()
 
     @property
