@@ -100,6 +100,16 @@ def test_a_list_stops_following_a_stream_that_its_loop_rarely_reads(monkeypatch)
     assert beside == ALL[:3] + alone[:-3]
 
 
+def test_an_undealt_list_stays_in_order_beside_a_stream_whose_bursts_span_steps():
+    with node(gm.MemoryMailbox()) as session:
+        first, second = (session.batches(rows, deal=False) for rows in (ALL, Stream(NEGATED)))
+        pairs = zip(first, in_fours(second), strict=False)
+        for count, (row, negated) in enumerate(itertools.islice(pairs, 48), 1):
+            assert row == -negated
+            if count % 3 == 0:
+                session.step(samples=1)
+
+
 def test_two_undealt_lists_stay_a_pair_beside_an_unrelated_stream():
     with node(gm.MemoryMailbox()) as session:
         validation = session.batches(Stream(), deal=False)

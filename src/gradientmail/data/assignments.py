@@ -73,6 +73,8 @@ class Assignments:
         self._sorted_at = 0
         self._drawing_steps = 0
         """The number of past steps in which any of the loaders was drawn."""
+        self._has_lost_stream = False
+        """Whether a sequential loader was unpaired although the loop drew from it regularly."""
         self._kept = deque[Assignment]()
         self._first_kept = 0
         self._granted_ahead = 0
@@ -91,7 +93,7 @@ class Assignments:
     def may_need_order(self) -> bool:
         """Whether a loader that can only be read sequentially is paired, or may still pair."""
         has_one = any(bookmark.pairing.is_forward_only for bookmark in self.bookmarks)
-        return has_one or self.is_in_first_step
+        return has_one or self._has_lost_stream or self.is_in_first_step
 
     def at(self, index: int) -> Assignment:
         """Return the node's batch number ``index``, waiting for a grant if necessary."""
@@ -132,6 +134,7 @@ class Assignments:
                 bookmark.first_lead = lead
             elif is_mixed or has_drifted(lead, bookmark.first_lead, is_exact=is_exact):
                 self.apart[bookmark.number] = groups.setdefault(bookmark.used, bookmark.number)
+                self._has_lost_stream |= bookmark.pairing.is_forward_only and not is_left_out
                 bookmark.close()
         if groups and self.grant_queue is not None and self.first.is_open:
             self.grant_queue.apart = self.apart.copy()
