@@ -321,6 +321,13 @@ def test_a_late_node_may_have_other_batches_and_scale_its_rate(train, limit, rat
         at_rate(0.2, train, **limit, **batching)
 
 
+@in_both_trainers
+def test_a_rate_that_moves_against_the_batch_size_is_another_job(train):
+    train(WithAdam(), max_steps=4)
+    with pytest.raises(gm.RunConfigMismatch, match=r"lr is 0\.004 instead of 0\.01"):
+        at_rate(0.004, train, max_steps=4, size=8)
+
+
 def test_a_late_node_may_round_its_epochs_and_its_warmup_differently():
     options = {"dataloader_drop_last": True, "num_train_epochs": 2}
     result = transformers(WithAdam(), size=10, warmup_steps=1, **options).weight

@@ -8,6 +8,7 @@ further.
 
 import json
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 
@@ -18,8 +19,8 @@ from gradientmail.mailbox.base import Mailbox
 
 ROUNDING = 0.1
 """The relative difference in sample counts that rounding to different batch sizes can explain."""
-OF_THE_MODEL = ("model.", "adapter.")
-"""The prefixes of the settings that do not scale with the batch size."""
+SCALED = re.compile(r"optimizer\..*\.(initial_)?lr|schedul.*")
+"""The settings that scripts scale by the batch size: learning rates, and their schedules."""
 RETIRED = {"devices": 1, "examples": 0}
 """Version 0.8.0 cannot read a job without these members. It does not compare these values."""
 
@@ -50,19 +51,24 @@ class Job:
     def differences(self, recorded: "Job", creator_step: int = 0) -> list[str]:
         """Describe each way in which this job differs from a ``recorded`` one.
 
-        The nodes of one job may differ in their ``batching``, and scripts scale numbers such as the
-        learning rate by it. So those numbers may differ by as much as the batching does. A job that
+        The nodes of one job may differ in their ``batching``, and scripts scale the learning rate
+        and its schedule by it. So those may differ by as much as the batching does. A job that
         has recorded none is assumed to have ``creator_step`` examples in a step, if that is known.
         """
-        factor = self._batching_factor(recorded, creator_step)
+        least, most = self._batching_ratios(recorded, creator_step)
+        scaled = {
+            name: (value, recorded.settings[name])
+            for name, value in self.settings.items()
+            if SCALED.fullmatch(name)
+            and _is_scaled(value, recorded.settings.get(name), least, most)
+        }
         unscaled = {
             name: value
             for name, value in self.settings.items()
-            if name.startswith(OF_THE_MODEL)
-            or not _is_scaled(value, recorded.settings.get(name, ""), factor)
+            if (value, recorded.settings.get(name)) not in scaled.values()  # hparams repeat some
         }
         found = changes(unscaled, recorded.settings)
-        if not recorded.settings and factor == 1 and self.digest != recorded.digest:
+        if not recorded.settings and least == most and self.digest != recorded.digest:
             found.append("its optimizer, its schedule or its data differs")
         common = sorted(self.weights.keys() & recorded.weights.keys())
         other = [name for name in common if differing(self.weights[name], recorded.weights[name])]
@@ -74,22 +80,29 @@ class Job:
         """Whether both have the same batch size and ranks, so no hardware explains the rest."""
         return self.batching != recorded.batching and self.batching[::2] == recorded.batching[::2]
 
-    def _batching_factor(self, recorded: "Job", creator_step: int) -> float:
-        """Return the factor, at least 1, by which the batching of the two jobs differs."""
+    def _batching_ratios(self, recorded: "Job", creator_step: int) -> tuple[float, float]:
+        """Return the products of the factors below and above 1 by which this batching differs."""
         pairs = list(zip(self.batching, recorded.batching, strict=False))
         pairs = pairs or [(math.prod(self.batching), creator_step)]
-        return math.prod(max(pair) / min(pair) for pair in pairs if min(pair) > 0)
+        ratios = [own / theirs for own, theirs in pairs if own and theirs]
+        least = math.prod(ratio for ratio in ratios if ratio < 1)
+        return least, math.prod(ratio for ratio in ratios if ratio > 1)
 
 
-def _is_scaled(first: str, second: str, factor: float) -> bool:
-    """Whether both are numbers that scaling by up to ``factor``, and rounding, can explain."""
+def _is_scaled(value: str, recorded: str | None, least: float, most: float) -> bool:
+    """Whether a batch from ``least`` to ``most`` times as large explains a number's change.
+
+    A rate grows with the batch, and a number of steps shrinks.
+    """
     try:
-        low, high = sorted((abs(float(first)), abs(float(second))))
+        own, theirs = abs(float(value)), abs(float(recorded or ""))
     except ValueError:
         return False
-    if low.is_integer() and high.is_integer():  # such as the steps of a warmup
-        low += 1
-    return factor > 1 and high <= low * factor * (1 + ROUNDING)
+    if least == most:
+        return False
+    if own.is_integer() and theirs.is_integer():
+        return theirs / most * (1 - ROUNDING) - 1 <= own <= (theirs + 1) / least * (1 + ROUNDING)
+    return theirs * least * (1 - ROUNDING) <= own <= theirs * most * (1 + ROUNDING)
 
 
 def changes(now: Mapping[str, str], before: Mapping[str, str]) -> list[str]:
