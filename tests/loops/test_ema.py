@@ -57,7 +57,8 @@ def test_an_average_whose_tensors_are_dead_is_reported(is_updated):
 
 
 @pytest.mark.parametrize("stated", [0.9, 0.9 ** (1 / 4)], ids=["per update", "per step"])
-def test_an_average_that_is_updated_every_fourth_step_keeps_its_memory(stated):
+@pytest.mark.parametrize("warmup", [0, 3])
+def test_an_average_that_is_updated_every_fourth_step_keeps_its_memory(stated, warmup):
     store = gm.MemoryMailbox()
     meeting = threading.Barrier(2, timeout=60)
     run = gm.DiLoCo(4, 2, overlap_steps=0, quorum_size=2, flush_on_close=True)
@@ -71,8 +72,9 @@ def test_an_average_that_is_updated_every_fourth_step_keeps_its_memory(stated):
                     meeting.wait()
                 script.step()
                 if count % 4 == 0:
-                    average[:] = updated(average, script.model, 0.9)
-        return average[0].mean().item() / MARK
+                    decay = 0.9 if count > 4 * warmup else 0.3
+                    average[:] = updated(average, script.model, decay)
+        return average[0].mean().item() / MARK * 3**warmup
 
     with ThreadPoolExecutor() as threads:
         left = list(threads.map(train, "ab", [Script(), Script()]))

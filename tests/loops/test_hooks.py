@@ -176,7 +176,7 @@ def test_an_unusable_length_creates_no_run(length, tmp_path):
     assert not any(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("loop", ["shard", "shard and step", "batches", "step"])
+@pytest.mark.parametrize("loop", ["shard and step", "batches and step", "step"])
 @pytest.mark.parametrize("accumulation", [1, 3])
 def test_steps_that_fire_no_hook_count_and_are_kept(loop, accumulation):
     """As in the replay of a CUDA graph, the weights change without the optimizer's Python code."""
@@ -188,14 +188,47 @@ def test_steps_that_fire_no_hook_count_and_are_kept(loop, accumulation):
     expected = bias.item() + 12 // accumulation
     with script.session(store, algorithm=run, callbacks=[events.append]) as session:
         loader = session.shard(script.loader, epochs=1) if "shard" in loop else script.loader
-        if loop == "batches":
+        if "batches" in loop:
             loader = session.batches(loader)
         assert session.rounds_seen == -1
         for count, _ in zip(range(1, 14), loader, strict=False):
             if count == 13:
                 break
-            bias += count % accumulation == 0
-            if "step" in loop:
-                session.step(samples=8)
+            for weight in script.model.parameters():
+                weight.data += count % accumulation == 0
+            session.step(samples=8)
     assert steps_in(events) == 12 // accumulation
     assert bias.item() == pytest.approx(expected)
+
+
+def test_replays_that_the_script_never_reports_count_after_a_while():
+    script = Script()
+    bias = script.model[2].bias.detach()
+    expected = bias.item() + 100
+    events = []
+    run = gm.DiLoCo(8, 2, overlap_steps=0, flush_on_close=True, outer_lr=1, outer_momentum=0)
+    with script.session(gm.MemoryMailbox(), algorithm=run, callbacks=[events.append]) as session:
+        for _ in session.steps(100):
+            for weight in script.model.parameters():
+                weight.data += 1
+    assert (steps_in(events), bias.item()) == (36, pytest.approx(expected))
+
+
+@pytest.mark.parametrize("changes", ["one tensor, reported", "all tensors"])
+def test_a_forward_pass_that_changes_weights_is_no_step(changes):
+    script = Script()
+    script.model.register_parameter("frozen", torch.nn.Parameter(ROWS.to_sparse(), False))
+    script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.01)
+    weights = [script.model[0].weight] if "one" in changes else script.model[0:3].parameters()
+    weights = list(weights)
+    events = []
+    with script.session(gm.MemoryMailbox(), callbacks=[events.append]) as session:
+        for count, rows in enumerate(session.shard(script.loader, epochs=1), 1):
+            for weight in weights:
+                weight.data += 1e-3
+            script.loss(rows).backward()
+            if count % 4 == 0:
+                script.update()
+            if "reported" in changes:
+                session.step()
+    assert steps_in(events) == 3

@@ -4,6 +4,7 @@ If the weights θ stay the same for k updates with decay d, the average a become
 ``θ + dᵏ·(a − θ)``. That takes one pass over the weights, however large k is.
 """
 
+import math
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -15,6 +16,7 @@ from gradientmail.backend.statistics import is_running_statistic
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import resharding
 from gradientmail.events import AverageNotUpdated, Event
+from gradientmail.events.reporting import logger
 
 WATCHED_STEPS = 128
 """The script's own updates are observed for at most this many steps, as that waits for the GPU."""
@@ -80,8 +82,8 @@ class MovingAverage:
         self._steps += 1
         if before is not None and not torch.equal(before, self._sample):
             self._updates.append(self._steps)
-            if interval := self._interval():
-                self._adapt_decay(interval, self._sample - before, sample_of(weights) - before)
+            change = self._sample - before
+            if self._has_learned_decay(change, sample_of(weights) - before):
                 self.settle()
         if self._steps == WATCHED_STEPS:
             self.settle()
@@ -104,12 +106,24 @@ class MovingAverage:
             case _:
                 return None
 
-    def _adapt_decay(self, interval: int, change: Tensor, gap: Tensor) -> None:
-        """Spread the decay of one update over its ``interval``, unless the user has done so."""
-        forgotten = change.dot(gap) / gap.dot(gap)
-        if_spread = 1 - self._decay**interval
-        if not abs(forgotten - if_spread) < 0.25 * if_spread:
-            self._decay **= 1 / interval
+    def _has_learned_decay(self, change: Tensor, gap: Tensor) -> bool:
+        """Spread the decay over the steps of an update, if the update shows that it is for one."""
+        interval = self._interval()
+        if interval is None or interval == 1:
+            return interval == 1
+        forgotten = float(change.dot(gap) / gap.dot(gap))
+        if math.isclose(forgotten, 1 - self._decay**interval, rel_tol=0.25):
+            return True
+        if not math.isclose(forgotten, 1 - self._decay, rel_tol=0.25):  # as in a warmup
+            return False
+        self._decay **= 1 / interval
+        logger.info(
+            "the script updates its average every %d steps, so each step of another node decays it "
+            "by %g. To set that yourself, pass it as ema_decay=",
+            interval,
+            self._decay,
+        )
+        return True
 
     def _apply(self) -> None:
         if self._owed:

@@ -42,6 +42,8 @@ class OptimizerHooks:
         self._has_fired = False
         """Whether a step was taken from ``stepped`` since the last ``end_iteration``."""
         self._is_replayed = False
+        self.is_reported = False
+        """Whether the script calls ``Session.step``."""
         self._has_warned = False
         self._before_step = before_step
         self._after_step = after_step
@@ -89,7 +91,7 @@ class OptimizerHooks:
         if self.stepped or self._has_fired:
             self._replays.note_hook()
         else:
-            self._is_replayed = self._replays.has_replayed()
+            self._is_replayed = self._replays.has_replayed(is_reported=self.is_reported)
 
     def begin_iteration(self) -> None:
         """Call this after the session has counted the last step, and may have loaded weights."""

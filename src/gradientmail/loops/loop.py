@@ -95,8 +95,6 @@ class TrainingLoop:
         self.on_release = ExitStack()
         self._kept_buffers: list[tuple[Tensor, Tensor]] = []
         self._reported_samples: int | None = None
-        self._reports = False
-        """Whether the script calls ``Session.step``, which then marks the end of an iteration."""
         self._drawn_samples = 0
         self._has_warned = False
         self._thread = threading.get_ident()
@@ -129,7 +127,7 @@ class TrainingLoop:
         """Record the ``samples`` that the script passed to ``Session.step``."""
         if samples is not None:
             self._reported_samples = (self._reported_samples or 0) + samples
-        self._reports = True
+        self.hooks.is_reported = True
         if self.plan is None:
             self._end_unplanned_iteration()
 
@@ -151,7 +149,7 @@ class TrainingLoop:
             yield batch
             if self.plan is not None or threading.get_ident() != self._thread:
                 continue
-            if self._reports:
+            if self.hooks.is_reported:  # then that call marks the end of an iteration
                 self.count_step()
             else:
                 self._end_unplanned_iteration()

@@ -1,25 +1,35 @@
 """Copies a few elements of PyTorch tensors, to see later how they have changed."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import torch
 from torch import Tensor
 
-from gradientmail.backend.torch.shards import local
+from gradientmail.backend.torch.shards import stored
 
 TENSORS = 16
 ELEMENTS = 256
 
 
-def sample_of(tensors: Sequence[Tensor]) -> Tensor:
-    """Return elements of some of the ``tensors``, as one float64 vector on the host.
+def elements_of(tensor: Tensor) -> Tensor:
+    """Copy a few hundred elements to the host as float64; none if the tensor cannot be read.
 
     Tensors of equal shapes are sampled at the same places. Of a sharded tensor, only this rank's
-    part is read. The call waits for the tensors' device.
+    part is read. The call waits for the tensor's device.
     """
-    parts = [torch.empty(0, dtype=torch.float64, device="cpu")]
-    for tensor in tensors[:: len(tensors) // TENSORS + 1]:
-        values = local(tensor).detach().flatten()
-        stride = values.numel() // ELEMENTS | 1  # an even stride may stay in one column
-        parts.append(values[::stride].cpu().to(torch.float64).nan_to_num())
-    return torch.cat(parts)
+    with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
+        values = stored(tensor).detach().flatten()
+        stride = values.numel() // ELEMENTS | 1  # an even one may stay in one column
+        return values[::stride].cpu().to(torch.float64).nan_to_num()
+    return torch.empty(0, dtype=torch.float64, device="cpu")
+
+
+def samples_of(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return ``elements_of`` some of the ``tensors``, evenly spaced."""
+    return [elements_of(tensor) for tensor in tensors[:: len(tensors) // TENSORS + 1]]
+
+
+def sample_of(tensors: Sequence[Tensor]) -> Tensor:
+    """Return ``samples_of`` the tensors as one vector."""
+    return torch.cat(samples_of(tensors) or [torch.empty(0, device="cpu")])

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from gradientmail.algorithm.fine_tuning import COLUMNS, FROZEN, ROWS, looks_trained
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.torch.names import places
+from gradientmail.backend.torch.samples import elements_of
 from gradientmail.backend.torch.shards import stored, whole_shape
 from gradientmail.data.probing import spread
 
@@ -18,17 +19,19 @@ class WeightSample:
 
     def __init__(self, model: nn.Module) -> None:
         trainable = (parameter for parameter in model.parameters() if parameter.requires_grad)
-        self._samples = [(parameter, _sample(parameter)) for parameter in trainable]
+        self._samples = [(parameter, elements_of(parameter)) for parameter in trainable]
 
     def is_unchanged(self) -> bool:
         """Whether the parameters still have the sampled values."""
-        return all(torch.equal(_sample(parameter), sample) for parameter, sample in self._samples)
+        return all(
+            torch.equal(elements_of(parameter), sample) for parameter, sample in self._samples
+        )
 
 
 def seem_equal(first: Tensor, second: Tensor) -> bool:
     """Compare samples, with a tolerance for another dtype or a moving average's rounding errors."""
-    ours = _sample(first)
-    theirs = _sample(second)
+    ours = elements_of(first)
+    theirs = elements_of(second)
     return ours.shape == theirs.shape and torch.allclose(ours, theirs, rtol=0.01, atol=1e-6)
 
 
@@ -56,12 +59,3 @@ def base_weights(model: nn.Module, *, is_fresh: bool) -> dict[str, dict[str, str
                 entries = fingerprints("", values.shape, bits, values.dtype)
                 found[f"{name} {list(values.shape)}"] = entries  # only equal shards are compared
     return found
-
-
-def _sample(tensor: Tensor) -> Tensor:
-    """Copy a few hundred elements to the host; none if the tensor cannot be read."""
-    with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
-        values = stored(tensor).detach().flatten()
-        stride = values.numel() // 256 | 1  # an even one may stay in one column
-        return values[::stride].cpu().to(torch.float64).nan_to_num()
-    return torch.empty(0, device="cpu")
