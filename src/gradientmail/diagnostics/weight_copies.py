@@ -8,9 +8,7 @@ so, such as a running average. So a copy counts only once a step has gone in its
 from collections.abc import Iterator
 from typing import Any
 
-import torch
-from torch import Tensor
-
+from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local
 

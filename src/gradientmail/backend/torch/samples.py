@@ -3,9 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
-import torch
-from torch import Tensor
-
+from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.shards import stored
 
 TENSORS = 16
