@@ -1,9 +1,9 @@
 """GradientMail: train one model on many independent machines that share a folder or a bucket.
 
 Each machine trains alone. The machines exchange their parameter changes through a mailbox, one
-fragment of the model at a time. Put ``with gradientmail.Session(...) as session:`` around a
-training loop. With PyTorch, pass ``optimizer=`` and loop over ``session.shard(...)``.
-With other frameworks, call ``session.step(samples=...)`` after every optimizer step.
+fragment of the model at a time. With PyTorch, make a ``gradientmail.Session`` with your model and
+optimizer, wrap your loader with ``session.shard``, and loop over ``session.epochs``. With other
+frameworks, call ``session.step(samples=...)`` after every optimizer step.
 """
 
 from gradientmail import events

@@ -114,7 +114,7 @@ def test_the_model_ends_with_a_trained_commit(page, heading, names):
 @pytest.mark.one_case
 def test_the_diff_against_a_plain_loop_trains(page, names):
     (diff,) = re.findall(r"```diff\n(.*?)```", (ROOT / page).read_text("utf-8"), re.DOTALL)
-    exec("\n".join(line[1:] for line in diff.splitlines()), names)
+    exec("\n".join(line[1:] for line in diff.splitlines() if line[:1] != "-"), names)
     assert names["session"].progress == 1
     inputs, targets = names["held_out_set"][:]
     before = names["loss_fn"](new_model()(inputs), targets)

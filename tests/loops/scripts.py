@@ -1,6 +1,8 @@
 """A small training script, which runs with a session or without one."""
 
 import copy
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 from torch import nn
@@ -10,6 +12,8 @@ from torch.utils.data import DataLoader
 import gradientmail as gm
 
 ROWS = torch.randn(96, 4, generator=torch.Generator().manual_seed(0))
+PROBES = [0] * 3
+"""The rates of the steps in which a late node learns how its schedulers are stepped."""
 
 
 class Script:
@@ -23,12 +27,22 @@ class Script:
         self.accumulation = accumulation
         steps = epochs * (len(self.loader) // accumulation)
         self.scheduler = OneCycleLR(self.optimizer, 0.05, steps, cycle_momentum=False)
+        self.events = []
         self.rates = []
         """The learning rate that each step has really used."""
 
     def session(self, store, **options):
-        usual = {"optimizer": self.optimizer, "callbacks": (), "poll_interval": 0.01}
+        usual = {
+            "optimizer": self.optimizer,
+            "callbacks": [self.events.append],
+            "poll_interval": 0.01,
+        }
         return gm.Session(self.model, store, **usual | options)
+
+    def cautions(self):
+        """The subjects of the warnings about the loop and its job."""
+        kinds = gm.events.LoopCaution, gm.events.JobCaution
+        return [event.subject for event in self.events if isinstance(event, kinds)]
 
     def loss(self, rows):
         return (self.model(rows) - rows[:, :1].sin()).square().mean()
@@ -75,3 +89,25 @@ def run_at(step, total, *, samples=8, store=None):
         script.step()
         numbers.close()
     return store
+
+
+LOCKSTEP = gm.DiLoCo(4, 2, overlap_steps=0, quorum_size=2, flush_on_close=True)
+"""Options under which two nodes take turns at the same pace, whatever the threads do."""
+
+
+def together(train, *scripts, store=None, **options):
+    """Call ``train(script, session, meet)`` for each script on a thread of its own.
+
+    It must call ``meet`` once its session has joined. Returns the results.
+    """
+    store = store or gm.MemoryMailbox()
+    barrier = threading.Barrier(len(scripts), timeout=60)
+
+    def node(name, script):
+        own = {key: value(script) if callable(value) else value for key, value in options.items()}
+        waits = [barrier.wait]
+        with script.session(store, learner_id=name, **{"algorithm": LOCKSTEP} | own) as session:
+            return train(script, session, lambda: waits and waits.pop()())
+
+    with ThreadPoolExecutor(len(scripts)) as threads:
+        return list(threads.map(node, "abcd", scripts))

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from tests.loops.scripts import ROWS, Script, commit, run_at, values
+from tests.loops.scripts import PROBES, ROWS, Script, commit, run_at, values
 from tests.session.ranks.launch import on_ranks
 from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
 from torch.utils.data import DataLoader, DistributedSampler
@@ -52,7 +52,7 @@ def test_a_late_node_makes_the_remaining_steps_at_their_rates(batch_size, accumu
         for _ in range(4):
             script.epoch(loader)
     rates = plain(**options).rates
-    assert script.rates == [0, 0, 0, *rates[len(rates) * 30 // 48 :]]
+    assert script.rates == [0, 0, *PROBES, *rates[len(rates) * 30 // 48 :]]
     assert session.samples_seen == 4 * 96
 
 
@@ -67,7 +67,7 @@ def test_a_scheduler_by_epochs_is_left_to_the_script():
             for rows in loader:
                 script.step(rows)
             scheduler.step()
-    assert script.rates == [0] * 3 + [0.02] * 6 + [0.01] * 12
+    assert script.rates == [0, 0, *PROBES] + [0.02] * 6 + [0.01] * 12
 
 
 def test_missed_epochs_are_no_plateau():
@@ -95,7 +95,8 @@ def test_a_schedule_that_is_ahead_of_the_run_waits_for_it(first_epoch, run_step)
         for _ in range(first_epoch, 4):
             script.epoch(loader)
     rates = plain().rates
-    assert script.rates == [0] * (3 - first_epoch) + [rates[30]] * (30 - run_step) + rates[30:]
+    idle = [0] * (2 - first_epoch) + PROBES
+    assert script.rates == idle + [rates[30]] * (30 - run_step) + rates[30:]
 
 
 @pytest.mark.parametrize("run_step", [None, 23, 24])
@@ -216,26 +217,27 @@ def rank_trains(folder):
 def test_the_ranks_of_ddp_are_one_late_node(tmp_path):
     run_at(30, 48, store=tmp_path)
     first, second = on_ranks(2, rank_trains, tmp_path)
-    assert first == second == ([0, 0, 0, *plain().rates[30:]], 384, commit(tmp_path).tolist())
+    assert first == second == ([0, 0, *PROBES, *plain().rates[30:]], 384, commit(tmp_path).tolist())
 
 
-def test_a_run_without_a_length_still_ends_with_the_epochs(caplog):
+def test_a_run_without_a_length_still_ends_with_the_epochs():
     script = Script()
-    with script.session(gm.MemoryMailbox()) as session:
+    with script.session(gm.MemoryMailbox(), scheduler=script.scheduler) as session:
         assert session.progress is None
         loader = session.shard(script.loader, epochs=2)
         assert [script.epoch(loader) for _ in range(2)] == [12, 12]
-    assert "without a length" in caplog.text
+    assert script.cautions() == ["length"]
 
 
-@pytest.mark.parametrize(("epochs", "warning"), [(1, "range(done, total)"), (3, "trains on after")])
-def test_another_number_of_epochs_is_reported(epochs, warning, caplog):
+@pytest.mark.parametrize(("epochs", "kind"), [(1, "StoppedEarly"), (3, "LoopCaution")])
+def test_another_number_of_epochs_is_reported(epochs, kind):
     script = Script()
-    with script.session(gm.MemoryMailbox()) as session:
+    with script.session(gm.MemoryMailbox(), scheduler=script.scheduler) as session:
         loader = session.shard(script.loader, epochs=2)
         for _ in range(epochs):
             script.epoch(loader)
-    assert caplog.text.count(warning) == 1
+    assert [type(event).__name__ for event in script.events].count(kind) == 1
+    assert script.cautions() == ["after the end"] * (epochs > 2)
 
 
 def test_a_loop_over_the_original_loader_is_refused():

@@ -42,11 +42,10 @@ def test_two_optimizers_with_accumulation_make_one_step(loop, tokens, samples):
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_another_optimizer_counts_if_it_trains_the_model(is_replaced, caplog):
+def test_another_optimizer_counts_if_it_trains_the_model(is_replaced):
     script = Script()
     unrelated = Script()
-    events = []
-    with script.session(gm.MemoryMailbox(), callbacks=[events.append]) as session:
+    with script.session(gm.MemoryMailbox()) as session:
         loader = session.shard(script.loader, epochs=3)
         for _ in range(3):
             for index, rows in enumerate(loader):
@@ -55,8 +54,8 @@ def test_another_optimizer_counts_if_it_trains_the_model(is_replaced, caplog):
                     script.step(rows)
             if is_replaced:
                 script.optimizer = torch.optim.Adam(script.model.parameters())
-    assert (steps_in(events), session.progress) == (18, 1)
-    assert caplog.text.count("optimizer=") == is_replaced
+    assert (steps_in(script.events), session.progress) == (18, 1)
+    assert script.cautions() == ["optimizer"] * is_replaced
 
 
 @pytest.mark.parametrize("has_commits", [False, True])
@@ -166,7 +165,14 @@ def test_unusable_arguments_are_refused(options, message):
 
 
 @pytest.mark.parametrize(
-    "length", [{}, {"epochs": 0}, {"epochs": 1.5}, {"steps": 5}, {"epochs": range(0, 4, 2)}]
+    "length",
+    [
+        {"epochs": 1, "steps": 1},
+        {"epochs": 0},
+        {"epochs": 1.5},
+        {"steps": 5},
+        {"epochs": range(0, 4, 2)},
+    ],
 )
 def test_an_unusable_length_creates_no_run(length, tmp_path):
     script = Script()
@@ -232,3 +238,22 @@ def test_a_forward_pass_that_changes_weights_is_no_step(changes):
             if "reported" in changes:
                 session.step()
     assert steps_in(events) == 3
+
+
+def test_two_updates_on_a_batch_count_it_once():
+    script = Script()
+    with script.session(gm.MemoryMailbox()) as session:
+        for rows in itertools.islice(session.batches(script.loader), 12):
+            script.step(rows)
+            script.step(rows)
+            session.step(samples=8)
+    assert (steps_in(script.events), session.samples_seen) == (12, 96)
+
+
+def test_a_loop_that_leaves_a_part_frozen_is_told_to_unfreeze_it():
+    script = Script()
+    refusal = pytest.raises(ValueError, match=r"requires_grad_\(True\) before the iteration ends")
+    with refusal, script.session(gm.MemoryMailbox()) as session:
+        for _ in session.steps(1000):
+            script.model[2].requires_grad_(False)
+            script.step()

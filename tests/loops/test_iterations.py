@@ -4,7 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import torch
-from tests.loops.scripts import Script, commit, run_at, values
+from tests.loops.scripts import PROBES, Script, commit, run_at, together, values
 
 import gradientmail as gm
 
@@ -75,7 +75,7 @@ def test_a_late_node_uses_no_stale_rate():
         for _ in session.steps(48, samples=8):
             script.step()
             script.scheduler.step()
-    assert script.rates == [0, *alone.rates[31:]]
+    assert script.rates == [*PROBES, *alone.rates[30:]]
 
 
 def test_an_average_makes_up_for_a_billion_steps_at_once():
@@ -94,3 +94,23 @@ def test_an_average_that_is_a_fresh_copy_gets_the_runs_weights():
     with script.session(store, ema=script.average, ema_decay=0.9999) as session:
         next(session.steps(48, samples=8))
     assert torch.equal(values(script.average), commit(store))
+
+
+def test_two_nodes_that_count_from_one_keep_the_schedule():
+    def node(script, session, meet):
+        rates = {}
+        for step in session.steps(range(1, 49)):
+            meet()
+            assert session.global_step == step - 1
+            script.step()
+            script.scheduler.step()
+            rates[step] = script.rates[-1]
+        return rates
+
+    alone = Script()
+    for _ in range(4):
+        alone.epoch(alone.loader)
+    for rates in together(node, Script(), Script(), scheduler=lambda script: script.scheduler):
+        assert rates.pop(48) == 0
+        assert rates == {step: alone.rates[step - 1] for step in rates}
+        assert len(rates) < 32

@@ -60,6 +60,15 @@ class Feed:
 
     def epoch(self) -> Iterator[Any]:
         """Yield the batches of one pass, and count each as trained on by the node's next step."""
+        for batch in self.uncounted_epoch():
+            self.count_batch()
+            yield batch
+
+    def uncounted_epoch(self) -> Iterator[Any]:
+        """Like ``epoch``, but the caller calls ``count_batch`` for each batch that it trains on.
+
+        If the data is sharded by index, the next pass begins with the batches that it has not.
+        """
         raise NotImplementedError
 
     def deal_next_pass(self) -> None:
@@ -140,7 +149,7 @@ class UndealtFeed(Feed):
                 self._undo.callback(setattr, part, attribute, seed)
                 setattr(part, attribute, (seed + shift) % 2**31)
 
-    def epoch(self) -> Iterator[Any]:
+    def uncounted_epoch(self) -> Iterator[Any]:
         """Yield all batches. The first pass keeps whatever epoch the script has set."""
         if self._passes and self._inner is None:
             set_stream_epoch(self.loader, self._passes, self._options.reshuffle)
@@ -148,7 +157,6 @@ class UndealtFeed(Feed):
             samplers.set_epoch(self._sampler, self._inner.dataset, self._passes)
         self._passes += 1
         for batch in self.loader:
-            self.count_batch()
             yield batch
             self._has_drifted()
 

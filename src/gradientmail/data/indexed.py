@@ -35,7 +35,7 @@ class ListFeed(Feed):
         if not self.is_dealt:
             self.advice = UndealtFeed.advice
 
-    def epoch(self) -> Iterator[Any]:
+    def uncounted_epoch(self) -> Iterator[Any]:
         """Yield ``len(loader)`` of this node's batches."""
         if not len(self.loader):
             return
@@ -44,7 +44,6 @@ class ListFeed(Feed):
             self._length = len(self.loader)
             self._bookmark = self._open()
         for number in itertools.islice(self._bookmark.upcoming(), self._length):
-            self.count_batch()
             yield self.loader[number % self._length]
             if self._has_drifted():
                 return
@@ -110,11 +109,11 @@ class SamplerFeed(Feed):
         self._stand_in = stand_in_for(self._inner)
         self._undo.callback(self._stand_in.withdraw)
 
-    def epoch(self) -> Iterator[Any]:
+    def uncounted_epoch(self) -> Iterator[Any]:
         """Yield ``len(loader)`` of this node's batches."""
         self.deal_next_pass()
         for batch in self.loader:
-            self.count_batch()
+            self._stand_in.withdraw()
             yield batch
             if self._has_drifted():
                 self._order = None

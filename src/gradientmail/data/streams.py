@@ -72,14 +72,8 @@ class StreamFeed(Feed):
         self._undo.callback(self._passes.release)
         self._undo.callback(self._batches.close)
 
-    def epoch(self) -> Iterator[Any]:
-        """Yield this node's batches, up to the end of the next pass that has any."""
-        for batch in self.uncounted_epoch():
-            self.count_batch()
-            yield batch
-
     def uncounted_epoch(self) -> Iterator[Any]:
-        """Like ``epoch``, for a trainer that reads ahead. It must call ``count_batch`` too."""
+        """Yield this node's batches, up to the end of the next pass that has any."""
         batches = itertools.dropwhile(lambda batch: batch is END, self._batches)
         return itertools.takewhile(lambda batch: batch is not END, batches)
 

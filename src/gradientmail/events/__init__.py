@@ -43,7 +43,15 @@ from gradientmail.events.lifecycle import (
     TrainingProgress,
     WaitingForCreator,
 )
-from gradientmail.events.loops import AverageNotUpdated, OptimizerKeepsWeights
+from gradientmail.events.loops import (
+    AverageNotUpdated,
+    JobCaution,
+    LoopCaution,
+    NodeStoppedEarly,
+    OptimizerKeepsWeights,
+    StoppedEarly,
+    WaitingForOtherData,
+)
 from gradientmail.events.metrics import to_json_lines, to_tensorboard, to_wandb
 from gradientmail.events.problems import (
     AdaptersMerged,
@@ -116,6 +124,7 @@ __all__ = [
     "Event",
     "GaveUp",
     "HandedOver",
+    "JobCaution",
     "JobClassified",
     "Joined",
     "LayersNotInitialized",
@@ -126,12 +135,14 @@ __all__ = [
     "LeaseLost",
     "LeaseRenewed",
     "LeasesLeftOver",
+    "LoopCaution",
     "MailboxCaution",
     "MemoryPlanned",
     "MemoryShort",
     "MomentumLost",
     "MomentumReset",
     "NeverClosed",
+    "NodeStoppedEarly",
     "NothingShared",
     "OptimizerKeepsWeights",
     "ParametersNotFinite",
@@ -157,6 +168,7 @@ __all__ = [
     "StepsDropped",
     "StopIgnored",
     "StopRequested",
+    "StoppedEarly",
     "StoreAvailable",
     "StoreOverdue",
     "StoreThrottled",
@@ -170,6 +182,7 @@ __all__ = [
     "UntrainedPartsDiffer",
     "Uploading",
     "WaitingForCreator",
+    "WaitingForOtherData",
     "log_events",
     "to_json_lines",
     "to_tensorboard",

@@ -569,7 +569,7 @@ class Closed(Event):
     """The optimizer steps of this session."""
     reason: str = ""
     """``finished`` at ``total_samples``, ``ended`` by ``end_run``, ``stopped`` by the command,
-    ``signal``, ``early`` if a trainer stopped early, or ``program`` if that ended by itself."""
+    ``signal``, ``early`` if the script stopped early, or ``program`` if that ended by itself."""
     progress: float | None = None
     samples_per_second: float | None = None
     """The mean throughput of all nodes together during this session; None without steps."""
@@ -594,7 +594,7 @@ class Closed(Event):
 _REASONS = {
     "finished": ", because the run has reached its total_samples",
     "ended": ", because a node ended the run",
-    "early": ", because its trainer stopped early",
+    "early": ", because it stopped early",
     "stopped": ", as gradientmail stop asked",
     "signal": ", after a signal",
     "program": ", because its training ended",

@@ -1,6 +1,6 @@
-"""Warnings about a script's training loop."""
+"""Events about a script's training loop and its job."""
 
-from logging import WARNING
+from logging import INFO, WARNING
 
 from gradientmail.events.base import Event, event_class
 
@@ -32,4 +32,69 @@ class OptimizerKeepsWeights(Event):
             "weights, as schedule-free optimizers and Lookahead do. That copy never gets the other "
             "nodes' updates, so this node would pull the run back. With several nodes, use an "
             "optimizer without such a copy, such as AdamW with a learning-rate schedule"
+        )
+
+
+@event_class(WARNING)
+class LoopCaution(Event):
+    """The script's loop has a habit that goes wrong on several nodes, or has just gone wrong."""
+
+    subject: str
+    """The topic: ``counter``, ``scheduler``, ``short epochs``, ``missed epochs``, …."""
+    detail: str
+    advice: str
+
+    def __str__(self) -> str:
+        return f"{self.detail}. {self.advice}"
+
+
+@event_class(WARNING)
+class JobCaution(Event):
+    """The length, unit or position that this node plans is not the run's."""
+
+    subject: str
+    """The topic: ``length``, ``unit``, ``position`` or ``early stop``."""
+    detail: str
+    advice: str
+
+    def __str__(self) -> str:
+        return f"{self.detail}. {self.advice}"
+
+
+@event_class(INFO)
+class StoppedEarly(Event):
+    """The script has left its loop before the end, as early stopping does."""
+
+    progress: float
+
+    def __str__(self) -> str:
+        return (
+            f"the script has stopped early, at {self.progress:.0%} of its loop. The run can be "
+            "continued. To end it for all nodes with one model, call session.end_run() instead of "
+            "break"
+        )
+
+
+@event_class(WARNING)
+class NodeStoppedEarly(Event):
+    """The script has left its loop before the end, while other nodes train on."""
+
+    progress: float
+
+    def __str__(self) -> str:
+        return (
+            f"the script has stopped early, at {self.progress:.0%} of its loop, but other nodes "
+            "train on and will end with another model. To end the run for all nodes with one "
+            "model, call session.end_run() instead of break"
+        )
+
+
+@event_class(INFO)
+class WaitingForOtherData(Event):
+    """This node has finished the epochs of its own data, and waits for the run's final model."""
+
+    def __str__(self) -> str:
+        return (
+            "this node has finished the epochs of its data, and waits for the nodes with other "
+            "data, to load the final model. If you stop it, gradientmail export gets that model"
         )

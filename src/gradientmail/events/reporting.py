@@ -20,6 +20,7 @@ from gradientmail.events.lifecycle import (
     TrainingProgress,
     WaitingForCreator,
 )
+from gradientmail.events.loops import StoppedEarly, WaitingForOtherData
 from gradientmail.events.problems import StoreAvailable
 from gradientmail.events.resources import Downloading, Uploading
 from gradientmail.events.terminal import write_line
@@ -45,6 +46,8 @@ SHOWN = (
     Uploading,
     Downloading,
     Closing,
+    StoppedEarly,
+    WaitingForOtherData,
 )
 """The events that are printed, in addition to warnings, if the program has not set up logging."""
 STORY = logging.INFO + 5

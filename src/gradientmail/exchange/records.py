@@ -358,6 +358,28 @@ _Best = Annotated[Best | None, or_default(annotated(Best), None)]
 
 
 @dataclass(frozen=True, slots=True)
+class LoopState:
+    """What the other nodes' training loops need to know of one node's loop."""
+
+    accumulation: Annotated[int, integer(1)] = 1
+    """The batches in an optimizer step."""
+    cap: Annotated[float, number] = 1.0
+    """The fraction of its loader after which the script ends an epoch."""
+    capped_since: _Count = 0
+    """The first epoch that it has ended that way."""
+    data: Annotated[str, any_text] = ""
+    """A digest of the name that the script has given its data, if the job is counted in epochs."""
+    done: Annotated[float, number] = 0.0
+    """The fraction of the job that all nodes have done on that data."""
+    own: Annotated[float, number] = 0.0
+    """The part of ``done`` that the node's present process has trained."""
+
+
+_Loop = Annotated[LoopState | None, or_default(annotated(LoopState), None)]
+_Counter = Annotated[tuple[int, int] | None, or_default(pair(integer(), integer()), None)]
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotRecord(_Record):
     """A learner's contribution to a round. The closer rejects one with 0 steps or 0 tokens."""
 
@@ -407,6 +429,12 @@ class SnapshotRecord(_Record):
     """The ``local_step`` of the saved state that the learner has resumed from."""
     resumed_from: _Learner = ""
     """The learner that saved that state, if it had another name."""
+    loop: _Loop = None
+    counter: _Counter = None
+    """A random number for the learner's process, and that process's running count of samples.
+
+    A training loop writes it, because its steps may differ much in size.
+    """
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""
@@ -443,6 +471,8 @@ class Participant:
     direction: Annotated[Direction | None, annotated(Direction)] = None
     rate_factor: _RateFactor = 1.0
     """As in the learner's snapshot."""
+    loop: _Loop = None
+    counter: _Counter = None
 
     @property
     def merged_steps(self) -> int:

@@ -14,6 +14,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -29,8 +30,13 @@ except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
 from gradientmail.backend.keras import refuse_replicas
+from gradientmail.data.contents import digest
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.common import length
+from gradientmail.job.checks import warn_if_short
+from gradientmail.job.description import Job
+from gradientmail.job.plan import JobPlan
+from gradientmail.job.settings import flattened
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.checks import count_of
 from gradientmail.session.session import Session, member_of
@@ -89,6 +95,8 @@ class _Fit:
     """The session that receives validation results, the last of them after ``close``."""
     step_samples: int = 0
     """The samples in a full step; 0 before the first batch."""
+    own_steps: int = 0
+    own_samples: int = 0
     has_joined: bool = False
     has_ended: bool = False
     """Whether this node has left because the run is over."""
@@ -201,8 +209,16 @@ class GradientMailCallback(keras.callbacks.Callback):
             callbacks = checked(options.get("callbacks", (log_events,)))
             options = options | {"callbacks": (*callbacks, show_progress)}
         count = "trainer" if self._is_planned else "samples"  # both are examples
-        steps = length.Steps(planned=fit.steps, done=fit.steps_done, samples=int(step_samples))
-        session = length.TrainerSession(self.model, self._mailbox, options, count, steps)
+        plan = JobPlan(
+            count=count,
+            steps=fit.steps,
+            step_samples=int(step_samples),
+            done=fit.steps_done,
+            epochs=self.params["epochs"],
+        )
+        session = length.TrainerSession(
+            self.model, self._mailbox, options, plan, describe=lambda _: self._job(plan)
+        )
         self.session = session
         fit.session = session
         fit.has_joined = True
@@ -226,6 +242,18 @@ class GradientMailCallback(keras.callbacks.Callback):
         if session.stopping:
             fit.final_weights = self.model.get_weights()
         return session
+
+    def _job(self, plan: JobPlan) -> Job:
+        """Describe the optimizer. Its learning rate counts only if nothing has changed it yet."""
+        optimizer = getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
+        settings = {"optimizer": type(optimizer).__name__}
+        with suppress(NotImplementedError, AttributeError):  # a schedule may have no configuration
+            config = optimizer.get_config() | {"name": None}
+            is_fresh = int(optimizer.iterations.numpy()) <= self._fit.steps_per_execution
+            if plan.done or self._learning_rate is not None or not is_fresh:
+                config["learning_rate"] = None
+            settings |= flattened("optimizer", config)
+        return Job(digest(repr(settings)), settings, batching=[plan.step_samples])
 
     # Training
 
@@ -260,7 +288,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             if session is None:  # TensorFlow builds a model only now
                 session = self._join(fit.step_samples)
             if not self._is_planned:
-                length.warn_if_short(session, fit.steps, fit.step_samples, "samples")
+                warn_if_short(session.job, fit.step_samples, "samples")
         if fit.final_weights:
             self.model.set_weights(fit.final_weights)
         elif session is not None:
@@ -269,7 +297,11 @@ class GradientMailCallback(keras.callbacks.Callback):
             for left in range(steps, 0, -1):
                 samples = max(fit.samples // left, 1)
                 fit.samples -= samples
-                session.count_step(fit.step_samples if self._is_planned else samples, loss)
+                counted = fit.step_samples if self._is_planned else samples
+                session.count_step(counted, loss)
+                fit.own_steps += 1
+                fit.own_samples += counted
+                session.job.update(fit.own_steps, fit.own_samples)
             self._set_rate(session)
 
     def _count(self, batches: int) -> None:
@@ -312,15 +344,15 @@ class GradientMailCallback(keras.callbacks.Callback):
             "the model's train_step counts no samples: pass batch_size= to GradientMailCallback"
         )
 
-    def _set_rate(self, session: Session) -> None:
+    def _set_rate(self, session: length.TrainerSession) -> None:
         if self._learning_rate is None:
             return
-        if (progress := session.progress) is None:
+        if not session.job.total_samples:
             raise ValueError(
                 "learning_rate= needs a run with a length. Begin a new run with "
                 'GradientMailCallback(mailbox, total_samples="trainer")'
             )
-        if progress >= self._fit.rate_at:
+        if (progress := session.job.share) >= self._fit.rate_at:
             self.model.optimizer.learning_rate = float(self._learning_rate(progress))
             self._fit.rate_at = progress + RATE_EVERY
 
@@ -385,7 +417,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         fit.has_ended = session.stopping
         self._leave(publish=True)
         fit.commit_checksum = self._checksum()
-        if session.progress == 1 and length.has_end(session, fit.steps) and not epoch.is_last:
+        job = session.job
+        if job.node.outlook.is_finished and job.has_end(fit.steps) and not epoch.is_last:
             logger.warning(
                 "the run ended in this node's epoch %d of %d, because fit counts only this node's "
                 "batches. So do validation_freq and LearningRateScheduler; for a schedule that "

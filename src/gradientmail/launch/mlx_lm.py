@@ -20,11 +20,11 @@ from gradientmail.data.contents import digest
 from gradientmail.data.generators import RandomScope, global_generators
 from gradientmail.data.probing import spread
 from gradientmail.events.reporting import STORY, logger
-from gradientmail.integrations.common.jobs import Job
-from gradientmail.integrations.common.length import Steps, TotalSamples, TrainerSession, with_total
+from gradientmail.integrations.common.length import TotalSamples, TrainerSession, with_total
 from gradientmail.integrations.common.watching import pass_evaluation
+from gradientmail.job.description import Job
+from gradientmail.job.plan import JobPlan
 from gradientmail.launch import trainings
-from gradientmail.loops.position import DIGITS, RunPosition
 
 FACTOR = "gradientmail_rate_factor"
 """A key in the optimizer's state. The compiled step would not see a change of anything else."""
@@ -74,20 +74,18 @@ class _Training(TrainingCallback):
         optimizer = given["optimizer"]
         is_multiple = isinstance(optimizer, MultiOptimizer)
         self._optimizers = optimizer.optimizers if is_multiple else [optimizer]
-        self._steps = Steps(
-            planned=args.iters // args.grad_accumulation_steps,
-            done=0,
-            samples=args.batch_size * args.grad_accumulation_steps,
+        self._plan = JobPlan(
+            count="trainer" if total_samples else count,
+            steps=args.iters // args.grad_accumulation_steps,
+            step_samples=args.batch_size * args.grad_accumulation_steps,
         )
         self.session = TrainerSession(
             given["model"],
             mailbox,
             with_total(options, total_samples),
-            "trainer" if total_samples else count,
-            self._steps,
-            job=self._job,
+            self._plan,
+            describe=self._job,
         )
-        self._position = RunPosition(self.session, self._steps.planned, 0)
         for part in self._optimizers:
             _scale_rate(part)
         self._follow_run()
@@ -99,7 +97,7 @@ class _Training(TrainingCallback):
         rates = [
             (type(optimizer).__name__, _rate_at(optimizer, step))
             for optimizer in self._optimizers
-            for step in spread(range(int(self._steps.planned) or 1))
+            for step in spread(range(int(self._plan.steps) or 1))
         ]
         settings = {"data": digest([len(data), examples])[:8], "optimizer": digest(repr(rates))[:8]}
         for name, module in self._given["model"].named_modules():
@@ -126,7 +124,7 @@ class _Training(TrainingCallback):
         """Count the batch that was given out last, and the optimizer's step if it has made one."""
         if self._batch is None:
             return
-        if self.session.count == "auto":
+        if self.session.job.count == "auto":
             offsets, lengths = self._batch[1].T
             self._samples += max((lengths - offsets).sum().item(), 1)
         else:
@@ -138,16 +136,17 @@ class _Training(TrainingCallback):
             self.session.count_step(self._samples - self._stepped_samples, self._loss)
             self._stepped_samples = self._samples
             self._loss = None
-            self._position.update(steps, self._samples)
+            self.session.job.update(steps, self._samples)
             self._follow_run()
 
     def _follow_run(self) -> None:
         """Give the next step the run's factor, and its place in the schedule."""
-        planned = int(self._steps.planned)
+        job = self.session.job
+        planned = int(self._plan.steps)
         for optimizer in self._optimizers:
             optimizer.state[FACTOR] = mx.array(self.session.rate_factor, mx.float32)
-            if 0 < planned <= self.session.length:
-                reached = int(round(self._position.progress * planned, DIGITS))
+            if 0 < planned <= job.length:
+                reached = job.reached(planned)
                 optimizer.state["step"] = mx.array(min(reached, planned - 1), mx.uint64)
 
     def on_train_loss_report(self, train_info: dict[str, Any]) -> None:

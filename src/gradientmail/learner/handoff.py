@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, Self
 
 from gradientmail.backend.base import Array, Backend
 from gradientmail.events import Event
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.records import LoopState, RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.learner.counts import Counts
 from gradientmail.learner.length import Length
@@ -29,6 +29,7 @@ from gradientmail.learner.step_time import LoopLoad
 from gradientmail.run import Fragment, arrays_over
 from gradientmail.runtime.buffers import Take
 from gradientmail.runtime.pages import touch
+from gradientmail.states import StopReason
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +99,8 @@ class Outgoing:
     """
     rate_factor: float = 1.0
     """What the loop has multiplied its learning rate by, as a mean over the ``steps``."""
+    loop: LoopState | None = None
+    counter: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +140,17 @@ class Repair(NamedTuple):
     """The tensors that were not finite. It is empty if the delta could not be computed."""
 
 
+class LoopReport(NamedTuple):
+    """The state of a node's training loop, from the last round that it has contributed to."""
+
+    learner: str
+    state: LoopState
+    is_live: bool
+    is_own: bool
+    run_samples: int
+    """The run's samples after that round, which the model may not hold yet."""
+
+
 class PublishPlan(NamedTuple):
     """When the learner plans to publish next. Other nodes' snapshots can bring that forward."""
 
@@ -174,6 +188,8 @@ class Handoff:
     loop_load: LoopLoad = field(default_factory=LoopLoad)
     publishing: int = -1
     """The round of the snapshot that the learner is copying, or of the last one that it copied."""
+    loop: LoopState | None = None
+    """What the next snapshots report of the training loop; None unless it has a length."""
     is_copying: bool = False
     """Whether ``step`` is reading or writing a fragment of the model."""
 
@@ -195,6 +211,7 @@ class Handoff:
     """The prepared snapshot buffers, by fragment."""
     records: tuple[RoundRecord, ...] = ()
     """The run's recent records, the newest last. The model may not hold their commits yet."""
+    loops: tuple[LoopReport, ...] = ()
     others: tuple[int, int] = (-1, 0)
     """A round's number, and how many other learners have published a snapshot for that round."""
     live: int = 1
@@ -235,7 +252,17 @@ class Handoff:
 
     def is_stopping(self) -> bool:
         """Whether the training loop should end."""
-        return self.signal is not None or self.has_ended()
+        return self.stop_reason() is not None
+
+    def stop_reason(self) -> StopReason | None:
+        """Why the training loop should end; None while it should go on."""
+        if self.length.has_all_samples:
+            return StopReason.FINISHED
+        if self.length.is_cut_short:
+            return StopReason.ENDED
+        if self.signal is not None:
+            return StopReason.SIGNAL
+        return StopReason.STOPPED if self.has_ended() else None
 
     def will_stop(self) -> bool:
         """Whether the node has failed, or will be stopping at its next steps. Thread-safe."""

@@ -15,11 +15,12 @@ from typing import NamedTuple
 
 from gradientmail.backend.base import Parameters
 from gradientmail.learner.aligning import Aligner
-from gradientmail.learner.handoff import Handoff, PublishPlan, SnapshotBuffer, Version
+from gradientmail.learner.handoff import Handoff, LoopReport, PublishPlan, SnapshotBuffer, Version
 from gradientmail.learner.overrun import Overrun
 from gradientmail.learner.snapshots import Snapshots
 from gradientmail.learner.step_time import LoopLoad, LoopMeter, StepTime
 from gradientmail.run import Fragment, Run
+from gradientmail.states import INTERRUPTIONS, RUN_IS_OVER, StopReason
 from gradientmail.timing.due import NEVER, SnapshotTimer
 
 SEED_BITS = 31
@@ -31,12 +32,28 @@ class Outlook(NamedTuple):
 
     rounds_seen: int = -1
     live: int = 1
-    stopping: bool = False
+    stop_reason: StopReason | None = None
     samples_seen: int = 0
     signal: int | None = None
     progress: float | None = None
     seed: int = 0
     rate_factor: float = 1.0
+    loops: tuple[LoopReport, ...] = ()
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the training loop should end."""
+        return self.stop_reason is not None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run has reached its length, or a node has ended it."""
+        return self.stop_reason in RUN_IS_OVER
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a signal or ``gradientmail stop`` asks this node to leave an unfinished run."""
+        return self.stop_reason in INTERRUPTIONS
 
 
 def _work_off[T](entries: deque[T], apply: Callable[[T], None]) -> None:
@@ -187,12 +204,13 @@ class Learner:
         return Outlook(
             rounds_seen=handoff.rounds_seen,
             live=max(handoff.live, 1),
-            stopping=handoff.is_stopping(),
+            stop_reason=handoff.stop_reason(),
             samples_seen=handoff.length.committed,
             signal=handoff.signal,
             progress=handoff.progress(),
             seed=self.seed,
             rate_factor=self.snapshots.rate_factor.at(self.counts.step),
+            loops=handoff.loops,
         )
 
     def steps_to_count(self) -> float:

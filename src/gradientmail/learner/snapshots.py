@@ -3,13 +3,14 @@
 ``timing.due`` has the formulas for when the next one is due.
 """
 
+import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from time import perf_counter
 
 from gradientmail.algorithm.rate_factor import RateFactor
 from gradientmail.backend.base import Parameters
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.records import LoopState, RoundRecord
 from gradientmail.learner.handoff import Handoff, Outgoing, Repair, SnapshotBuffer
 from gradientmail.learner.metrics import add_metrics
 from gradientmail.learner.step_time import LoopLoad, StepTime
@@ -53,6 +54,7 @@ class Snapshots:
         self._step_time = step_time
         self._measure_load = measure_load
         self._carries = carries
+        self._process = secrets.randbits(24)
         self.rate_factor = RateFactor(
             run.algorithm.rate_factor, len(run.fragments), ramps=not run.rules.sums
         )
@@ -161,6 +163,8 @@ class Snapshots:
             started=started,
             metrics=metrics,
             rate_factor=self.rate_factor.applied(fragment.index, self._counts.step),
+            loop=None if handoff.loop == LoopState() else handoff.loop,
+            counter=None if handoff.loop is None else (self._process, self._counts.tokens),
         )
         self._metrics = dict[str, tuple[object, int]]()
         self.post()

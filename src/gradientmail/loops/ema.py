@@ -126,10 +126,10 @@ class MovingAverage:
         return True
 
     def _apply(self) -> None:
-        if self._owed:
+        if self._owed > 0:
             for old, new in self._pairs():
                 old.lerp_(new.to(old), 1 - self._decay**self._owed)
-        self._owed = 0.0
+            self._owed = 0.0
 
     def _pairs(self) -> list[tuple[Tensor, Tensor]]:
         """Pair each EMA tensor that training changes with the model's corresponding tensor."""

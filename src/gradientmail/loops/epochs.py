@@ -1,235 +1,195 @@
-"""The loader that ``Session.shard`` returns. Each pass yields this node's share of one epoch."""
+"""A loop over epochs: what ``Session.epochs`` and ``Session.shard`` return.
 
-import math
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing
+Each epoch has one *training pass*, in which a loader yields this node's share of the epoch. Any
+other pass, such as an evaluation, yields the whole loader and changes nothing in the run. A pass
+is an evaluation if the epoch has been trained, or if it begins without gradients or in eval mode.
+"""
+
+from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
-from gradientmail.data.feed import Feed
-from gradientmail.data.parts import length_of
-from gradientmail.data.samplers import indexed_loader
-from gradientmail.loops.batch_size import samples_or_one
-from gradientmail.loops.following import PlanFollower
-from gradientmail.loops.plan import LoopPlan, checked_count, checked_range
-from gradientmail.loops.stopping import LoopStopped
+from gradientmail.data.feed import FeedOptions
+from gradientmail.loops import cautions
+from gradientmail.loops.epoch_counter import EpochCounter
+from gradientmail.loops.loaders import BatchReader, ShardedLoader, unwrapped
+from gradientmail.loops.loop import TrainingLoop
+from gradientmail.loops.timeline import LoopLength, checked_count, checked_range
+from gradientmail.loops.training_pass import TrainingPass
 
-_END: Any = object()
+MANY_STEPS = 4
+"""This many optimizer steps outside a training pass are a second pass, not its last gradients."""
 
-
-def plan_of(loader: Any, epochs: object, steps: object, accumulation: int | None) -> LoopPlan:
-    """Check the arguments of ``Session.shard``, and return the plan that they describe."""
-    if (epochs is None) == (steps is None):
-        raise TypeError("session.shard needs the training's length: either epochs= or steps=")
-    batches = length_of(loader)
-    if not batches:
-        raise ValueError(
-            "session.shard needs a loader with a length of at least one batch. For a stream, loop "
-            "over session.steps(total), and take the batches from session.batches(loader)"
-        )
-    if accumulation is not None:
-        accumulation = checked_count("accumulation", accumulation)
-    if steps is None:
-        span = checked_range("epochs", epochs)
-        start = span.start * batches
-        stop = span.stop * batches
-    elif accumulation is None:
-        raise TypeError("steps= needs accumulation=, the number of batches in an optimizer step")
-    else:
-        span = checked_range("steps", steps)
-        start = _batches_in(span.start, batches, accumulation)
-        stop = _batches_in(span.stop, batches, accumulation)
-    samples = max(round(_examples_in(loader) / batches), 1)
-    return LoopPlan(
-        start=start, stop=stop, epoch=batches, samples=samples, accumulation=accumulation
-    )
+type Pass[T] = Generator[T, None, str | None]
+"""The batches of a pass. What it returns becomes the message of ``StopIteration``."""
 
 
-def _batches_in(steps: int, epoch_batches: int, accumulation: int) -> int:
-    epochs, rest = divmod(steps, math.ceil(epoch_batches / accumulation))
-    return epochs * epoch_batches + rest * accumulation
+class EpochLoop:
+    """Decides what each pass over a sharded loader yields. All ranks must make the same calls."""
 
+    def __init__(self, loop: TrainingLoop) -> None:
+        self._loop = loop
+        self._counter = EpochCounter(loop)
+        self._training_modes = {(True, True)}
+        """The values of ``TrainingLoop.mode`` in which the script begins its training passes."""
+        self._steps_outside = 0
+        self._has_second_pass = False
+        loop.on_repeated_step = self._count_step_outside
+        loop.before_close = self._before_close
+        loop.on_release.callback(self._close_readers)
 
-def _examples_in(loader: Any) -> int:
-    """The size of the data set; 0 if it is unknown."""
-    if isinstance(loader, Sequence):
-        return len(loader) * samples_or_one(loader[0])
-    return length_of(getattr(indexed_loader(loader) or loader, "dataset", None)) or 0
+    def numbers(self, total: object) -> Iterator[int]:
+        """Check the argument of ``Session.epochs``, and return its numbers."""
+        length = LoopLength(checked_range("total", total), "epochs")
+        if self._loop.length is not None and not self._counter.hands_out:
+            raise TypeError("the loop has a length already: give it only to session.epochs")
+        self._loop.set_length(length, self._counter.plan)
+        self._counter.hands_out = True
+        return self._counter.numbers(length)
 
-
-class ShardedLoader[T]:
-    """Wraps a loader. Its length and its other attributes are those of that loader."""
-
-    def __init__(
+    def shard[T](
         self,
         loader: Iterable[T],
-        follower: PlanFollower,
-        open_feed: Callable[[], Feed],
-        note_batch: Callable[[T, Feed], None],
-    ) -> None:
-        self._loader = loader
-        self._passes = _Passes(loader, follower, open_feed, note_batch)
-        self._length = follower.plan.epoch
+        options: FeedOptions,
+        epochs: object,
+        steps: object,
+        accumulation: int | None,
+    ) -> ShardedLoader[T]:
+        """Check the arguments of ``Session.shard``, and wrap the loader."""
+        loop = self._loop
+        counter = self._counter
+        loader = unwrapped(loader)
+        if accumulation is not None:
+            accumulation = checked_count("accumulation", accumulation)
+        same = (each for each in counter.readers if each.loader is loader)
+        reader = next((each for each in same if each.options == options), None)
+        reader = reader or BatchReader(loader, options, accumulation, loop.session)
+        if (length := _length_of(epochs, steps, accumulation)) is not None:
+            if counter.hands_out:
+                raise TypeError("session.epochs has the length already: leave it out of shard")
+            loop.set_length(length, counter.plan)
+        counter.add(reader)
+        loop.has_loader = True
+        return ShardedLoader(reader, self._iterate)
 
-    def __iter__(self) -> Iterator[T]:
-        return self._passes.next_pass()
+    def _iterate[T](self, reader: BatchReader[T]) -> Pass[T]:
+        """Yield the batches of one pass."""
+        loop = self._loop
+        if loop.is_released or loop.length is None:
+            yield from reader.loader
+            return None
+        is_training = loop.mode() in self._training_modes
+        if is_training and self._is_beside_training(reader):
+            return (yield from self._accompany(reader))
+        may_train = loop.length.unit != "iterations" and self._counter.may_train()
+        loop.has_begun |= may_train
+        if is_training and may_train:
+            return (yield from self._train(self._counter.begin_pass(reader)))
+        return (yield from self._evaluate(reader, may_train=may_train))
 
-    def __len__(self) -> int:
-        return self._length
+    def _is_beside_training(self, reader: BatchReader[Any]) -> bool:
+        """Whether the script trains on this loader, while something else counts its iterations."""
+        length = self._loop.length
+        current = self._counter.current
+        if current is None or not current.is_live or current.reader is reader:
+            return length is not None and length.unit == "iterations"
+        return reader.is_companion or not current.has_trained
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self).get("_loader"), name)
+    def _accompany[T](self, reader: BatchReader[T]) -> Pass[T]:
+        """Yield this node's next ``len(loader)`` batches."""
+        loop = self._loop
+        reader.is_companion = True
+        reader.begin_pass()
+        for _ in range(len(reader.loader)):
+            batch = reader.draw(is_idle=loop.is_idle or loop.is_released)
+            reader.count()
+            yield batch
 
-    def __setattr__(self, name: str, value: object) -> None:
-        if name in ("_loader", "_passes", "_length"):
-            super().__setattr__(name, value)
-        else:
-            setattr(self._loader, name, value)
+    def _evaluate[T](self, reader: BatchReader[T], *, may_train: bool) -> Pass[T]:
+        """Yield the whole loader. If the script trains after all, go on as a training pass."""
+        loop = self._loop
+        mode = loop.mode()
+        if may_train and not self._counter.hands_out:  # join, so that it sees the run's weights
+            self._counter.clock_for(reader)
+        fired = loop.hooks.fired
+        batches = iter(reader.loader)
+        for drawn, batch in enumerate(batches, 1):
+            yield batch
+            if may_train and loop.hooks.fired > fired and not loop.is_released:
+                self._training_modes.add(mode)
+                current = self._counter.begin_pass(reader)
+                current.take_over(batches, drawn)
+                return (yield from self._train(current))
+        return None
 
-
-def unwrapped[T](loader: Iterable[T]) -> Iterable[T]:
-    """Return the script's own loader. A re-run notebook cell passes in the earlier wrapper."""
-    return vars(loader)["_loader"] if isinstance(loader, ShardedLoader) else loader
-
-
-class _Passes[T]:
-    """Iterates over one loader. A pass without optimizer steps, such as validation, is no epoch."""
-
-    def __init__(
-        self,
-        loader: Iterable[T],
-        follower: PlanFollower,
-        open_feed: Callable[[], Feed],
-        note_batch: Callable[[T, Feed], None],
-    ) -> None:
-        self._loader = loader
-        self._follower = follower
-        self._open_feed = open_feed
-        self._note_batch = note_batch
-        self._feed: Feed | None = None
-        self._batches: Iterator[T] = iter(())
-        self._drawn = 0
-        """The batches that were taken from ``_batches``."""
-        self._epoch = follower.plan.start // follower.plan.epoch
-        self._began_at: tuple[int, int, int] | None = None
-        """The follower's ``steps``, ``position`` and ``run.done`` when the last pass began."""
-        self._open_pass: tuple[Iterator[T], int] | None = None
-        """The unfinished pass that yielded most recently, and the step count when it began."""
-        follower.loop.before_close.append(self._check_complete)
-        follower.loop.on_release.callback(self._close_feed)
-
-    def next_pass(self) -> Iterator[T]:
-        """Yield this node's batches of the next epoch.
-
-        A pass that is nested in an epoch, or follows the last epoch, yields the whole loader.
-        """
-        follower = self._follower
-        if follower.loop.is_released or self._is_within_epoch():
-            yield from self._loader
-            return
-        follower.begin()
-        self._account_for_last_pass()
-        steps = follower.steps
-        this_pass = self._epoch_batches()
+    def _train(self, current: TrainingPass) -> Pass[Any]:
+        """Yield this node's batches of the epoch. After the last epoch, close the session."""
+        counter = self._counter
+        clock = current.clock
+        self._steps_outside = 0
         try:
-            for batch in this_pass:
-                self._open_pass = this_pass, steps
-                yield batch
+            while not current.is_over():
+                if clock.progress.is_interrupted and self._may_leave(current):
+                    counter.leave()
+                    return None
+                yield current.next_batch()
+                if (other := counter.current) is not current:  # a pass has begun meanwhile
+                    if other is None or other.is_live or other.iterations:
+                        return (yield from self._iterate(current.reader))
+                    current = other  # it was only a look at one batch
+                    current.is_live = True
+                current.end_iteration()
         finally:
-            if self._open_pass == (this_pass, steps):
-                self._open_pass = None
+            current.is_live = False
+        current.is_complete = True
+        may_step = self._has_second_pass or (clock.count.open and clock.pattern.steps_on_rest)
+        is_done = current.is_last and (current.has_trained or current.is_missed) and not may_step
+        counter.end_pass()
+        if is_done:
+            counter.finish(clock)
+        return cautions.FEWER_BATCHES if current.is_shortened else None
 
-    def _is_within_epoch(self) -> bool:
-        if self._open_pass is None:
-            return False
-        _, steps = self._open_pass
-        return self._follower.steps > steps or bool(self._follower.loop.hooks.stepped)
+    def _may_leave(self, current: TrainingPass) -> bool:
+        """If the script goes on with the rest of its epoch, it must have made a step in it."""
+        exits = not self._counter.hands_out or self._loop.session.node().outlook.signal
+        return bool(exits or (current.steps and not current.clock.count.open))
 
-    def _epoch_batches(self) -> Iterator[T]:
-        follower = self._follower
-        feed = self._feed or self._open_feed()
-        self._feed = feed
-        steps = follower.steps
-        self._began_at = steps, follower.position, follower.run.done
-        end = min((self._epoch + 1) * follower.plan.epoch, follower.plan.stop)
-        # restart the workers, so that they see the script's changes to its data set
-        if feed.is_dealt:
-            self._batches = iter(())
-        is_past_plan = follower.position >= end
-        with closing(self._unsharded()) as spare_batches:
-            while follower.position < end:
-                self._leave_if_interrupted()
-                follower.begin_iteration()
-                batch = _END if follower.loop.is_idle else self._draw(feed)
-                yield next(spare_batches) if batch is _END else batch
-                if follower.end_iteration():
-                    follower.skip(end)
-        if self._drawn == follower.plan.epoch:  # the loader may have code after its last batch
-            next(self._batches, None)
-        if end == follower.plan.stop and (follower.steps > steps or is_past_plan):
-            follower.finish()
-            follower.loop.release()
-
-    def _account_for_last_pass(self) -> None:
-        """Advance the epoch if the last pass made a step, even if the script left it early."""
-        if self._began_at is None:
+    def _count_step_outside(self) -> None:
+        """Count the pending step before the optimizer makes another outside a training pass."""
+        clock = self._loop.clock
+        current = self._counter.current
+        if clock is None or clock.is_in_steps_loop or (current is not None and current.is_live):
             return
-        follower = self._follower
-        follower.end_iteration()
-        steps, position, done = self._began_at
-        if follower.steps == steps:
-            follower.rewind(position, done)
-        else:
-            self._epoch += 1
-            follower.position = min(self._epoch * follower.plan.epoch, follower.plan.stop)
+        self._counter.end_pass()
+        clock.count_step()
+        self._steps_outside += 1
+        if self._steps_outside == MANY_STEPS:
+            self._has_second_pass = True
+            self._loop.caution(cautions.SECOND_PASS)
 
-    def _draw(self, feed: Feed) -> T:
-        """Return the next batch, or ``_END`` if the run ends while a stream is fast-forwarded."""
-        batch = next(self._batches, _END)
-        if batch is _END:
-            self._batches = feed.epoch()
-            self._drawn = 0
-            batch = next(self._batches, _END)
-        if batch is not _END:
-            self._drawn += 1
-            self._note_batch(batch, feed)
-        return batch
-
-    def _unsharded(self) -> Generator[T]:
-        """Batches for idle steps, which must not use up the run's data."""
-        while True:
-            batch = _END
-            for batch in self._loader:
-                yield batch
-            if batch is _END:
-                raise ValueError("the loader has no batches, or cannot start again")
-
-    def _leave_if_interrupted(self) -> None:
-        """Raise ``LoopStopped`` if this node was asked to stop.
-
-        Merely ending the pass would let the script checkpoint its remaining epochs as done.
-        """
-        if self._follower.is_interrupted:
-            loop = self._follower.loop
-            signal = loop.session.outlook().signal
-            loop.session.finish(end_run=False)
-            loop.release()
-            raise LoopStopped(128 + signal if signal else 0)
-
-    def _check_complete(self) -> None:
-        follower = self._follower
-        if not follower.loop.has_begun:
+    def _before_close(self) -> None:
+        """End the last pass. A script that has made none still learns how far the run is."""
+        counter = self._counter
+        reader = counter.longest_reader()
+        length = self._loop.length
+        if length is None or length.unit == "iterations":
             return
-        if follower.position >= follower.plan.stop:  # the script has left its last pass by break
-            follower.finish()
-        elif not follower.is_interrupted:
-            follower.warn(
-                f"the loop ended at {follower.position / follower.plan.stop:.0%} of the length "
-                "that session.shard was given. If the script has resumed from a checkpoint, pass "
-                "the epochs that are left: epochs=range(done, total)"
-            )
+        if reader is not None and not counter.hands_out:
+            counter.clock_for(reader)
+        counter.end_pass()
+        if self._loop.clock is not None:
+            counter.end_epoch(self._loop.clock)
 
-    def _close_feed(self) -> None:
-        self._batches = iter(())
-        if self._feed is not None:
-            self._feed.close()
-        self._feed = None
+    def _close_readers(self) -> None:
+        for reader in self._counter.readers:
+            reader.close()
+
+
+def _length_of(epochs: object, steps: object, accumulation: int | None) -> LoopLength | None:
+    """Check the length that the script has given ``shard``, if any."""
+    if steps is None:
+        return None if epochs is None else LoopLength(checked_range("epochs", epochs), "epochs")
+    if epochs is not None:
+        raise TypeError("session.shard takes either epochs= or steps=, not both")
+    if accumulation is None:
+        raise TypeError("steps= needs accumulation=, the number of batches in an optimizer step")
+    return LoopLength(checked_range("steps", steps), "steps")

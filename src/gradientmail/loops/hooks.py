@@ -9,7 +9,8 @@ from weakref import WeakValueDictionary
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import LoopCaution
+from gradientmail.loops import cautions
 from gradientmail.loops.rates import innermost, scale_rates
 from gradientmail.loops.replays import ReplayDetector
 
@@ -26,25 +27,30 @@ class OptimizerHooks:
         model: torch.nn.Module,
         optimizers: Sequence[Any],
         *,
-        before_step: Callable[[bool], None],
-        after_step: Callable[[], None],
+        before_step: Callable[[object, bool], None],
+        after_step: Callable[[object], None],
         factor: Callable[[], float],
+        warn: Callable[[LoopCaution], None],
     ) -> None:
-        """Register the hooks. ``before_step`` gets whether the optimizer is already in ``stepped``.
+        """Register the hooks. ``before_step`` also gets whether the optimizer is in ``stepped``.
 
         Raises ``TypeError`` if one of the ``optimizers`` does not support hooks.
         """
         self.stepped = set[int]()
         """The ``id`` of each optimizer that has stepped since the last ``take_step``."""
+        self.fired = 0
+        """The number of steps of any optimizer so far."""
+        self.optimizers = [innermost(optimizer) for optimizer in optimizers]
         self._given = {id(innermost(optimizer)) for optimizer in optimizers}
         self._parameters = set(map(id, model.parameters()))
-        self._replays = ReplayDetector(trained_by(map(innermost, optimizers)))
+        self._replays = ReplayDetector(trained_by(self.optimizers))
         self._has_fired = False
         """Whether a step was taken from ``stepped`` since the last ``end_iteration``."""
         self._is_replayed = False
         self.is_reported = False
         """Whether the script calls ``Session.step``."""
-        self._has_warned = False
+        self._found_inf: Any = None
+        self._warn = warn
         self._before_step = before_step
         self._after_step = after_step
         with ExitStack() as undo:
@@ -74,17 +80,24 @@ class OptimizerHooks:
 
     @torch.compiler.disable
     def _before(self, optimizer: object, *_: object) -> None:
-        self._before_step(id(optimizer) in self.stepped)
+        self._before_step(optimizer, id(optimizer) in self.stepped)
 
     @torch.compiler.disable
     def _after(self, optimizer: object, *_: object) -> None:
         self.stepped.add(id(optimizer))
-        self._after_step()
+        self.fired += 1
+        self._found_inf = getattr(optimizer, "found_inf", None)
+        self._after_step(optimizer)
+
+    def was_overflow(self) -> bool:
+        """Whether a ``GradScaler`` had a fused optimizer skip its last step. Waits for the GPU."""
+        return self._found_inf is not None and bool(self._found_inf)
 
     def note_any_step(self, optimizer: Any) -> None:
         """Record the step that ``optimizer`` has made, if it trains the model."""
         if not self.stepped and not self._parameters.isdisjoint(map(id, trained_by([optimizer]))):
             self.stepped.add(id(optimizer))
+            self.fired += 1
 
     def end_iteration(self) -> None:
         """If the iteration has fired no hook, find out whether it has replayed a step."""
@@ -104,12 +117,8 @@ class OptimizerHooks:
             is_replayed = self._is_replayed
             self._is_replayed = False
             return is_replayed
-        if self._given.isdisjoint(self.stepped) and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "the model is trained by an optimizer that the session was not given. Its steps "
-                "count, but the session cannot adjust its learning rate. Add it to optimizer="
-            )
+        if self._given.isdisjoint(self.stepped):
+            self._warn(cautions.UNKNOWN_OPTIMIZER)
         self.stepped.clear()
         self._has_fired = True
         return True
@@ -117,6 +126,8 @@ class OptimizerHooks:
     def remove(self) -> None:
         """Remove the hooks from the optimizers."""
         self._undo.close()
+        self.optimizers.clear()
+        self._replays = ReplayDetector(())
 
 
 def trained_by(optimizers: Iterable[Any]) -> list[torch.Tensor]:

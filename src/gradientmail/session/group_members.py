@@ -7,13 +7,15 @@ from typing import TYPE_CHECKING, Any
 from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.events import Event
 from gradientmail.exchange.evaluations import Evaluation
+from gradientmail.exchange.records import LoopState
+from gradientmail.job.node import Terms
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.companions import Companions
 from gradientmail.session.host import Host
-from gradientmail.session.member import Request, Terms
+from gradientmail.session.member import Request
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.leader import Leader
@@ -79,6 +81,12 @@ class FollowingMember:
         """Do nothing, because the leader does this for the whole node."""
 
     def stop_early(self) -> None:
+        """Do nothing, because the leader does this for the whole node."""
+
+    def report_loop(self, state: LoopState) -> None:
+        """Do nothing, because the leader does this for the whole node."""
+
+    def await_others(self, least_progress: float) -> None:
         """Do nothing, because the leader does this for the whole node."""
 
     def check_closable(self) -> None:
@@ -169,6 +177,14 @@ class LeadingMember:
     def stop_early(self) -> None:
         """Record that the trainer is stopping early, before it closes the session."""
         self._host.stop_early()
+
+    def report_loop(self, state: LoopState) -> None:
+        """Let the next snapshots tell the other nodes of this state of the training loop."""
+        self._host.report_loop(state)
+
+    def await_others(self, least_progress: float) -> None:
+        """Make ``close`` wait for the other nodes, and end the run if they leave it this far."""
+        self._host.await_others(least_progress)
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""

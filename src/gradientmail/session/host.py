@@ -17,6 +17,8 @@ from gradientmail.errors import SessionClosed
 from gradientmail.events import Closed, Event, NeverClosed, TaskFailed
 from gradientmail.events.reporting import Announcer, in_words
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.exchange.records import LoopState
+from gradientmail.job.node import Terms
 from gradientmail.learner.handoff import Handoff
 from gradientmail.learner.learner import Learner, Outlook
 from gradientmail.mailbox.base import Mailbox
@@ -34,10 +36,11 @@ from gradientmail.session.arguments import (
 )
 from gradientmail.session.companions import Companions
 from gradientmail.session.joiner import Joiner
-from gradientmail.session.lifecycle import Lifecycle, Machine
-from gradientmail.session.member import Request, Terms
+from gradientmail.session.lifecycle import Machine
+from gradientmail.session.member import NOTHING_SAVED, Request
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
+from gradientmail.states import CLOSED, StopReason
 from gradientmail.syncer.memory.scratch.machine import cores, spare_cores
 from gradientmail.syncer.node import TrainingNode
 from gradientmail.syncer.settings import Settings
@@ -55,7 +58,6 @@ SETTLE_DATA_SECONDS = 10.0
 """Seconds that a clean exit waits for the store to record which data was trained on."""
 EVALUATION_SECONDS = 10.0
 """Seconds that a closed session waits for the store to take an evaluation."""
-CLOSED = "this session is closed; make a new Session to keep training"
 
 
 class Host:
@@ -111,7 +113,10 @@ class Host:
             self.identity, request.names, life.handoff.announce, self.companions.first_batches
         )
         settings = life.node.settings
-        return Terms(settings.learner, run.algorithm, settings.steady_poll, run.manifest.unit)
+        manifest = run.manifest
+        return Terms(
+            settings.learner, run.algorithm, settings.steady_poll, manifest.unit, manifest.samples
+        )
 
     def _start(self, request: Request) -> Joiner:
         """Check the arguments, bind the model, and start the background thread."""
@@ -197,9 +202,11 @@ class Host:
         return self.learner.outlook()
 
     def announce(self, event: Event) -> None:
-        """Send an event to the callbacks, while the node runs."""
+        """Send an event to the callbacks. Once the node has left, they run on this thread."""
         if self._is_running:
             self.handoff.announce(event)
+        else:
+            self._announce.unless_blocked(event)
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Store evaluations in the background. After leaving, wait for the store."""
@@ -244,7 +251,8 @@ class Host:
             if warning := checkpoint.outdated(adopted):
                 self.handoff.announce(warning)
 
-        self._undisturbed(load)
+        if state is not NOTHING_SAVED:
+            self._undisturbed(load)
 
     def _undisturbed[T](self, work: Callable[[], T]) -> T:
         """Call ``work``; raise ``SessionClosed`` if a signal handler closes the session meanwhile.
@@ -284,6 +292,14 @@ class Host:
         """Record that the trainer is stopping early, before it closes the session."""
         self._life.stops_early = True
 
+    def report_loop(self, state: LoopState) -> None:
+        """Let the next snapshots tell the other nodes of this state of the training loop."""
+        self.handoff.loop = state
+
+    def await_others(self, least_progress: float) -> None:
+        """Make ``close`` wait for the other nodes, and end the run if they leave it this far."""
+        self._life.ends_run_at = least_progress
+
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
         self.thread.check_waitable()
@@ -303,7 +319,7 @@ class Host:
             patience = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
             self.thread.call(self.companions.settle(), patience)
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
-        if event and learner.outlook().progress != 1 and not self._is_left_out():
+        if event and not learner.outlook().is_finished and not self._is_left_out():
             self._announce.unless_blocked(event)
         warning = run_unfinished(learner.outlook(), learner.counts)
         if warning and not self._life.stops_early:
@@ -382,11 +398,16 @@ class Host:
             clean=clean,
             merged_share=counts.merged_share(),
             steps=counts.step - counts.resumed_at,
-            reason=_reason(self._life) if clean else "",
+            reason=self._reason().value if clean else "",
             progress=handoff.progress(),
             samples_per_second=speed,
             own_samples_per_second=own_speed,
         )
+
+    def _reason(self) -> StopReason:
+        """Why the session has closed."""
+        by_script = StopReason.EARLY if self._life.stops_early else StopReason.PROGRAM
+        return self.handoff.stop_reason() or by_script
 
     def _sign_off(self, patience: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
@@ -408,17 +429,3 @@ class Host:
         else:  # the training thread may be in a step
             self.handoff.fail(SessionClosed(CLOSED))
         self._pool.trim()
-
-
-def _reason(life: Lifecycle) -> str:
-    """Why a session has closed, for ``Closed``."""
-    handoff = life.handoff
-    if handoff.length.has_all_samples:
-        return "finished"
-    if handoff.length.is_cut_short:
-        return "ended"
-    if handoff.signal:
-        return "signal"
-    if handoff.has_ended():
-        return "stopped"
-    return "early" if life.stops_early else "program"

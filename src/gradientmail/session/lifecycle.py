@@ -68,6 +68,8 @@ class Lifecycle:
         self.flush = Flush(learner, node.context.run, handoff)
         self.stops_early = False
         """Set before ``finish`` if the trainer stops early, before the run's end."""
+        self.ends_run_at: float | None = None
+        """If set, ``finish`` waits for the other nodes, and ends a run that they leave this far."""
         self._machine = machine
         self._signalled_at = math.inf
 
@@ -119,6 +121,7 @@ class Lifecycle:
         if not gave_up or handoff.unreadable >= 0:
             failed = await self._load_newest(warn)
         is_ending = self.stops_early or handoff.length.is_reached or self.node.watch.ending.is_due
+        is_ending |= self.ends_run_at is not None
         if is_ending and not (gave_up or failed or learner.signal or handoff.is_out):
             await self._await_last_round(warn)
             failed = await self._load_newest(warn)
@@ -145,7 +148,12 @@ class Lifecycle:
         call = self._machine.call
         now = self._machine.clock.now
         ends_run = self.handoff.length.is_cut_short
-        starting = inline(self.node.see_run_out, stops_early=self.stops_early, ends_run=ends_run)
+        starting = inline(
+            self.node.see_run_out,
+            stops_early=self.stops_early,
+            ends_run=ends_run,
+            ends_run_at=self.ends_run_at,
+        )
         task = await call(starting, None)
         seen = learner.rounds_seen
         last_commit_at = now()

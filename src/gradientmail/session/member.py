@@ -4,20 +4,22 @@ A single-process node uses a ``Host``. In a group of ranks, the first uses a ``L
 which wraps a host, and the others use a ``FollowingMember`` (``group_members.py``).
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from types import MappingProxyType
+from typing import Any, Protocol
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.events import Callback, Event
+from gradientmail.events import Callback
 from gradientmail.exchange.evaluations import Evaluation
-from gradientmail.exchange.records import Unit
-from gradientmail.learner.learner import Outlook
+from gradientmail.job.node import JobNode, Terms
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.companions import Companions
 from gradientmail.syncer.creating import Counting
+
+NOTHING_SAVED: Mapping[str, Any] = MappingProxyType({})
+"""Stands for the empty state that a session with an optimizer saves once it has closed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,24 +39,12 @@ class Request:
     """The arguments that become the node's ``Settings``, by name."""
 
 
-class Terms(NamedTuple):
-    """The result of joining, which every rank of a node receives."""
-
-    learner_id: str
-    algorithm: DiLoCo
-    poll_interval: float
-    unit: Unit | None
-
-
-class Member(Protocol):
+class Member(JobNode, Protocol):
     """This process's role in a node. Used on the training thread; call ``join`` first."""
 
     identity: frozenset[int]
     """The ``id`` of the model and of each parameter."""
-    store: Mailbox | None
-    """The mailbox, if this process uses it."""
     companions: Companions
-    board: Board | None
     thread_id: int
     """The thread that has made the session."""
     least_samples: int
@@ -64,27 +54,8 @@ class Member(Protocol):
         """Create the run, or load its newest commits into the model."""
         ...
 
-    @property
-    def step(self) -> Callable[[int], None]:
-        """The function that counts an optimizer step's samples, and syncs what is due."""
-        ...
-
-    @property
-    def note(self) -> Callable[[Mapping[str, object]], None]:
-        """The function that adds metrics to the next step."""
-        ...
-
     def count_steps(self) -> int:
         """A number that grows with each step in this process."""
-        ...
-
-    @property
-    def outlook(self) -> Outlook:
-        """The state of the run that a training loop may act on."""
-        ...
-
-    def announce(self, event: Event) -> None:
-        """Send an event to the node's callbacks. On any rank but the first, it does nothing."""
         ...
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
@@ -96,7 +67,7 @@ class Member(Protocol):
         ...
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Resume from a saved state."""
+        """Resume from a saved state, unless the first rank's is ``NOTHING_SAVED``."""
         ...
 
     def note_rate_applied(self) -> None:
@@ -105,14 +76,6 @@ class Member(Protocol):
 
     def hurry(self, signal: int) -> None:
         """Record a ``stop_on`` signal. It only sets a flag, so a signal handler may call it."""
-        ...
-
-    def end_run(self, *, waits: bool = False) -> None:
-        """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
-        ...
-
-    def stop_early(self) -> None:
-        """Record that the trainer is stopping early, before it closes the session."""
         ...
 
     def check_closable(self) -> None:

@@ -34,7 +34,7 @@ def open_feed(
         neighbors=_neighbors.setdefault(member, []),
         is_trainer=accumulation is not None,
         accumulation=accumulation or 1,
-        is_too_late=outlook.progress == 1,
+        is_too_late=outlook.is_finished,
     )
     return feed_for(loader, reader, options)
 
@@ -99,5 +99,5 @@ class Readings:
                 "session.batches yields nothing, because an earlier call already read to the end "
                 "of the run. In a loop over epochs, that means the first epoch consumed the whole "
                 "run. To keep your epochs, pass optimizer= to the session, and use "
-                "session.shard(loader, epochs=N)"
+                "session.shard(loader) in a loop over session.epochs(N)"
             )

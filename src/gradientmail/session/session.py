@@ -1,11 +1,11 @@
 """``Session``, the main entry point. It validates calls and delegates them to a ``Member``."""
 
-import atexit
 import gc
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 from types import MappingProxyType, TracebackType
@@ -20,6 +20,12 @@ from gradientmail.events import Callback, RateScaled, log_events
 from gradientmail.events.reporting import checked
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import MAX_ROUND
+from gradientmail.job.checks import check_job
+from gradientmail.job.description import Job
+from gradientmail.job.node import Terms
+from gradientmail.job.plan import JobPlan
+from gradientmail.job.progress import JobProgress
+from gradientmail.learner.length import ALMOST
 from gradientmail.loops.stopping import LoopStopped
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions, stop_signals
@@ -35,31 +41,36 @@ from gradientmail.session.arguments import (
     refusing_run_options,
     values_of,
 )
+from gradientmail.session.exit_hook import ExitHook
 from gradientmail.session.group_members import FollowingMember, LeadingMember
-from gradientmail.session.host import CLOSED, Host
-from gradientmail.session.member import Member, Request, Terms
-from gradientmail.session.planning import LoopAdapter, with_plan
+from gradientmail.session.host import Host
+from gradientmail.session.lookup import run_id_in
+from gradientmail.session.member import NOTHING_SAVED, Member, Request
 from gradientmail.session.ranks.membership import connect
+from gradientmail.states import CLOSED, REFUSALS, SessionState
 from gradientmail.syncer.creating import Counting
 
 if TYPE_CHECKING:
-    from gradientmail.loops.epochs import ShardedLoader
+    from gradientmail.loops.epochs import EpochLoop
+    from gradientmail.loops.loaders import ShardedLoader
     from gradientmail.loops.loop import TrainingLoop
 
-GAVE_WAY = "this session was closed: another Session was made with its model"
-FORKED = "a child made by fork cannot use its parent's session; make a new one with another id"
+
+_WITHOUT_STEPS = (SessionState.UNJOINED, SessionState.ENDED_BY_LOOP, SessionState.CLOSED)
+"""The states in which a session has no uncommitted steps."""
 
 
 class Session:
     """One node of a run: syncs a locally trained model with other nodes through a mailbox.
 
     Joining creates the run from the model's parameters or, if the run exists, loads its newest
-    commit into the model. Use the session as a context manager around the training loop. After the
-    ``with`` block, the model holds the newest committed parameters.
+    commit into the model. Once the session is closed, the model holds the newest committed
+    parameters.
 
-    With PyTorch, pass the ``optimizer``, and loop over ``shard`` or ``steps``. Such a session joins
-    when it is first used, usually at the first batch, because the loop sets a new run's length.
-    Without ``optimizer``, the constructor joins, and you call ``step`` after every optimizer step.
+    With PyTorch, pass the ``optimizer``, and loop over ``epochs`` or ``steps``. Such a session
+    joins when the loop begins, because the loop sets a new run's length, and closes when it ends.
+    Without ``optimizer``, the constructor joins. Then use the session as a context manager, and
+    call ``step`` after every optimizer step.
 
     Args:
         model: a ``torch.nn.Module``, a ``gm.Tree`` of JAX arrays, a Flax NNX module, a Keras model,
@@ -68,8 +79,8 @@ class Session:
         mailbox: the store that holds the run, or an address that ``open_mailbox`` accepts.
         optimizer: a PyTorch optimizer, or a list of them. The session counts their steps, and
             applies ``rate_factor`` to all parameter groups.
-        scheduler: a learning-rate scheduler, or a list of them. Keep calling its ``step``. If you
-            do so after each optimizer step, the session advances it over the other nodes' steps.
+        scheduler: a learning-rate scheduler, or a list of them. Keep calling its ``step``, after
+            each optimizer step or once per epoch. The session adds what the other nodes have done.
         ema: an exponential moving average of the model: a module, a list of tensors in the order
             of its parameters, or a function that returns that list. Keep updating it. The session
             adds the other nodes' steps.
@@ -126,7 +137,9 @@ class Session:
     """
 
     _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
-    _counting = Counting()
+    _state = SessionState.UNJOINED
+    _plan: JobPlan | None = None
+    """The plan of a run that this session creates."""
     _names: Mapping[int, str] = MappingProxyType({})
     _holds_commit = False
     _has_told_of_rate = False
@@ -134,7 +147,9 @@ class Session:
     _loop: "TrainingLoop | None" = None
     _deferred: tuple[Request, object, frozenset[int]] | None = None
     """The arguments of ``_join``, until a session with an optimizer is first used."""
-    _is_closed_by_loop = False
+    _epoch_loop: "EpochLoop | None" = None
+    _exit_hook: ExitHook | None = None
+    _has_block = False
 
     @refusing_run_options
     def __init__(
@@ -189,14 +204,13 @@ class Session:
             mailbox=mailbox,
             algorithm=algorithm,
             buffers="local" if buffers is None and optimizer is None else buffers,
-            counting=self._counting,
+            counting=Counting(),
             names=self._names,
             callbacks=checked(callbacks),
             options=options,
         )
         signals = stop_signals.checked(stop_on)
         self._model = model  # held so that no other object gets its id
-        self._closed_because = ""
         self._readings = reading.Readings()
         self._step: Callable[[Any], None]
         if optimizer is None:
@@ -204,11 +218,22 @@ class Session:
                 raise TypeError("scheduler= and ema= need optimizer= too")
             self._join(request, group, signals)
             return
-        from gradientmail.loops.loop import TrainingLoop
+        from gradientmail.loops.loop import SessionCalls, TrainingLoop
 
         check_algorithm(algorithm)
+        calls = SessionCalls(
+            node=lambda: self._member,
+            begin_job=self._begin_job,
+            has_joined=lambda: "_terms" in vars(self),
+            may_have_run=self._may_have_run,
+            has_block=lambda: self._has_block,
+            rate_factor=lambda: self.rate_factor,
+            open_feed=lambda loader, options: reading.open_feed(self._member, loader, options),
+            note_batch=lambda batch, feed: reading.note_batch(self._member, batch, feed),
+            leave=self._finish,
+        )
         self._loop = TrainingLoop(
-            LoopAdapter(lambda: self._member, self, self._finish),
+            calls,
             model,
             optimizer=optimizer,
             scheduler=scheduler,
@@ -234,14 +259,33 @@ class Session:
         if loop is None or self._deferred is None:
             raise SessionClosed(CLOSED)
         request, group, signals = self._deferred
+        self._plan = self._plan or loop.planner()
         with loop.joining():
-            self._join(with_plan(request, loop.plan), group or loop.default_group(), signals)
+            self._join(request, group or loop.default_group(), signals)
+
+    def _begin_job(self, plan: JobPlan, job: Job) -> JobProgress:
+        self._plan = plan
+        progress = JobProgress(self._member, self._terms, plan)
+        try:
+            check_job(progress, job)
+        except BaseException as error:
+            self._end(error)
+            raise
+        return progress
+
+    def _may_have_run(self) -> bool:
+        """Whether the mailbox holds a run. Ranks cannot agree on that before they have joined."""
+        return self._deferred is None or _has_ranks() or bool(run_id_in(self._deferred[0].mailbox))
 
     def _join(self, request: Request, group: object, signals: frozenset[int]) -> None:
         self._deferred = None
         try:
+            if self._plan is not None:
+                algorithm, counting = self._plan.for_new_run(request.algorithm)
+                request = replace(request, algorithm=algorithm, counting=counting)
             self._member = _member_for(request, group)
             self._terms = self._member.join()
+            self._state = self._state.changed_to(SessionState.OPEN)
             if self._loop is None:
                 self._step = self._member.step
             self._register(request.mailbox)
@@ -259,15 +303,41 @@ class Session:
             peers=self._member.companions.peers,
             board=self._member.board,
             poll_interval=self._terms.poll_interval,
-            is_stopping=lambda: bool(self._closed_because) or self.stopping,
-            give_way=lambda: self._end(SessionClosed(GAVE_WAY), GAVE_WAY),
+            is_stopping=lambda: self._state in REFUSALS or self.stopping,
+            give_way=lambda: self._end(
+                SessionClosed(REFUSALS[SessionState.REPLACED]), SessionState.REPLACED
+            ),
             check_lease=self._member.check_lease,
-            disown=lambda: self._refuse_from_now(FORKED),
+            disown=lambda: self._refuse_from_now(SessionState.FORKED),
         )
-        atexit.register(self._end_at_exit)
+        self._exit_hook = ExitHook(self._end_at_exit)
         open_sessions.opened(self._entry)
 
     # Training
+
+    def epochs(self, total: int | range) -> Iterator[int]:
+        """Yield epoch numbers like ``range(total)``, leaving out those that the run has completed.
+
+        In each epoch, train on one pass over a loader from ``shard``. A script that resumes needs
+        no range: the loop begins with the epoch that the run is in. Call it before any other use of
+        the session except ``shard``, since it sets a new run's length.
+
+        Every node gets the last epoch. The session closes at the end of that epoch's pass, so the
+        script then evaluates and saves the run's final model. After ``end_run``, the last epoch
+        comes next. After ``gradientmail stop``, the current pass ends early, and then the loop.
+        After a ``stop_on`` signal, the session closes and raises ``SystemExit``.
+
+        Args:
+            total: the number of epochs, or the script's own range, such as ``range(1, 11)``.
+
+        Raises:
+            ValueError, TypeError: the session has no ``optimizer``, or ``total`` is invalid.
+            RuntimeError: the session has another loop already.
+            RunConfigMismatch: on iterating, if the mailbox holds the finished run of another job.
+
+        """
+        self._check_open()
+        return self._epochs_for("epochs").numbers(total)
 
     def shard[T](
         self,
@@ -279,50 +349,39 @@ class Session:
         deal: bool | str = True,
         reshuffle: bool | None = None,
     ) -> "ShardedLoader[T]":
-        """Shard ``loader`` across nodes: each pass yields this node's part of one epoch.
+        """Shard ``loader`` across nodes: an epoch's training pass yields this node's part of it.
 
-        Call it once, before any other use of the session, because it sets a new run's length. The
-        session closes at the end of the last pass, so the script then evaluates and saves the final
-        merged model. An epoch that ended before this node joined takes a single step, with a
-        learning rate of 0.
-
-        After ``gradientmail stop``, the loader closes the session and leaves the ``with`` block.
-        After a ``stop_on`` signal, it closes the session and raises ``SystemExit``.
+        Any other pass yields the whole loader: one outside the loop over ``epochs``, after the
+        epoch's training, in eval mode, or without gradients. You may shard a new loader in each
+        epoch.
 
         Args:
             loader: a ``DataLoader``, or another iterable of batches that has a length.
-            epochs: the number of epochs. A script that resumes passes ``range(done, total)``.
+            epochs: only for a script that counts its epochs itself: their number, or the range of
+                those that are left. A late node then makes one step at a learning rate of 0 in
+                each epoch that it has missed, and ``gradientmail stop`` leaves the ``with`` block.
             steps: in place of ``epochs``, the number of optimizer steps, or such a range.
-            accumulation: the batches in an optimizer step, of which an epoch's last may have
-                fewer. ``steps`` needs it. Default: it is measured.
-            deal: as in ``batches``.
+            accumulation: the batches in an optimizer step, if the script also steps on an epoch's
+                last, fewer batches. ``steps`` needs it. Default: it is measured.
+            deal: as in ``batches``. Each named data set is read for all the epochs.
             reshuffle: as in ``batches``.
 
         Raises:
             ValueError, TypeError: the session has no ``optimizer``, or an argument is invalid.
-            RuntimeError: the session has a loop already.
+            RuntimeError: the session has another loop already.
 
         """
-        loop = self._loop_for("shard")
-        from gradientmail.loops.epochs import ShardedLoader, plan_of, unwrapped
-        from gradientmail.loops.following import PlanFollower
-
+        if self._state is not SessionState.ENDED_BY_LOOP:
+            self._check_open()
         options = FeedOptions(deal=checked_deal(deal), reshuffle=reshuffle)
-        loader = unwrapped(loader)
-        plan = plan_of(loader, epochs, steps, accumulation)
-        return ShardedLoader(
-            loader,
-            PlanFollower(loop, plan),
-            open_feed=lambda: reading.open_feed(self._member, loader, options),
-            note_batch=lambda batch, feed: reading.note_batch(self._member, batch, feed),
-        )
+        return self._epochs_for("shard").shard(loader, options, epochs, steps, accumulation)
 
     def steps(
         self, total: int | range, *, every: int | Iterable[int] = (), samples: int = 1
     ) -> Iterator[int]:
         """Yield step numbers like ``range(total)``, skipping those that other nodes take.
 
-        Call it once, before any other use of the session, since it sets a new run's length. The
+        Call it before any other use of the session, since it sets a new run's length. The
         global generators of Python, NumPy and PyTorch are shifted by ``seed``, so that random
         batches differ between nodes. The loop ends early if the node is asked to stop.
 
@@ -331,28 +390,34 @@ class Session:
         merged model.
 
         Args:
-            total: the number of steps. A script that resumes passes ``range(done, total)``.
+            total: the number of steps, or the script's own range, such as ``range(1, 101)``.
             every: the intervals at which the script evaluates or saves. Once it has joined, a node
                 gets each ``step`` for which ``step`` or ``step + 1`` is a multiple of one.
             samples: the examples or tokens in a step of all ranks, for the run's statistics.
 
         Raises:
             ValueError, TypeError: the session has no ``optimizer``, or an argument is invalid.
-            RuntimeError: the session has a loop already.
+            RuntimeError: the session has another loop already.
+            RunConfigMismatch: on iterating, if the mailbox holds the finished run of another job.
 
         """
-        loop = self._loop_for("steps")
-        from gradientmail.loops.following import PlanFollower
-        from gradientmail.loops.iterations import intervals_of, plan_of, step_numbers
-
-        intervals = intervals_of(every)
-        return step_numbers(PlanFollower(loop, plan_of(total, samples)), intervals)
-
-    def _loop_for(self, method: str) -> "TrainingLoop":
         self._check_open()
+        loop = self._loop_for("steps")
+        from gradientmail.loops.steps import step_numbers
+
+        return step_numbers(loop, total, every, samples)
+
+    def _loop_for(self, member: str) -> "TrainingLoop":
         if self._loop is None:
-            raise TypeError(f"session.{method} needs gm.Session(..., optimizer=optimizer)")
+            raise TypeError(f"session.{member} needs gm.Session(..., optimizer=optimizer)")
         return self._loop
+
+    def _epochs_for(self, member: str) -> "EpochLoop":
+        loop = self._loop_for(member)
+        from gradientmail.loops.epochs import EpochLoop
+
+        self._epoch_loop = self._epoch_loop or EpochLoop(loop)
+        return self._epoch_loop
 
     def batches[T](
         self, loader: Iterable[T], *, deal: bool | str = True, reshuffle: bool | None = None
@@ -380,7 +445,7 @@ class Session:
         """
 
         def is_stopping() -> bool:
-            if self._is_closed_by_loop:
+            if self._is_ended_by_loop:
                 return True
             self._check_open()
             return self.stopping
@@ -407,7 +472,7 @@ class Session:
         A metric, such as a validation loss, need not be passed at every step.
 
         If the session has an ``optimizer``, this call is optional, and so is ``samples``: it only
-        reports on the step that the session counts itself. With ``shard`` or ``steps``, which
+        reports on the step that the session counts itself. With ``epochs`` or ``steps``, which
         define the run's unit, ``samples`` is recorded as a metric of that name.
 
         In a group each rank passes its own samples, and they are summed. If several ranks see the
@@ -421,7 +486,7 @@ class Session:
         """
         if type(samples) is not int or not 0 < samples <= MOST_SAMPLES:
             samples = self._checked_samples(samples)
-        if (loss is not None or metrics is not None) and not self._is_closed_by_loop:
+        if (loss is not None or metrics is not None) and not self._is_ended_by_loop:
             self._member.note(numbers_of(loss, metrics))
             if loss is not None:
                 self._member.companions.first_batches.add_loss(loss)
@@ -472,8 +537,22 @@ class Session:
         return self._member.outlook.rounds_seen
 
     @property
+    def global_step(self) -> int:
+        """The optimizer steps that all nodes have made, in a loop over ``epochs`` or ``steps``.
+
+        It is what a step counter of the script would be on one machine: it grows by one with each
+        optimizer step, including those that a ``GradScaler`` skips, and jumps over the other nodes'
+        steps. Use it for your own schedules, progress bars and checkpoint names. It is 0 until the
+        loop has begun.
+        """
+        if self._loop is None:
+            raise AttributeError("session.global_step needs gm.Session(..., optimizer=optimizer)")
+        return self._loop.global_step
+
+    @property
     def samples_seen(self) -> int:
         """The number of samples, from all nodes, in the commits that the model has loaded."""
+        self._note_progress_read()
         return self._member.outlook.samples_seen
 
     @property
@@ -492,7 +571,16 @@ class Session:
         Base your learning-rate schedule on it, so that it is also correct on a node that joins
         late. It is 1 in a run that was ended early.
         """
-        return self._member.outlook.progress
+        self._note_progress_read()
+        progress = self._member.outlook.progress
+        clock = None if self._loop is None else self._loop.clock
+        if clock is None or progress is None or self._state is not SessionState.OPEN:
+            return progress
+        return max(progress, min(clock.progress.share, ALMOST))
+
+    def _note_progress_read(self) -> None:
+        if self._loop is not None:
+            self._loop.rate_watch.reads_progress = True
 
     @property
     def rate_factor(self) -> float:
@@ -547,11 +635,14 @@ class Session:
         size. ``torch.load`` reads it with ``weights_only=True``. Call it between steps, on the
         training thread. In a group the first rank gets the whole state, and the others get ``{}``.
 
+        A session with an ``optimizer`` returns ``{}`` before it has joined and after it has closed,
+        since nothing is uncommitted then. Such a state loads too.
+
         Raises:
-            SessionClosed: the session has been closed, and the model holds the newest commit.
+            SessionClosed: a session without ``optimizer`` has been closed.
 
         """
-        if self._is_closed_by_loop:  # the script saves after its last epoch as after any other
+        if self._loop is not None and self._state in _WITHOUT_STEPS:
             return {}
         self._check_open()
         if self._loop is not None:
@@ -574,8 +665,14 @@ class Session:
 
         """
         self._check_open()
-        if self._loop is None or self.progress != 1:
+        if self._loop is None:
             self._member.restore(state)
+            return
+        is_empty = isinstance(state, Mapping) and not state
+        if is_empty and not _has_ranks():  # of several ranks, only the first knows
+            return
+        if not self._member.outlook.is_finished:
+            self._member.restore(NOTHING_SAVED if is_empty else state)
 
     # Leaving
 
@@ -594,9 +691,11 @@ class Session:
             SessionClosed: the session has been closed.
 
         """
-        if not self._is_closed_by_loop:
+        if not self._is_ended_by_loop:
             self._check_open()
             self._member.end_run(waits=True)
+            if self._loop is not None:
+                self._loop.has_ended_run = True
 
     def close(self) -> None:
         """Leave the run: wait for this node's rounds in flight, then load the newest commit.
@@ -617,9 +716,9 @@ class Session:
             MailboxRefused, OSError: the store refuses to return the newest commits.
 
         """
-        if self._closed_because == FORKED:
+        if self._state is SessionState.FORKED:
             self._check_open()
-        if not self._closed_because:
+        if self._state not in REFUSALS:
             self._member.check_closable()
             self._leave()
         if self._loop is not None:
@@ -627,18 +726,18 @@ class Session:
 
     def _finish(self) -> None:
         """Close from inside the loop, whose body may still report to the session."""
-        self._is_closed_by_loop = True
+        self._refuse_from_now(SessionState.ENDED_BY_LOOP)
         self._leave()
-        self._step = lambda _samples: None
 
     def _leave(self) -> None:
         try:
-            if self._loop is not None and not self._is_closed_by_loop:
+            if self._loop is not None and not self._is_ended_by_loop:
                 self._loop.end()  # calls ``_finish`` if the loop has reached its end
-                if self._is_closed_by_loop:
+                if self._is_ended_by_loop:
                     return
-            self._refuse_from_now(CLOSED)
-            self._member.close()
+            member = self._member
+            self._refuse_from_now(SessionState.CLOSED)
+            member.close()
             self._holds_commit = True
         except BaseException as error:
             self._end(error)
@@ -646,16 +745,21 @@ class Session:
         self._end(None)
 
     def _end(
-        self, error: BaseException | None, why: str = CLOSED, *, never_closed: bool = False
+        self,
+        error: BaseException | None,
+        state: SessionState = SessionState.CLOSED,
+        *,
+        never_closed: bool = False,
     ) -> None:
         """Leave at once, unless the member has left already."""
-        self._refuse_from_now(why)
+        self._refuse_from_now(state)
         open_sessions.closed(self._entry)
-        atexit.unregister(self._end_at_exit)
+        if self._exit_hook is not None:
+            self._exit_hook.cancel()
         self._entry = None
         self._model = None  # the session outlives its block
         self._deferred = None
-        if self._loop is not None and (error is not None or not self._is_closed_by_loop):
+        if self._loop is not None and (error is not None or not self._is_ended_by_loop):
             self._loop.close()
         if "_member" not in vars(self):
             return
@@ -664,18 +768,27 @@ class Session:
         finally:
             stop_signals.forget(self._member.hurry)
 
-    def _end_at_exit(self) -> None:
-        if self._entry is not None and self._closed_because != FORKED:
-            self._end(None, never_closed=True)
-            gc.collect()  # free the buffers of cancelled calls while their classes exist
+    def _end_at_exit(self, error: BaseException | None) -> None:
+        """Do what a ``with`` block would have done. ``error`` is what ends the program, if any."""
+        if self._state is not SessionState.OPEN:
+            return
+        if error is None and self._loop is not None and self._loop.is_as_left():
+            self.close()
+        else:
+            self._end(error, never_closed=error is None)
+        gc.collect()  # free the buffers of cancelled calls while their classes exist
 
-    def _refuse_from_now(self, why: str) -> None:
-        self._closed_because = self._closed_because or why
-        self._step = partial(_refuse, self._closed_because)
+    @property
+    def _is_ended_by_loop(self) -> bool:
+        return self._state is SessionState.ENDED_BY_LOOP
+
+    def _refuse_from_now(self, state: SessionState) -> None:
+        self._state = self._state.changed_to(state)
+        self._step = _ignore if self._is_ended_by_loop else partial(_refuse, self._state)
 
     def _check_open(self) -> None:
-        if self._closed_because:
-            raise SessionClosed(self._closed_because)
+        if self._state in REFUSALS:
+            raise SessionClosed(REFUSALS[self._state])
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -687,6 +800,7 @@ class Session:
     def __enter__(self) -> Self:
         """Return the session; ``SessionClosed`` if it is closed."""
         self._check_open()
+        self._has_block = True
         return self
 
     def __exit__(
@@ -696,12 +810,12 @@ class Session:
         trace: TracebackType | None,
     ) -> bool | None:
         """Close; if the body raised, leave at once without publishing or waiting."""
-        if isinstance(error, LoopStopped) and self._is_closed_by_loop:
+        if isinstance(error, LoopStopped) and self._is_ended_by_loop:
             self.close()
             return not error.code
         if kind is None:
             self.close()
-        elif self._is_finalizing() or self._closed_because == FORKED:
+        elif self._is_finalizing() or self._state is SessionState.FORKED:
             return None  # Python closes a suspended generator after the exit hooks
         elif is_background_thread():  # the garbage collector closes a generator on any thread
             threading.Thread(target=self._end, args=(error,), daemon=True).start()
@@ -722,5 +836,17 @@ def _member_for(request: Request, group: object) -> Member:
     return Host(request) if follower is None else FollowingMember(request, follower)
 
 
-def _refuse(why: str, _samples: int) -> NoReturn:
-    raise SessionClosed(why)
+def _has_ranks() -> bool:
+    """Whether this process is one of several in a ``torch.distributed`` job."""
+    dist = sys.modules.get("torch.distributed")
+    return bool(
+        dist and dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+    )
+
+
+def _ignore(_samples: int) -> None:
+    pass
+
+
+def _refuse(state: SessionState, _samples: int) -> NoReturn:
+    raise SessionClosed(REFUSALS[state])

@@ -8,6 +8,7 @@ however long it waits, since a node leaves only in the state ``OVER``. ``watch/e
 the *gate* and the *seal*.
 """
 
+import math
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -101,6 +102,21 @@ def _patience(context: Context) -> float:
     if watch.ending.is_gate_open or watch.snapshots.others_in(watch.next_round):
         return waits.takeover(durations)
     return waits.longest_grace(durations) + durations.stretch
+
+
+async def await_others(context: Context) -> float:
+    """Wait until no other node trains, and return the run's progress; 0 if its end is due."""
+    watch = context.watch
+    while True:
+        await watch.refresh_leases()
+        await watch.progress.read_next()
+        if watch.ending.is_due:
+            return 0.0
+        if not watch.roster.others:
+            latest = watch.progress.latest
+            samples = latest.samples_so_far if latest else 0
+            return samples / (context.run.algorithm.total_samples or math.inf)
+        await context.clock.sleep(context.settings.steady_poll)
 
 
 async def mark_early_stop(context: Context) -> None:

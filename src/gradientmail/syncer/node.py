@@ -26,7 +26,7 @@ from gradientmail.syncer.commits.whole import WholeCommits
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.evaluating import Evaluations
 from gradientmail.syncer.fetching import Fetcher
-from gradientmail.syncer.last_round import await_last_round, mark_early_stop
+from gradientmail.syncer.last_round import await_last_round, await_others, mark_early_stop
 from gradientmail.syncer.origins import Origins
 from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.presence import NodePresence
@@ -113,8 +113,14 @@ class Node:
 
         return self.presence.tasks.start_finite(work())
 
-    def see_run_out(self, *, stops_early: bool, ends_run: bool) -> asyncio.Task[None]:
-        """Stop taking part in rounds. The task ends once this node knows the run's last round."""
+    def see_run_out(
+        self, *, stops_early: bool, ends_run: bool, ends_run_at: float | None = None
+    ) -> asyncio.Task[None]:
+        """Stop taking part in rounds. The task ends once this node knows the run's last round.
+
+        With ``ends_run_at``, it first waits for the other nodes, and ends a run that they leave at
+        this progress or later.
+        """
 
         async def work() -> None:
             self.presence.stop_closing.set()
@@ -125,6 +131,8 @@ class Node:
                 await self.presence.give_up_lease()
                 if stops_early:
                     await mark_early_stop(self.context)
+                if ends_run_at is not None and await await_others(self.context) >= ends_run_at:
+                    await self.end_run()
                 if self.watch.ending.is_due:
                     await await_last_round(self.context)
             except Exception as error:  # the model holds a commit, and the program may save it

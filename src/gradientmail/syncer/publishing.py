@@ -225,6 +225,8 @@ class Publisher:
             metrics=tuple(sorted(delta.metrics)),
             best=self._evaluations.offer(),
             rate_factor=outgoing.rate_factor if self._context.run.rules.sums else 1.0,
+            loop=outgoing.loop,
+            counter=outgoing.counter,
             run=self._context.exchange.run_id,
             upload_seconds=seconds,
             uplink=self._context.measurements.uplink.rate,

@@ -4,7 +4,8 @@ import math
 
 from gradientmail.clock import Signal, wait_or_sleep
 from gradientmail.events import StopRequested, TakenOut
-from gradientmail.learner.handoff import Handoff, PublishPlan
+from gradientmail.exchange.records import LoopState
+from gradientmail.learner.handoff import Handoff, LoopReport, PublishPlan
 from gradientmail.syncer.context import Context
 from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
@@ -31,6 +32,8 @@ class Relay:
         self._woken = woken
         self._snapshot_buffers = snapshot_buffers
         self._publisher = publisher
+        self._loops: dict[str, tuple[LoopState, int]] = {}
+        self._loops_read_to = -1
         self._update_handoff(None)
 
     async def run(self) -> None:
@@ -84,6 +87,22 @@ class Relay:
         due_seconds = plan.step_seconds if has_bursts or is_quick else math.inf
         return PublishPlan(after_arrivals, due_seconds, plan.step_seconds)
 
+    def _loop_reports(self) -> tuple[LoopReport, ...]:
+        """Return the newest state of each node's loop that the records have shown."""
+        context = self._context
+        history = context.watch.progress.history
+        for number in sorted(number for number in history if number > self._loops_read_to):
+            self._loops_read_to = number
+            for part in history[number].participants:
+                self._loops.pop(part.learner, None)
+                if part.loop is not None:
+                    self._loops[part.learner] = part.loop, history[number].samples_so_far
+        present = context.watch.roster.present if self._loops else ()
+        return tuple(
+            LoopReport(learner, state, learner in present, learner == context.learner, samples)
+            for learner, (state, samples) in self._loops.items()
+        )
+
     def _update_handoff(self, round_number: int | None) -> None:
         context = self._context
         handoff = self._handoff
@@ -93,6 +112,7 @@ class Relay:
             context.measurements.slowest(), watch.roster.book.longest_timeout
         )
         handoff.records = tuple(watch.progress.history.values())
+        handoff.loops = self._loop_reports()
         if handoff.stop_round != watch.stops.round:
             handoff.stop_round = watch.stops.round
             context.announce(StopRequested(round=handoff.stop_round))

@@ -15,6 +15,11 @@ from gradientmail.backend.torch.shards import local, whole_shape
 from gradientmail.backend.torch.untrained import fingerprints_of
 from gradientmail.backend.torch.zero import refuse_hidden_engine
 
+_UNFREEZE = (
+    "If your loop freezes it for a part of each iteration, as a GAN may, unfreeze it again with "
+    "requires_grad_(True) before the iteration ends"
+)
+
 
 class ModuleParameters(TorchParameters):
     """A module's trainable parameters and, with ``averaged``, its floating-point buffers.
@@ -146,7 +151,8 @@ class ModuleParameters(TorchParameters):
             is_exchanged = id(parameter) in self.identity
             if parameter.requires_grad != is_exchanged:
                 how = "added or unfrozen" if parameter.requires_grad else "frozen"
-                raise _changed(f"the parameter {name!r} was {how}")
+                error = _changed(f"the parameter {name!r} was {how}")
+                raise error if parameter.requires_grad else ValueError(f"{error}. {_UNFREEZE}")
 
     def _check_buffers(self) -> None:
         tables = {id(module._buffers) for _, _, module in modules(self._model)}  # noqa: SLF001

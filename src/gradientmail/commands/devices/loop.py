@@ -93,8 +93,8 @@ def train_as_node(script: Script, sessions: Sessions, mailbox: MemoryMailbox, na
         scheduler=script.scheduler,
         learner_id=name,
     ) as session:
-        loader = session.shard(script.loader, epochs=EPOCHS)
-        for _ in range(EPOCHS):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(EPOCHS):
             for tokens, targets in loader:
                 script.train_step(tokens, targets)
                 script.scheduler.step()

@@ -24,15 +24,19 @@ from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
 from gradientmail.integrations.common.counting import counter_for
-from gradientmail.integrations.common.jobs import ROUNDING, Job
-from gradientmail.integrations.common.length import Steps, TrainerSession, warn_if_short
-from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning, run_id_in
+from gradientmail.integrations.common.length import TrainerSession
+from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning
 from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.watching import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample, base_weights
-from gradientmail.loops.position import RunPosition
+from gradientmail.job.checks import warn_if_short
+from gradientmail.job.description import ROUNDING, Job
+from gradientmail.job.early_stops import data_of_early_stops, record_early_stop
+from gradientmail.job.plan import JobPlan
+from gradientmail.job.progress import JobProgress
 from gradientmail.loops.rates import scale_rates
 from gradientmail.runtime import stop_signals, workers
+from gradientmail.session.lookup import run_id_in
 from gradientmail.session.session import Session, member_of
 
 _joined = threading.local()
@@ -121,7 +125,13 @@ class Membership:
 
         step_samples = plan.batch_size * plan.accumulation * self._readers
         epochs = math.ceil(plan.epochs) if 0 < plan.epochs <= plan.steps < math.inf else 1
-        steps = Steps(planned=plan.steps, done=plan.done, samples=step_samples, epochs=epochs)
+        job_plan = JobPlan(
+            count=arguments.unit,
+            steps=plan.steps,
+            step_samples=step_samples,
+            done=plan.done,
+            epochs=epochs,
+        )
         if job is not None:
             job = replace(job, batching=[plan.batch_size, plan.accumulation, self._readers])
         is_restart = arguments.resume and not has_ended_stage(model)
@@ -131,29 +141,27 @@ class Membership:
             model,
             arguments.mailbox,
             self._session_options(rank),
-            arguments.unit,
-            steps,
+            job_plan,
             names=_parameter_names(beside or {}),
-            job=partial(_after_joining, job, model, before) if job else None,
+            describe=partial(_after_joining, job, model, before) if job else None,
         )
         self.session: TrainerSession | None = session
         """The open session; None after training."""
         self._evaluated: TrainerSession | None = session
         """The session that receives evaluation results, the last of them after ``close``."""
         self.joined_at = session.rounds_seen
-        self._length = session.length
-        self._unit = session.count
-        self.position: RunPosition | None = None
+        self._length = session.job.length
+        self._unit = session.job.count
+        self.position: JobProgress | None = session.job if session.job.total_samples else None
         """The run's position in the trainer's plan; None if the run has no length."""
-        if session.progress is not None:
-            known_samples = step_samples if self._unit == "trainer" else 0
-            self.position = RunPosition(session, plan.steps, known_samples)
         built_in = "auto" if self._unit == "auto" else "samples"
         self._counter = counter_for(arguments.count if callable(arguments.count) else built_in)
         self._advice = Advice(session) if rank == 0 else None
         workers.release(arguments)  # the session has taken over
         _joined.last = weakref.ref(self)
-        self._stopped_data = session.data_of_early_stops() if is_restart else []
+        self._stopped_data = (
+            data_of_early_stops(session.job, session.recorded_job) if is_restart else []
+        )
         _models[model] = False
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
@@ -194,7 +202,9 @@ class Membership:
     @property
     def is_finished(self) -> bool:
         """Whether the open session's run is finished, or early stopping has ended this job."""
-        return self.session is not None and (self.session.progress == 1 or self.repeats_early_stop)
+        if self.session is None:
+            return False
+        return self.session.job.node.outlook.is_finished or self.repeats_early_stop
 
     def is_result(self, origin: CheckpointOrigin) -> bool:
         """Whether the run is finished, and the checkpoint of ``origin`` holds its last commit."""
@@ -284,7 +294,7 @@ class Membership:
         self._step_samples = samples * self._readers
         self._update_position(session)
         if self._own_steps == 1 and self._advice is not None and not self.arguments.is_planned:
-            warn_if_short(session, self._plan.steps, self._step_samples, self._unit_of(counted))
+            warn_if_short(session.job, self._step_samples, self._unit_of(counted))
         self.stop_signal = self.stop_signal or session.stop_signal
 
     def _skips_step(self, session: Session) -> bool:
@@ -373,7 +383,7 @@ class Membership:
             member_of(session).stop_early()
         session.close()
         if stopped_early and has_converged and self._own_steps and not session.stopping:
-            session.record_early_stop(self._data)
+            record_early_stop(session.job, session.recorded_job, self._data)
         self.is_completed = is_at_own_limit and self.is_stage and not session.stopping
         self.last_progress = session.progress or 0.0
         ends_stage = stopped_early or not self.arguments.is_planned

@@ -20,7 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.integrations.common.membership import Membership
-from gradientmail.integrations.common.options import CallbackOptions, run_id_in
+from gradientmail.integrations.common.options import CallbackOptions
+from gradientmail.session.lookup import run_id_in
 
 CLAIM = "_gradientmail-"
 """The prefix of a claim's file name. The run's id follows it."""

@@ -1,7 +1,7 @@
 """The arguments of a callback. Unlike a ``Membership``, they outlive a ``fit`` call."""
 
 import inspect
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
@@ -10,12 +10,9 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.data.loaders import checked_deal
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
-from gradientmail.exchange.exchange import Exchange
 from gradientmail.integrations.common.counting import Count, counter_for
 from gradientmail.integrations.common.length import TotalSamples, with_total
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.blocking import Store
-from gradientmail.session.arguments import reopened, store_at
 from gradientmail.session.session import Session
 
 FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay"}
@@ -78,7 +75,7 @@ class CallbackOptions:
 
     @property
     def unit(self) -> str:
-        """The ``count`` argument of ``TrainerSession``."""
+        """The ``count`` of the trainer's ``JobPlan``."""
         if callable(self.count):
             return ""
         return "trainer" if self.is_planned else self.count
@@ -104,20 +101,3 @@ def upgraded(state: dict[str, Any]) -> dict[str, Any]:
     deal = state.get("_deal", True)
     options = CallbackOptions(old["_mailbox"], count, is_planned, old["_options"], deal)
     return state | {"_arguments": options, "_member": None}
-
-
-def read_run[T](
-    mailbox: Mailbox | str | Path, read: Callable[[Exchange], Coroutine[Any, Any, T]]
-) -> T:
-    """Return what ``read`` finds in the run, without joining it."""
-    store = Store(reopened(store_at(mailbox)), "gradientmail-manifest")
-    try:
-        return store.call(read(Exchange(store.mailbox)))
-    finally:
-        store.stop()
-
-
-def run_id_in(mailbox: Mailbox | str | Path) -> str | None:
-    """Return the id of the run in ``mailbox``, or None if there is no run."""
-    manifest = read_run(mailbox, Exchange.manifest)
-    return None if manifest is None else manifest.run_id

@@ -13,9 +13,9 @@ import torch
 
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.integrations.common.jobs import Settings, changes
 from gradientmail.integrations.common.origin import CheckpointOrigin
-from gradientmail.integrations.common.settings import KERNEL_OPTIONS
+from gradientmail.job.description import Settings, changes
+from gradientmail.job.settings import KERNEL_OPTIONS
 
 COMPLETED = "it belongs to an earlier training stage"
 NOT_INTACT = "it holds objects that weights_only does not load"

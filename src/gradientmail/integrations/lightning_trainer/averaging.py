@@ -10,7 +10,7 @@ from typing import Any
 
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.loops.position import RunPosition
+from gradientmail.job.progress import JobProgress
 
 MOST_UPDATES = 64
 """One step makes at most this many updates, so that a late node does not replay the whole run."""
@@ -19,7 +19,7 @@ MOST_UPDATES = 64
 class RunAverage:
     """Calls the hook of one ``WeightAveraging`` for each step that other nodes have made."""
 
-    def __init__(self, averaging: Any, base: Any, position: RunPosition) -> None:
+    def __init__(self, averaging: Any, base: Any, position: JobProgress) -> None:
         """``base`` is the class ``WeightAveraging``."""
         self._averaging = averaging
         self._base = base
@@ -50,7 +50,7 @@ class RunAverage:
         self._base.load_state_dict(self._averaging, own_state)
 
 
-def run_averages(trainer: Any, position: RunPosition) -> Iterator[RunAverage]:
+def run_averages(trainer: Any, position: JobProgress) -> Iterator[RunAverage]:
     """Yield a ``RunAverage`` for each averaging callback that has Lightning's own hook."""
     for base in internals.callback_classes("WeightAveraging"):
         for callback in trainer.callbacks:

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 
-from gradientmail.integrations.common.jobs import Job
 from gradientmail.integrations.common.membership import (
     Membership,
     TrainerPlan,
@@ -36,7 +35,7 @@ from gradientmail.integrations.lightning_trainer.resuming import (
     LightningResuming,
     callback_settings,
 )
-from gradientmail.loops.position import has_end
+from gradientmail.job.description import Job
 
 ORIGIN = "gradientmail"
 """The entry of a checkpoint that holds its ``CheckpointOrigin``."""
@@ -300,7 +299,7 @@ class LightningCheckpoints:
         """Reset schedulers that were saved under another plan. They then catch up with the run."""
         session = member.session
         is_automatic = self._trainer.lightning_module.automatic_optimization
-        if not (session and has_end(session, plan.steps) and is_automatic):
+        if not (session and session.job.has_end(plan.steps) and is_automatic):
             return
         configs = self._trainer.lr_scheduler_configs
         by_steps = [config.scheduler for config in configs if not config.reduce_on_plateau]

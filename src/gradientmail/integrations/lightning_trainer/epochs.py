@@ -6,13 +6,13 @@ from contextlib import ExitStack
 from typing import Any
 
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.loops.position import RunPosition
+from gradientmail.job.progress import JobProgress
 
 
 class LightningEpochs:
     """Keeps ``current_epoch``, and the validations within an epoch, in sync with the run."""
 
-    def __init__(self, trainer: Any, position: RunPosition) -> None:
+    def __init__(self, trainer: Any, position: JobProgress) -> None:
         self._trainer = trainer
         self._position = position
         self._accumulation = trainer.accumulate_grad_batches

@@ -124,7 +124,7 @@ class Fit:
         if is_dealt and math.isfinite(trainer.num_training_batches):
             self._epochs = LightningEpochs(trainer, position)
             undo.callback(self._epochs.restore_interval)
-        self._schedules = tuple(lightning_run.take_schedules(trainer, session, position, undo))
+        self._schedules = tuple(lightning_run.take_schedules(trainer, position, undo))
         self._averages = tuple(run_averages(trainer, position))
 
     def begin_epoch(self, callback: object) -> None:
@@ -175,7 +175,7 @@ class Fit:
             if not self.member.stop_signal:
                 lightning_run.validate_now(trainer, self._undo)
                 if trainer.is_global_zero and self._epochs is None and not self._was_finished:
-                    lightning_run.tell_of_epochs(trainer, session)
+                    lightning_run.tell_of_epochs(trainer, session.job)
 
     def _step(self, trainer: Any) -> None:
         losses = self._losses

@@ -12,7 +12,6 @@ from typing import Any
 
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
 from gradientmail.integrations.common.changes import StateChanges
-from gradientmail.integrations.common.jobs import Job, Settings
 from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.restoring import (
     NOT_INTACT,
@@ -24,17 +23,18 @@ from gradientmail.integrations.common.restoring import (
     rates_in,
     set_rates,
 )
-from gradientmail.integrations.common.settings import (
-    flattened,
+from gradientmail.integrations.common.weights import WeightSample, base_weights, seem_equal
+from gradientmail.integrations.lightning_trainer import internals
+from gradientmail.integrations.lightning_trainer.run import early_stopping_settings
+from gradientmail.job.description import Job, Settings
+from gradientmail.job.settings import flattened
+from gradientmail.loops.settings import (
     model_settings,
     optimizer_digest,
     optimizer_layout,
     optimizer_settings,
     state_digest,
 )
-from gradientmail.integrations.common.weights import WeightSample, base_weights, seem_equal
-from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.integrations.lightning_trainer.run import early_stopping_settings
 
 type Checkpoint = dict[str, Any]
 

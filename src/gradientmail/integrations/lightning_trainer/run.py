@@ -9,12 +9,11 @@ from numbers import Integral
 from typing import Any
 
 from gradientmail.events.reporting import logger
-from gradientmail.integrations.common.jobs import Settings
 from gradientmail.integrations.common.membership import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.loops.position import RunPosition, has_end
+from gradientmail.job.description import Settings
+from gradientmail.job.progress import JobProgress
 from gradientmail.loops.schedules import RunSchedule, can_follow
-from gradientmail.session.session import Session
 
 
 def validate_now(trainer: Any, undo: ExitStack) -> None:
@@ -48,9 +47,9 @@ def has_converged(trainer: Any) -> bool:
     return False
 
 
-def tell_of_epochs(trainer: Any, session: Session) -> None:
+def tell_of_epochs(trainer: Any, job: JobProgress) -> None:
     """At the run's end, warn if this node has not reached the trainer's last epoch."""
-    if session.progress != 1 or not has_end(session, planned(trainer)):
+    if not (job.node.outlook.is_finished and job.has_end(planned(trainer))):
         return
     own_epochs = trainer.current_epoch + 1
     planned_epochs = planned(trainer, "epoch")
@@ -64,16 +63,14 @@ def tell_of_epochs(trainer: Any, session: Session) -> None:
         )
 
 
-def take_schedules(
-    trainer: Any, session: Session, position: RunPosition, undo: ExitStack
-) -> Iterator[RunSchedule]:
+def take_schedules(trainer: Any, position: JobProgress, undo: ExitStack) -> Iterator[RunSchedule]:
     """Take over the schedulers that can follow the run, so that Lightning no longer steps them."""
     module = trainer.lightning_module
     if not module.automatic_optimization:
         return
     for config in trainer.lr_scheduler_configs:
         length = planned(trainer, config.interval) / config.frequency
-        if not config.reduce_on_plateau and can_follow(session, config.scheduler, length):
+        if not config.reduce_on_plateau and can_follow(position, config.scheduler, length):
             undo.callback(setattr, config, "frequency", config.frequency)
             config.frequency = sys.maxsize
             advance = partial(module.lr_scheduler_step, config.scheduler, None)

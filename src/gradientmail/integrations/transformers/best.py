@@ -11,7 +11,6 @@ from gradientmail.events.reporting import inform, logger
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.exchange.records import Best
 from gradientmail.integrations.common.membership import Membership
-from gradientmail.integrations.common.options import read_run
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
@@ -19,6 +18,7 @@ from gradientmail.integrations.transformers.checkpoints import (
 )
 from gradientmail.integrations.transformers.saved import BEST, ask, has_best
 from gradientmail.session.align import align_to
+from gradientmail.session.lookup import read_run
 
 
 def load_best(trainer: Any, checkpoints: TransformersCheckpoints, member: Membership) -> None:

@@ -20,7 +20,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.common.membership import Membership, has_ended_stage, was_trained
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
-from gradientmail.integrations.common.options import CallbackOptions, run_id_in
+from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.restoring import (
     COMPLETED,
@@ -39,6 +39,7 @@ from gradientmail.integrations.transformers.saved import (
     newest_in,
     saved_in,
 )
+from gradientmail.session.lookup import run_id_in
 
 
 def misleading(

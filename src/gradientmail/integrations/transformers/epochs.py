@@ -3,13 +3,13 @@
 import math
 from typing import Any
 
-from gradientmail.loops.position import RunPosition
+from gradientmail.job.progress import JobProgress
 
 
 class TransformersEpochs:
     """Keeps ``state.epoch`` equal to the run's epoch during one ``train`` call."""
 
-    def __init__(self, position: RunPosition, epoch_steps: int, state: Any) -> None:
+    def __init__(self, position: JobProgress, epoch_steps: int, state: Any) -> None:
         """``epoch_steps`` is the number of optimizer steps per epoch on one machine."""
         self._position = position
         self._epoch_steps = epoch_steps

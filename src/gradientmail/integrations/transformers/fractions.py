@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from gradientmail.loops.position import DIGITS, RunPosition
+from gradientmail.job.progress import JobProgress
 
 FLAGS = {"logging": "should_log", "eval": "should_evaluate", "save": "should_save"}
 """For each kind of interval, the ``TrainerControl`` flag that triggers its action."""
@@ -12,7 +12,7 @@ FLAGS = {"logging": "should_log", "eval": "should_evaluate", "save": "should_sav
 class TransformersFractions:
     """Triggers logging, evaluation and saving at the same fractions of the run as one machine."""
 
-    def __init__(self, position: RunPosition, planned_steps: int, args: Any) -> None:
+    def __init__(self, position: JobProgress, planned_steps: int, args: Any) -> None:
         self._position = position
         self._planned_steps = planned_steps
         self._intervals = {
@@ -38,5 +38,5 @@ class TransformersFractions:
 
     def _run_step(self) -> int:
         """Return the run's step, capped so that the final evaluation uses the merged model."""
-        step = int(round(self._position.progress * self._planned_steps, DIGITS))
+        step = self._position.reached(self._planned_steps)
         return min(step, self._planned_steps - 1)

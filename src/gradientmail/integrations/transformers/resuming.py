@@ -16,7 +16,6 @@ from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 from gradientmail.backend.torch.shards import stored
 from gradientmail.data.contents import digest
 from gradientmail.integrations.common.changes import StateChanges
-from gradientmail.integrations.common.jobs import Job, Settings, changes
 from gradientmail.integrations.common.restoring import (
     NOT_ON_ALL_RANKS,
     SHARDED,
@@ -28,17 +27,18 @@ from gradientmail.integrations.common.restoring import (
     read_safely,
     set_rates,
 )
-from gradientmail.integrations.common.settings import (
-    flattened,
+from gradientmail.integrations.common.weights import base_weights
+from gradientmail.integrations.transformers import internals
+from gradientmail.integrations.transformers.saved import BEST, Saved, ask, has_best
+from gradientmail.job.description import Job, Settings, changes
+from gradientmail.job.settings import flattened
+from gradientmail.loops.settings import (
     model_settings,
     optimizer_digest,
     optimizer_layout,
     optimizer_settings,
     state_digest,
 )
-from gradientmail.integrations.common.weights import base_weights
-from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.saved import BEST, Saved, ask, has_best
 
 COUNTS = ("global_step", "epoch", "log_history", "total_flos", "num_input_tokens_seen")
 """The fields of ``TrainerState`` that a checkpoint restores. The others describe the plan."""

@@ -25,7 +25,6 @@ from gradientmail.integrations.transformers.checkpoints import (
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
 from gradientmail.integrations.transformers.resuming import stoppers_of
-from gradientmail.loops.position import has_end
 from gradientmail.loops.schedules import RunSchedule, can_follow, rate_of
 from gradientmail.session.reading import open_feed
 from gradientmail.session.session import Session, member_of
@@ -116,11 +115,11 @@ class TrainCall:
         epoch_steps = math.ceil(operator.length_hint(loader) / plan.accumulation)
         if is_dealt and epoch_steps and not isinstance(self._feed, StreamFeed):
             self._run_epochs = TransformersEpochs(position, epoch_steps, self._trainer.state)
-        if has_end(session, plan.steps):
+        if position.has_end(plan.steps):
             self._fractions = TransformersFractions(position, int(plan.steps), self._trainer.args)
         owner = _scheduler_owner(self._trainer)
         scheduler = owner.lr_scheduler
-        if can_follow(session, scheduler, plan.steps):
+        if can_follow(position, scheduler, plan.steps):
             self._undo.callback(_restore_scheduler, owner)
             owner.lr_scheduler = RunSchedule(position, scheduler, int(plan.steps), scheduler.step)
 

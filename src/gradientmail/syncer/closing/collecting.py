@@ -101,6 +101,8 @@ class Collector:
                 scale,
                 direction,
                 record.rate_factor,
+                record.loop,
+                record.counter,
             )
             participants.append(participant)
         return tuple(participants)
@@ -132,9 +134,7 @@ class Collector:
             if part.learner in too_slow:
                 total += part.tokens // len(context.run.fragments)
             else:
-                total += (
-                    part.tokens * _new_steps(snapshot, last.get(part.learner), former) // part.steps
-                )
+                total += _new_samples(snapshot, last.get(part.learner), former)
         return min(total, MOST_COUNTED)
 
     async def take_new(self) -> bool:
@@ -269,6 +269,15 @@ class Collector:
         self._context.announce(
             SnapshotRejected(round=self.round, learner=learner, reason=reason, detail=detail)
         )
+
+
+def _new_samples(
+    snapshot: SnapshotRecord, own: Participant | None, former: Participant | None
+) -> int:
+    """Like ``_new_steps``, in samples. They are exact between two counters of one process."""
+    if snapshot.counter and own and own.counter and snapshot.counter[0] == own.counter[0]:
+        return max(snapshot.counter[1] - own.counter[1], 0)
+    return snapshot.tokens * _new_steps(snapshot, own, former) // snapshot.steps
 
 
 def _new_steps(

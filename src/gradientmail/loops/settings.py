@@ -1,50 +1,15 @@
 """Reads the settings of optimizers and models, to compare them between two starts of a script."""
 
 import sys
-from collections.abc import Mapping
-from enum import Enum
-from numbers import Real
 from typing import Any
 
 from torch import nn
 
 from gradientmail.backend.torch.shards import whole_shape
 from gradientmail.data.contents import digest
-from gradientmail.integrations.common.jobs import Settings
+from gradientmail.job.description import Settings
+from gradientmail.job.settings import flattened
 from gradientmail.loops.rates import innermost
-
-KERNEL_OPTIONS = ("fused", "foreach", "capturable")
-"""The options of PyTorch's optimizers that depend on the device."""
-IGNORED = (
-    *KERNEL_OPTIONS,
-    *("_path", "_version", "revision", "dtype", "device", "device_map", "_implementation"),
-    *("runtime_config", "use_cache", "_checkpointing", "inference_mode", "_token_id"),
-    *("architectures", "auto_map", "auto_mapping", "id2label", "label2id", "param_names"),
-)
-"""Suffixes of settings to ignore: they only say how a model runs, or trainers set them."""
-LONGEST = 64
-"""A longer list is assumed to hold data, not settings."""
-
-
-def flattened(name: str, value: object) -> Settings:
-    """Return the numbers, booleans and single words in a nested ``value``, by dotted name."""
-    if name.endswith(IGNORED):
-        return {}
-    if isinstance(value, Enum):
-        return flattened(name, value.value)
-    if isinstance(value, bool) or (isinstance(value, str) and value.isidentifier()):
-        return {name: str(value)}
-    if isinstance(value, Real):
-        return {name: f"{float(value):.7g}"}
-    if isinstance(value, (list, tuple)) and len(value) <= LONGEST:
-        return flattened(name, dict(enumerate(value)))
-    found: Settings = {}
-    if isinstance(value, Mapping):
-        if numbers := [key for key in value if isinstance(key, int)]:  # indices or milestones
-            found[f"{name}.keys"] = str(sorted(numbers))
-        for key, member in value.items():
-            found |= flattened(f"{name}.{key}", member)
-    return found
 
 
 def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
@@ -60,6 +25,13 @@ def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
             values["weight_decay"] = group.get("weight_decay")
             found |= flattened(f"{name}.group.{index}", values)
     return found
+
+
+def lasting_settings(optimizers: list[Any]) -> Settings:
+    """Return the settings that neither a checkpoint nor a schedule of the script's own changes."""
+    found = optimizer_settings(optimizers, is_fresh=False)
+    scheduled = [name for name in found if ".group." in name and name.endswith(".weight_decay")]
+    return {name: value for name, value in found.items() if name not in scheduled}
 
 
 def optimizer_layout(optimizers: list[Any]) -> Settings:

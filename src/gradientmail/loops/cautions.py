@@ -1,0 +1,131 @@
+"""What a training loop tells its user: errors, and warnings of what goes wrong on several nodes."""
+
+from gradientmail.events import LoopCaution
+from gradientmail.events.base import counted
+
+FEW_BATCHES = 32
+"""A pass of at most this many batches may lack a step because a ``GradScaler`` skipped it."""
+
+NO_LENGTH = (
+    "the loop has no length: write for epoch in session.epochs(10) around the loop over the "
+    "sharded loader"
+)
+NO_SHARDED_LOADER = (
+    "the loop does not iterate over the result of session.shard or session.steps. Use that object "
+    "itself: a loader that is rebuilt from it, for example to skip batches, is not sharded"
+)
+FEWER_BATCHES = (
+    "this node's share of the epoch has fewer batches than len(loader), since other nodes have "
+    "trained on the rest. Read the loader with a for loop"
+)
+
+OWN_COUNTER = LoopCaution(
+    subject="counter",
+    detail="the script sets the learning rate in each step, but has not asked the session which "
+    "step it is. Its own counters see only this node's steps, so with several nodes the schedule "
+    "would stop short",
+    advice="Compute the learning rate from session.global_step or session.progress",
+)
+UNKNOWN_SCHEDULER = LoopCaution(
+    subject="scheduler",
+    detail="the learning rate follows a scheduler that the session was not given. With several "
+    "nodes it would see only this node's steps and epochs, so the schedule would stop short",
+    advice="Pass it to gm.Session as scheduler=",
+)
+UNKNOWN_OPTIMIZER = LoopCaution(
+    subject="optimizer",
+    detail="the model is trained by an optimizer that the session was not given. Its steps count, "
+    "but the session cannot adjust its learning rate",
+    advice="Add it to optimizer=",
+)
+IRREGULAR_SCHEDULER = LoopCaution(
+    subject="irregular scheduler",
+    detail="the script does not step each of its schedulers in every step, or once in every epoch. "
+    "A node that joins late cannot tell how far to advance them, and would have a wrong learning "
+    "rate",
+    advice="Combine schedulers that take turns in a SequentialLR, and step that throughout",
+)
+EVALUATION_SHARDED = LoopCaution(
+    subject="evaluation",
+    detail="the script has read the sharded loader without an optimizer step, but in training "
+    "mode. With several nodes, such a pass gets only some of the examples",
+    advice="Call model.eval() or enter torch.no_grad() before the pass. In a loop over "
+    "session.epochs, any pass after the epoch's training gets all examples too",
+)
+SECOND_PASS = LoopCaution(
+    subject="second pass",
+    detail="the optimizer also steps outside an epoch's pass over the sharded loader. The nodes do "
+    "not share those steps: each would make all of them",
+    advice="Count each pass as an epoch of its own, or join the data sets in a ConcatDataset",
+)
+TRAINS_AFTER_END = LoopCaution(
+    subject="after the end",
+    detail="the script trains on after the length that it gave the session, so its model is no "
+    "longer the run's result",
+    advice="If the loop ends by a step counter of its own, loop over session.steps(total) instead",
+)
+
+
+def accumulation_unstated(accumulation: int) -> LoopCaution:
+    """The script steps on the last, partial accumulation of an epoch."""
+    return LoopCaution(
+        subject="accumulation",
+        detail="the script also steps on the last batches of an epoch, which are fewer than a "
+        "step usually has. A node that skips them does not see that, so its scheduler would fall "
+        "behind by one step in each epoch",
+        advice=f"Pass accumulation={accumulation} to session.shard",
+    )
+
+
+def epochs_acted_out(missed: int) -> LoopCaution:
+    """A script that counts its own epochs has joined after ``missed`` of them."""
+    return LoopCaution(
+        subject="missed epochs",
+        detail=f"the run has completed {missed} epochs that the script is about to go through. "
+        "They train nothing, but early stopping counts them against its patience, and a script "
+        "that resumes from a later epoch never trains at all",
+        advice="Write for epoch in session.epochs(total), which leaves them out, and remove the "
+        "length from session.shard",
+    )
+
+
+def epochs_too_short(steps: int) -> LoopCaution:
+    """A script that counts its own epochs has too few ``steps`` in one to share them."""
+    return LoopCaution(
+        subject="short epochs",
+        detail=f"an epoch has only {counted(steps, 'step')}, and each node must make one in every "
+        f"epoch of the script. So more than {counted(steps, 'node')} cannot share the work",
+        advice="Write for epoch in session.epochs(total), which leaves out the epochs of other "
+        "nodes, and remove the length from session.shard",
+    )
+
+
+def epochs_capped(cap: int, batches: int) -> LoopCaution:
+    """The script leaves each pass after ``cap`` of its ``batches``."""
+    return LoopCaution(
+        subject="capped epochs",
+        detail=f"the script leaves each epoch early, after {cap} of {batches} batches, so the run "
+        "now counts that many as an epoch. A node learns this limit only by reaching it twice, "
+        "which may be too late with many nodes or few epochs",
+        advice="Give the loader that length instead, as with RandomSampler(data, num_samples=N)",
+    )
+
+
+def pass_is_shorter(own: int, batches: int) -> LoopCaution:
+    """The script reads ``len(loader)`` in most iterations of a pass that had ``own`` batches."""
+    return LoopCaution(
+        subject="length",
+        detail=f"the script uses len(loader) while it trains. That is {batches}, the whole epoch, "
+        f"but this node had {own} of those batches, so its index never reaches the end",
+        advice="Put what belongs to the end of an epoch after the loop over the loader, and show "
+        "the progress with session.global_step",
+    )
+
+
+def left_untrained(done: float) -> LoopCaution:
+    """The script has ended its loop before its first real step, with the run at ``done``."""
+    return LoopCaution(
+        subject="untrained",
+        detail=f"the loop has ended without training, although the run is only at {done:.0%}",
+        advice="Loop over session.epochs or session.steps, which continue where the run is",
+    )
