@@ -104,7 +104,9 @@ def test_two_nodes_that_count_from_one_keep_the_schedule():
             assert session.global_step == step - 1
             script.step()
             script.scheduler.step()
+            assert session.global_step == step
             rates[step] = script.rates[-1]
+        assert session.global_step == 48
         return rates
 
     alone = Script()

@@ -102,9 +102,11 @@ class LoopClock:
     @property
     def global_step(self) -> int:
         """The optimizer steps that one machine would have made by now."""
+        has_stepped = self._has_stepped or bool(self._loop.hooks.stepped)
+        if self._loop.is_idle and self._is_in_iteration and not self._has_epochs:
+            return self._steps_before(self.position - (not has_stepped))
         if self._loop.is_idle or self.has_finished:
             return self.count.completed
-        has_stepped = self._has_stepped or bool(self._loop.hooks.stepped)
         return self.count.at(is_in_iteration=self._is_in_iteration, has_stepped=has_stepped)
 
     @property
@@ -318,6 +320,8 @@ class LoopClock:
             self.progress.add(self.timeline.stop - self.done)
         if not self._is_in_iteration:  # otherwise the script has yet to step its schedulers
             self._apply_skips()
+        elif not loop.is_idle:
+            self.count.end_step(is_idle=False)
         if loop.ema is not None:
             loop.ema.settle()
         self.before_count()
