@@ -8,6 +8,8 @@ from tests.loops.scripts import Script, commit, run_at, values
 from tests.session.ranks.launch import on_ranks
 from torch.optim.lr_scheduler import LambdaLR
 
+IDLE = "a step at a learning rate of 0"
+
 
 def rank_trains(folder):
     rank = str(dist.get_rank())
@@ -19,15 +21,18 @@ def rank_trains(folder):
         script.model, script.optimizer, script.loader, inner
     )
     ticks = []
+
+    def note_tick(stepped, *_):
+        ticks.append(inner.last_epoch if stepped.param_groups[0]["lr"] else IDLE)
+
     with script.session(folder, optimizer=optimizer, scheduler=scheduler) as session:
         loader = session.shard(loader, steps=21, accumulation=2)
         for _ in range(4):
             for rows in loader:
                 with accelerator.accumulate(script.model):
-                    if accelerator.sync_gradients:
-                        ticks.append(inner.last_epoch)
                     accelerator.backward(script.loss(rows))
-                    optimizer.step()
+                    with script.optimizer.register_step_pre_hook(note_tick):
+                        optimizer.step()
                     scheduler.step()
                     optimizer.zero_grad()
         return ticks, session.samples_seen, values(script.model).tolist()
@@ -36,4 +41,5 @@ def rank_trains(folder):
 def test_two_ranks_join_late_and_their_scheduler_moves_twice_in_a_step(tmp_path):
     run_at(15, 21, samples=16, store=tmp_path)
     first, second = on_ranks(2, rank_trains, tmp_path)
-    assert first == second == ([0, 12, 24, *range(30, 42, 2)], 21 * 16, commit(tmp_path).tolist())
+    ticks = [IDLE] * 5 + list(range(30, 42, 2))
+    assert first == second == (ticks, 21 * 16, commit(tmp_path).tolist())

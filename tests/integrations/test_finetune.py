@@ -13,6 +13,7 @@ from transformers import AutoModelForCausalLM
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.job.progress import JobProgress
 
 CHAT = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
 
@@ -57,7 +58,7 @@ def test_the_example_evaluates_at_the_start_and_after_each_tenth(
     nodes, example, steps, capsys, monkeypatch
 ):
     """This node makes 20 of the run's steps. The real progress depends on when commits arrive."""
-    monkeypatch.setattr(gm.Session, "progress", property(lambda _: len(steps) / 20))
+    monkeypatch.setattr(JobProgress, "_reported", lambda *_: len(steps) / 20)
     monkeypatch.setattr(gm.Session, "stopping", property(lambda _: len(steps) == 20))
     assert example.run("--dataset=lines.txt", f"--steps={20 * nodes}") == 0
     assert capsys.readouterr().out.count("'eval_loss'") == 11
