@@ -16,6 +16,8 @@ from tests.sizes import select
 
 from gradientmail.backend.compiler import COMPILER
 
+pytest.register_assert_rewrite("tests.job.contract")
+
 # A shell without job control has what it starts in the background ignore Ctrl-C, and its children.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -14,7 +14,6 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,7 +38,7 @@ from gradientmail.job.plan import JobPlan
 from gradientmail.job.settings import flattened
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime.checks import count_of
-from gradientmail.session.session import Session, member_of
+from gradientmail.session.session import Session
 
 __all__ = ["GradientMailCallback"]
 
@@ -47,6 +46,8 @@ COUNT_EVERY = 100
 """The sample count is read after an epoch's first and last batch, and at this interval between."""
 RATE_EVERY = 1e-3
 """The learning rate is set whenever the run's progress has grown by this much."""
+DESCRIBED_AT = (0.1, 0.5, 0.9)
+"""A job is identified by its ``learning_rate`` at these values of the run's progress."""
 
 
 @dataclass(slots=True)
@@ -95,8 +96,6 @@ class _Fit:
     """The session that receives validation results, the last of them after ``close``."""
     step_samples: int = 0
     """The samples in a full step; 0 before the first batch."""
-    own_steps: int = 0
-    own_samples: int = 0
     has_joined: bool = False
     has_ended: bool = False
     """Whether this node has left because the run is over."""
@@ -174,8 +173,7 @@ class GradientMailCallback(keras.callbacks.Callback):
     def on_train_begin(self, logs: Any = None) -> None:
         """End a session that an exception has left open."""
         self._leave(publish=False)
-        optimizer = getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
-        accumulation = getattr(optimizer, "gradient_accumulation_steps", None) or 1
+        accumulation = getattr(self._optimizer(), "gradient_accumulation_steps", None) or 1
         self._fit = _Fit(
             thread=threading.get_ident(),
             steps_per_execution=self.model.steps_per_execution,
@@ -231,7 +229,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         except BaseException:
             self._leave(publish=False)
             raise
-        optimizer = getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
+        optimizer = self._optimizer()
         has_schedule = optimizer and not isinstance(optimizer.learning_rate, keras.Variable)
         if has_schedule and session.progress is not None:
             logger.warning(
@@ -244,16 +242,34 @@ class GradientMailCallback(keras.callbacks.Callback):
         return session
 
     def _job(self, plan: JobPlan) -> Job:
-        """Describe the optimizer. Its learning rate counts only if nothing has changed it yet."""
-        optimizer = getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
-        settings = {"optimizer": type(optimizer).__name__}
-        with suppress(NotImplementedError, AttributeError):  # a schedule may have no configuration
-            config = optimizer.get_config() | {"name": None}
-            is_fresh = int(optimizer.iterations.numpy()) <= self._fit.steps_per_execution
-            if plan.done or self._learning_rate is not None or not is_fresh:
-                config["learning_rate"] = None
-            settings |= flattened("optimizer", config)
-        return Job(digest(repr(settings)), settings, batching=[plan.step_samples])
+        """Describe the optimizer and the learning rate, so that a finished run knows its job."""
+        settings = {"optimizer": type(self._optimizer()).__name__}
+        config = self._initial_config() | {"name": None, "gradient_accumulation_steps": None}
+        if self._learning_rate is not None:
+            config["learning_rate"] = None
+            for progress in DESCRIBED_AT:  # in as many digits as machines agree on
+                rate = float(self._learning_rate(progress))
+                settings[f"learning_rate({progress})"] = f"{rate:.3g}"
+        settings |= flattened("optimizer", config)
+        accumulation = self._fit.accumulation
+        batching = [plan.step_samples // accumulation, accumulation, 1]
+        return Job(digest(repr(settings)), settings, batching=batching)
+
+    def _initial_config(self) -> dict[str, Any]:
+        """Return the optimizer's configuration; empty if earlier training may have changed it."""
+        optimizer = self._optimizer()
+        if optimizer is None or self._epoch.number > 0:
+            return {}
+        if keras.ops.convert_to_numpy(optimizer.iterations) > self._epoch.batches:
+            return {}
+        try:
+            return optimizer.get_config()
+        except Exception:  # the script's own optimizer or schedule need not have one
+            return {}
+
+    def _optimizer(self) -> Any:
+        """Return the model's optimizer, without the wrapper that scales the loss."""
+        return getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
 
     # Training
 
@@ -297,11 +313,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             for left in range(steps, 0, -1):
                 samples = max(fit.samples // left, 1)
                 fit.samples -= samples
-                counted = fit.step_samples if self._is_planned else samples
-                session.count_step(counted, loss)
-                fit.own_steps += 1
-                fit.own_samples += counted
-                session.job.update(fit.own_steps, fit.own_samples)
+                session.count_step(samples, loss)
             self._set_rate(session)
 
     def _count(self, batches: int) -> None:
@@ -396,6 +408,8 @@ class GradientMailCallback(keras.callbacks.Callback):
     def on_train_end(self, logs: Any = None) -> None:
         """Leave the run. Weights that were just replaced, as by ``use_ema``, are not published."""
         self._fit = _Fit()
+        if self.session is not None and self.model.stop_training:  # by a callback after this one
+            self.session.stop_early()
         self._leave(publish=self._checksum() == self._epoch.checksum)
 
     def _checksum(self) -> int:
@@ -409,8 +423,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         epoch = self._epoch
         if session is None or not (is_last or session.stopping):
             return
-        if self.model.stop_training and not session.stopping:  # another callback has stopped it
-            member_of(session).stop_early()
+        if self.model.stop_training:  # another callback may have stopped it
+            session.stop_early()
         self.model.stop_training = True
         if session.stop_signal:  # the checkpoint comes first
             return

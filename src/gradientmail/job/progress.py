@@ -44,6 +44,7 @@ class JobProgress:
         self._fixed_step_samples = plan.step_samples if self.count in ("trainer", "loop") else 0
         self._step_samples: float = self._fixed_step_samples
         self._share_at_join = self._reported(node.outlook)
+        self._own_steps = 0
         self._own_samples = 0.0
         self._unconverted = 0.0
 
@@ -77,6 +78,14 @@ class JobProgress:
         """
         return 0 < steps <= self.total_samples
 
+    def size_of_step(self, counted: int) -> int:
+        """Return the samples of a step whose batches hold ``counted``, in the node's unit.
+
+        In a plan, every step counts as a full one, even the last of an epoch. A step without labels
+        counts too, since it still moves the parameters.
+        """
+        return self._fixed_step_samples or max(counted, 1)
+
     def convert(self, samples: float) -> int:
         """Return what a step of this many ``samples`` counts as in the run. It is at least 1."""
         if self.scale is None:
@@ -96,8 +105,13 @@ class JobProgress:
 
     def update(self, own_steps: int, own_samples: float) -> None:
         """Record the steps and samples of this node, with all its ranks, since it joined."""
+        self._own_steps = own_steps
         self._own_samples = own_samples
         self._step_samples = self._fixed_step_samples or own_samples / own_steps
+
+    def add_step(self, samples: float) -> None:
+        """Record one more step of this node, over this many ``samples`` of all its ranks."""
+        self.update(self._own_steps + 1, self._own_samples + samples)
 
     @property
     def share(self) -> float:

@@ -69,7 +69,7 @@ class _Training(TrainingCallback):
         """The batch that is given out, and not yet counted."""
         self._batches = 0
         self._samples = 0
-        self._stepped_samples = 0
+        """The samples in the batches since the last step."""
         self._loss: float | None = None
         optimizer = given["optimizer"]
         is_multiple = isinstance(optimizer, MultiOptimizer)
@@ -90,7 +90,7 @@ class _Training(TrainingCallback):
             _scale_rate(part)
         self._follow_run()
 
-    def _job(self, _: object) -> Job:
+    def _job(self, session: TrainerSession) -> Job:
         """Describe the data, the optimizers and the adapters, so a finished run knows its job."""
         data = self._given["train_dataset"]
         examples = [data[index] for index in spread(range(len(data)))]
@@ -99,11 +99,20 @@ class _Training(TrainingCallback):
             for optimizer in self._optimizers
             for step in spread(range(int(self._plan.steps) or 1))
         ]
-        settings = {"data": digest([len(data), examples])[:8], "optimizer": digest(repr(rates))[:8]}
+        settings = {
+            "data": digest([len(data), examples])[:8],
+            "optimizers": str([type(optimizer).__name__ for optimizer in self._optimizers]),
+            "peak_lr": max((rate for _, rate in rates), key=float),
+        }
+        unit = session.job.stored_unit
+        # With another batch size than the creator's, a job scales its schedule.
+        if unit is None or unit.step_samples in (0, self._plan.step_samples):
+            settings["optimizer"] = digest(repr(rates))[:8]
         for name, module in self._given["model"].named_modules():
             if isinstance(module, LoRALinear | DoRALinear):
                 settings[f"{name}.scale"] = f"{module.scale:g}"
-        return Job(digest([len(data), examples, repr(rates)]), settings)
+        batching = [self._args.batch_size, self._args.grad_accumulation_steps, 1]
+        return Job(digest([len(data), examples, repr(rates)]), settings, batching=batching)
 
     def feed(self, **options: Any) -> Iterator[Any]:
         """Stand in for ``iterate_batches``. Only the training's batches ``loop``."""
@@ -131,12 +140,10 @@ class _Training(TrainingCallback):
             self._samples += self._args.batch_size
         self._batch = None
         self._batches += 1
-        steps, rest = divmod(self._batches, self._args.grad_accumulation_steps)
-        if rest == 0:
-            self.session.count_step(self._samples - self._stepped_samples, self._loss)
-            self._stepped_samples = self._samples
+        if self._batches % self._args.grad_accumulation_steps == 0:
+            self.session.count_step(self._samples, self._loss)
+            self._samples = 0
             self._loss = None
-            self.session.job.update(steps, self._samples)
             self._follow_run()
 
     def _follow_run(self) -> None:
@@ -145,7 +152,7 @@ class _Training(TrainingCallback):
         planned = int(self._plan.steps)
         for optimizer in self._optimizers:
             optimizer.state[FACTOR] = mx.array(self.session.rate_factor, mx.float32)
-            if 0 < planned <= job.length:
+            if job.has_end(planned):
                 reached = job.reached(planned)
                 optimizer.state["step"] = mx.array(min(reached, planned - 1), mx.uint64)
 

@@ -26,7 +26,7 @@ class TrainerSession(Session):
         plan: JobPlan,
         *,
         names: Mapping[int, str] | None = None,
-        describe: Callable[[Session], Job] | None = None,
+        describe: "Callable[[TrainerSession], Job] | None" = None,
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
 
@@ -43,9 +43,16 @@ class TrainerSession(Session):
             self.__exit__(type(error), error, None)
             raise
 
-    def count_step(self, samples: int, loss: object) -> None:
-        """Call ``step``, with ``samples`` converted from the callback's count to the run's."""
+    def count_step(self, counted: int, loss: object) -> None:
+        """In a node of one process, count a step whose batches hold this many samples."""
+        samples = self.job.size_of_step(counted)
         self.step(samples=self.job.convert(samples), loss=loss)
+        self.job.add_step(samples)
+
+    def stop_early(self) -> None:
+        """Record that the trainer ends before its limit, unless the session has asked it to."""
+        if not self.stopping:
+            self.job.node.stop_early()
 
     def note_weights(self, *, are_commit: bool) -> None:
         """Record whether a closed session's next evaluations are of the last commit."""

@@ -107,7 +107,6 @@ class Membership:
         """A sample of the model's weights right after ``close``."""
         self.closed_at: int | None = None
         """The round of the last commit that ``close`` loaded."""
-        self._is_stopped_early = False
         self._data = ""
         """The name of the cursor that shards the first batch; empty if it is not sharded."""
         self.repeats_early_stop = False
@@ -288,7 +287,7 @@ class Membership:
         # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
         least = self._plan.batch_size * self._plan.accumulation if self._unit == "trainer" else 1
         samples = max(int(counted), least)
-        session.count_step(samples if self._is_reader else 0, loss)
+        session.step(samples=session.job.convert(samples if self._is_reader else 0), loss=loss)
         self._own_steps += 1
         self._own_samples += samples
         self._step_samples = samples * self._readers
@@ -377,10 +376,9 @@ class Membership:
             return
         self.session = None
         stopped_early |= self.repeats_early_stop
-        self._is_stopped_early = stopped_early
         is_at_own_limit = not (stopped_early or session.stopping)
-        if stopped_early and not session.stopping:
-            member_of(session).stop_early()
+        if stopped_early:
+            session.stop_early()
         session.close()
         if stopped_early and has_converged and self._own_steps and not session.stopping:
             record_early_stop(session.job, session.recorded_job, self._data)
@@ -423,8 +421,6 @@ class Membership:
 
     def _pass_on(self, announce: Announcer, event: Event) -> None:
         """Forward an event to the user's callbacks, unless an early stop explains it."""
-        if self._is_stopped_early and isinstance(event, RunUnfinished):
-            return
         if not (self.repeats_early_stop and isinstance(event, NothingShared)):
             announce(event)
 

@@ -1,0 +1,68 @@
+"""The contract of jobs, in transformers and in Lightning."""
+
+import lightning as L
+import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from tests.integrations.kit import rows
+from tests.integrations.modules import QUIET, Module
+from tests.integrations.test_transformers import trainer_with
+from tests.job.contract import EXAMPLES, RUN, JobContract
+from torch.optim.lr_scheduler import LinearLR
+from torch.utils.data import DataLoader
+from transformers import TrainerCallback
+
+from gradientmail.integrations import lightning, transformers
+
+
+def callbacks_of(integration, script):
+    if script.is_plain:
+        return []
+    return [integration.GradientMailCallback(RUN, total_samples="trainer", **script.options)]
+
+
+def arrays_of(model):
+    return [parameter.detach().numpy() for parameter in model.parameters()]
+
+
+class TestTransformers(JobContract):
+    def train(self, script):
+        class Observer(TrainerCallback):
+            def on_pre_optimizer_step(self, args, state, control, optimizer, **_):
+                script.note_step(optimizer.param_groups[0]["lr"])
+
+            def on_step_end(self, args, state, control, **_):
+                control.should_training_stop |= script.is_stopping
+
+        trainer = trainer_with(
+            *callbacks_of(transformers, script),
+            Observer(),
+            data=rows(EXAMPLES),
+            output_dir=script.name,
+            max_steps=-1,
+            num_train_epochs=script.epochs,
+            per_device_train_batch_size=script.batch_size,
+            learning_rate=script.rate,
+            lr_scheduler_type="linear",
+            save_strategy="epoch",
+        )
+        trainer.train()
+        return arrays_of(trainer.model)
+
+
+class TestLightning(JobContract):
+    def train(self, script):
+        class Scheduled(Module):
+            def configure_optimizers(self):
+                optimizer = torch.optim.SGD(self.parameters(), script.rate)
+                scheduler = LinearLR(optimizer, 1.0, 0.0, script.steps)
+                return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+            def on_before_optimizer_step(self, optimizer):
+                script.note_step(optimizer.param_groups[0]["lr"])
+                self.trainer.should_stop |= script.is_stopping
+
+        module = Scheduled()
+        callbacks = [*callbacks_of(lightning, script), ModelCheckpoint(script.name)]
+        trainer = L.Trainer(callbacks=callbacks, max_epochs=script.epochs, **QUIET)
+        trainer.fit(module, DataLoader(rows(EXAMPLES), script.batch_size))
+        return arrays_of(module)

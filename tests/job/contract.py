@@ -1,0 +1,156 @@
+"""What a job does in a run, whichever loop or trainer drives it.
+
+To test a driver, subclass ``JobContract`` where its packages are installed, and define ``train``.
+"""
+
+import json
+import math
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gradientmail as gm
+
+RUN = "run"
+EXAMPLES = 62
+"""No batch size divides it, so that the drivers' ways of rounding matter."""
+WAITING = {"sync_every": 1, "sync_warmup": 0, "fragments": 1, "overlap_steps": 0}
+"""With these options, each step waits for its commit."""
+
+
+@dataclass
+class Script:
+    """One start of a training script: its arguments, and what it has done.
+
+    It trains on ``EXAMPLES`` examples, at a learning rate that falls linearly from ``rate`` to 0.
+    """
+
+    name: str = "first"
+    """The folder into which it saves its model, and its node's name."""
+    is_plain: bool = False
+    """Whether it runs without GradientMail."""
+    epochs: int = 3
+    batch_size: int = 4
+    rate: float = 0.01
+    stops_after: int | None = None
+    """It stops early after this many steps."""
+    run_options: dict = field(default_factory=dict)
+    rates: list = field(default_factory=list)
+    """The learning rate of each step."""
+    events: list = field(default_factory=list)
+    weights: np.ndarray | None = None
+    """All trainable parameters after training."""
+
+    @property
+    def steps(self):
+        return self.epochs * math.ceil(EXAMPLES / self.batch_size)
+
+    @property
+    def options(self):
+        """The options of its session."""
+        return {
+            "algorithm": gm.DiLoCo.auto(**self.run_options),
+            "learner_id": self.name,
+            "callbacks": [self.events.append],
+            "poll_interval": 0.01,
+        }
+
+    def note_step(self, rate):
+        """A step at a rate of 0 trains nothing, and does not count."""
+        if rate:
+            self.rates.append(float(rate))
+
+    @property
+    def is_stopping(self):
+        return len(self.rates) == self.stops_after
+
+    def of_kind(self, kind):
+        return [event for event in self.events if isinstance(event, kind)]
+
+    def cautions(self):
+        return [event.subject for event in self.of_kind(gm.events.JobCaution)]
+
+    def stop_reasons(self):
+        return [event.reason for event in self.of_kind(gm.events.Closed)]
+
+    def saved_files(self):
+        return [path for path in Path(self.name).rglob("*") if path.is_file()]
+
+
+class JobContract:
+    stored_samples = 216
+    """The ``total_samples`` that version 0.8.0 stores with a batch size of 12."""
+    stores_unit = True
+    early_stop_reason = "early"
+    """The ``Closed.reason`` that ``stops_after`` leads to."""
+
+    def train(self, script):
+        """Run ``script`` as a node of ``RUN``, and return its model's trainable arrays."""
+        raise NotImplementedError
+
+    @pytest.fixture(autouse=True)
+    def _own_folder(self, tmp_path, monkeypatch):
+        monkeypatch.chdir(tmp_path)
+
+    def started(self, *arguments, **options):
+        return self.finish(Script(*arguments, **options))
+
+    def finish(self, script):
+        Path(script.name).mkdir()
+        script.weights = np.concatenate([np.ravel(array) for array in self.train(script)])
+        return script
+
+    def test_a_lone_node_makes_the_plain_scripts_steps_at_its_rates(self):
+        plain = self.started("plain", is_plain=True)
+        node = self.started()
+        assert len(plain.rates) == plain.steps
+        assert node.rates == pytest.approx(plain.rates, rel=1e-4)
+        assert node.saved_files()
+        assert node.cautions() == []
+        assert node.stop_reasons() == ["finished"]
+
+    def test_the_run_has_the_length_and_the_unit_of_the_last_release(self):
+        self.started(batch_size=12, stops_after=2)
+        manifest = json.loads(Path(RUN, "manifest.json").read_text())
+        unit = {"count": "trainer", "step_samples": 12} if self.stores_unit else None
+        assert manifest["algorithm"]["total_samples"] == self.stored_samples
+        assert manifest.get("unit") == unit
+
+    def test_after_an_early_stop_a_late_node_makes_the_remaining_steps_at_their_rates(self):
+        """A trainer stops when the commits hold all samples, so the steps must wait for them."""
+        first = self.started(stops_after=20, run_options=WAITING)
+        late = self.started("late")
+        planned = [first.rate * (1 - step / first.steps) for step in range(first.steps)]
+        assert first.rates == pytest.approx(planned[:20], rel=1e-4)
+        assert late.rates == pytest.approx(planned[20:], rel=1e-4)
+        assert first.stop_reasons() == [self.early_stop_reason]
+        assert first.of_kind(gm.events.RunUnfinished) == []
+        assert late.stop_reasons() == ["finished"]
+        assert "length" not in late.cautions()
+
+    def test_a_finished_run_gives_the_same_job_its_model(self):
+        first = self.started()
+        again = self.started("again")
+        larger = self.started("larger", batch_size=8)
+        scaled = self.started("scaled", batch_size=8, rate=0.02)
+        for script in (again, larger, scaled):
+            assert np.array_equal(script.weights, first.weights), script.name
+            assert script.stop_reasons() == ["finished"], script.name
+
+    def test_a_finished_run_refuses_another_job_before_that_saves_anything(self):
+        self.started()
+        longer = Script("longer", epochs=5)
+        shorter = Script("shorter", epochs=2)
+        faster = Script("faster", rate=0.03)
+        for script in (longer, shorter, faster):
+            with pytest.raises(gm.RunConfigMismatch, match="another job"):
+                self.finish(script)
+            assert script.saved_files() == [], script.name
+
+    def test_another_length_in_an_unfinished_run_warns_once(self):
+        self.started(stops_after=20)
+        longer = self.started("longer", epochs=5)
+        assert longer.cautions().count("length") == 1
+        assert longer.stop_reasons() == ["finished"]
