@@ -363,6 +363,8 @@ class LoopState:
 
     accumulation: Annotated[int, integer(1)] = 1
     """The batches in an optimizer step."""
+    rest: Annotated[int, integer()] = 0
+    """What becomes of an epoch's last, fewer batches: no step (0), one (1), or part of one (2)."""
     cap: Annotated[float, number] = 1.0
     """The fraction of its loader after which the script ends an epoch."""
     capped_since: _Count = 0

@@ -59,5 +59,9 @@ class JobPlan:
         algorithm = algorithm or DiLoCo.auto()
         total = algorithm.total_samples or self.samples
         unit = Unit(self.count, self.step_samples) if self.count == "trainer" else None
-        counting = Counting(unit, done=total * self.done // int(self.steps))
+        counting = Counting(
+            unit,
+            done=total * self.done // int(self.steps),
+            is_estimate=not (self.is_comparable or algorithm.total_samples),
+        )
         return replace(algorithm, total_samples=total), counting

@@ -6,6 +6,8 @@ from gradientmail.loops.timeline import Timeline
 
 AHEAD = 0.05
 """A checkpoint may be ahead of its run by this fraction of the job, or by an epoch."""
+AHEAD_STEPS = 32
+"""In a short job, it may also be ahead by this many steps."""
 
 
 class CatchUp:
@@ -71,7 +73,8 @@ class CatchUp:
         A scheduler that is far ahead of the run has not come from a checkpoint of this run. It
         continues an earlier training, so its position says nothing.
         """
-        margin = max(timeline.epoch_length if timeline.epochs else 0, AHEAD * timeline.stop)
+        epoch = timeline.epoch_length if timeline.epochs else 0
+        margin = max(AHEAD * timeline.stop, epoch, AHEAD_STEPS * self._pattern.accumulation)
         latest = self._joined_at + int(margin)
         at_start, at_most = (
             pace * self._steps_between(timeline, self._origin, iteration)

@@ -19,7 +19,7 @@ from gradientmail.loops.loop import TrainingLoop
 from gradientmail.loops.loop_progress import LoopData, LoopProgress
 from gradientmail.loops.step_count import StepCount
 from gradientmail.loops.step_pattern import Step, StepPattern
-from gradientmail.loops.timeline import LoopLength, Timeline
+from gradientmail.loops.timeline import LoopLength, Rest, Timeline
 
 PROBES = 3
 """It takes this many steps to learn how a script steps its schedulers."""
@@ -56,7 +56,7 @@ class LoopClock:
         self.catch_up = CatchUp(loop, self.pattern, start, self._origin)
         self.catch_up.join_at(self.position)
         self.count.completed = self._steps_before(self.position)
-        loop.is_idle = self._is_stale
+        loop.is_idle = self.is_stale
         if not self._has_epochs:
             self._apply_skips()
         loop.schedulers.watch()
@@ -71,7 +71,7 @@ class LoopClock:
         if self._has_epochs:
             return done
         if done < stop and self._loop.schedulers:  # idle steps use up step numbers
-            return max(done - PROBES, min(start, done))
+            return max(done - PROBES * self.pattern.accumulation, min(start, done))
         return min(done, stop - 1)
 
     @property
@@ -90,6 +90,11 @@ class LoopClock:
         return self.done >= self.timeline.stop or self.progress.is_ended
 
     @property
+    def is_in_last_epoch(self) -> bool:
+        """Whether this node has come to the job's last epoch."""
+        return self.position >= self._epoch_start(self.timeline.stop - 1)
+
+    @property
     def is_in_steps_loop(self) -> bool:
         """Whether the iterations are the numbers of ``Session.steps``."""
         return not self._has_epochs
@@ -103,14 +108,14 @@ class LoopClock:
     def global_step(self) -> int:
         """The optimizer steps that one machine would have made by now."""
         has_stepped = self._has_stepped or bool(self._loop.hooks.stepped)
-        if self._loop.is_idle and self._is_in_iteration and not self._has_epochs:
-            return self._steps_before(self.position - (not has_stepped))
+        if not self._has_epochs:
+            return self._steps_before(self.position - (self._is_in_iteration and not has_stepped))
         if self._loop.is_idle or self.has_finished:
             return self.count.completed
         return self.count.at(is_in_iteration=self._is_in_iteration, has_stepped=has_stepped)
 
     @property
-    def _is_stale(self) -> bool:
+    def is_stale(self) -> bool:
         """Whether the learning rate is not yet the one for this position."""
         return self.catch_up.is_pending and bool(self._loop.schedulers)
 
@@ -125,10 +130,11 @@ class LoopClock:
         loop = self._loop
         if loop.is_released:
             raise SessionClosed("this loop's session is closed")
-        loop.schedulers.allow_step()
         if not self.count.open:
-            loop.is_idle = is_idle or self._is_stale or self.is_over
+            loop.is_idle = is_idle or self.is_stale or self.is_over
             loop.schedulers.watch(is_trial=loop.is_idle)
+        usual = self.pattern.usual
+        loop.schedulers.allow_step(usual and usual.moves)
         loop.hooks.begin_iteration()
         self._is_in_iteration = True
         self.count.open += 1
@@ -138,8 +144,11 @@ class LoopClock:
         elif not self._has_epochs:
             self._move_to(self.position + 1)
 
-    def end_iteration(self) -> bool:
-        """Return whether the iteration has completed an optimizer step, and count that step."""
+    def end_iteration(self, *, is_overdue: bool = False) -> bool:
+        """Return whether the iteration has completed an optimizer step, and count that step.
+
+        It ``is_overdue`` if the script has left its pass in it, and may have ended the epoch since.
+        """
         if not self._is_in_iteration:
             return False
         self._loop.hooks.end_iteration()
@@ -148,7 +157,7 @@ class LoopClock:
         has_stepped = self._has_stepped
         self._has_stepped = False
         if has_stepped:
-            self._end_step()
+            self._end_step(is_overdue=is_overdue)
         return has_stepped
 
     def add_batches(self, batches: int, *, are_skipped_steps: bool = False) -> None:
@@ -186,14 +195,19 @@ class LoopClock:
         elif loop.ema is not None:
             loop.ema.advance(-1)  # the script has updated it in a step that is not one
 
-    def _end_step(self) -> None:
+    def _end_step(self, *, is_overdue: bool) -> None:
         loop = self._loop
         count = self.count
         pattern = self.pattern
-        step = Step(count.carried + count.open, loop.schedulers.take_moves())
+        step = Step(count.open, loop.schedulers.take_moves())
         if step == pattern.usual:  # the common case
             count.end_step(is_idle=loop.is_idle)
             pattern.observe(step, is_evidence=True)
+        elif is_overdue:
+            count.end_step(is_idle=loop.is_idle)
+            if loop.is_idle and pattern.usual is not None:  # redo what belongs to the epoch
+                paces = zip(step.moves, pattern.usual.moves, strict=True)
+                loop.schedulers.advance([0 if pace else moves for moves, pace in paces])
         else:
             self._end_unusual_step(step)
         self._is_first_step = False
@@ -207,6 +221,8 @@ class LoopClock:
         is_rest = ends_epoch and not loop.is_idle and count.open < count.previous
         if is_rest and count.open < pattern.accumulation:
             self._note_step_on_rest()
+        elif count.carried and count.carried + count.open == pattern.accumulation:
+            pattern.rest = Rest.CARRIED
         is_only_step = self.timeline.epoch_length < 2 * step.iterations
         is_evidence = not is_rest if count.previous else is_only_step and not self._is_first_step
         knew_accumulation = pattern.knows_accumulation
@@ -227,8 +243,8 @@ class LoopClock:
 
     def _note_step_on_rest(self) -> None:
         pattern = self.pattern
-        if not pattern.steps_on_rest and pattern.accumulation > 1:
-            pattern.steps_on_rest = True
+        if pattern.rest is not Rest.STEPPED and pattern.accumulation > 1:
+            pattern.rest = Rest.STEPPED
             if pattern.usual is not None and any(pattern.usual.moves):
                 self._loop.caution(cautions.accumulation_unstated(pattern.accumulation))
 
@@ -240,7 +256,8 @@ class LoopClock:
     def skip(self, limit: int) -> None:
         """Skip the whole steps that other nodes have made, up to iteration ``limit`` at most."""
         done = self.progress.done
-        if done > self.position and self.pattern.holds and not self.progress.is_ended:
+        may_skip = self.pattern.holds or done >= self.timeline.stop
+        if done > self.position and may_skip and not self.progress.is_ended:
             whole = done - (done - self.position) % self.pattern.accumulation
             self.skip_to(limit if done >= limit else whole)
 
@@ -289,7 +306,7 @@ class LoopClock:
         if loop.is_idle:
             self.count.open = 0
         self.count.end_pass()
-        loop.is_idle = self._is_stale
+        loop.is_idle = self.is_stale
         loop.schedulers.watch()
 
     # Leaving
@@ -319,9 +336,8 @@ class LoopClock:
         if not self.is_over:
             self.progress.add(self.timeline.stop - self.done)
         if not self._is_in_iteration:  # otherwise the script has yet to step its schedulers
+            self.skip(self.timeline.stop)
             self._apply_skips()
-        elif not loop.is_idle:
-            self.count.end_step(is_idle=False)
         if loop.ema is not None:
             loop.ema.settle()
         self.before_count()

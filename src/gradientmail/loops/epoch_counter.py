@@ -229,7 +229,10 @@ class EpochCounter:
         self._left_early = second if is_early else None
         if first is None or second is None or first is second or not is_early:
             return
+        if clock.is_in_last_epoch:  # the script has reached its own limit on the global step
+            return
         if first.iterations != second.iterations:
+            self._left_early = None
             clock.forfeit_to(min(clock.timeline.start_of(second.epoch + 1), clock.timeline.stop))
         elif second.iterations != clock.timeline.epoch_length:
             clock.progress.set_cap(second.iterations / second.batches, first.epoch, clock.position)

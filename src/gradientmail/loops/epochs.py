@@ -13,7 +13,7 @@ from gradientmail.loops import cautions
 from gradientmail.loops.epoch_counter import EpochCounter
 from gradientmail.loops.loaders import BatchReader, ShardedLoader, unwrapped
 from gradientmail.loops.loop import TrainingLoop
-from gradientmail.loops.timeline import LoopLength, checked_count, checked_range
+from gradientmail.loops.timeline import LoopLength, Rest, checked_count, checked_range
 from gradientmail.loops.training_pass import TrainingPass
 
 MANY_STEPS = 4
@@ -141,7 +141,8 @@ class EpochLoop:
         finally:
             current.is_live = False
         current.is_complete = True
-        may_step = self._has_second_pass or (clock.count.open and clock.pattern.steps_on_rest)
+        has_rest = clock.count.open and clock.pattern.rest is Rest.STEPPED
+        may_step = has_rest or self._has_second_pass
         is_done = current.is_last and (current.has_trained or current.is_missed) and not may_step
         counter.end_pass()
         if is_done:

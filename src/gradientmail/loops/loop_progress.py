@@ -10,7 +10,7 @@ from gradientmail.job.plan import JobPlan
 from gradientmail.loops.loop import TrainingLoop
 from gradientmail.loops.own_data import OwnData, name_in_records
 from gradientmail.loops.step_pattern import StepPattern
-from gradientmail.loops.timeline import LoopLength, Timeline
+from gradientmail.loops.timeline import LoopLength, Rest, Timeline
 from gradientmail.states import StopReason
 
 NEARLY_ALL = 0.95
@@ -83,8 +83,9 @@ class LoopProgress:
         if length.unit == "epochs":
             self.start = self.timeline.start_of(length.span.start)
         for report in self._outlook.loops:
-            if not pattern.knows_accumulation:
+            if pattern.stated is None and report.state.accumulation > 1:
                 pattern.accumulation = report.state.accumulation
+                pattern.rest = Rest(min(report.state.rest, max(Rest)))
         one = self.timeline.start_of(1) if length.unit == "epochs" else 1
         run_start = self.timeline.iteration_at(self._job.first_share)
         self.origin = one if run_start and (length.span.start == 1 or run_start == one) else 0
@@ -169,10 +170,12 @@ class LoopProgress:
     def _report_state(self) -> None:
         """Let the node's snapshots carry what other nodes' loops cannot find out themselves."""
         own_data = self._own_data
-        if own_data is None and self._reported == (self._pattern.accumulation, self.cap):
+        pattern = self._pattern
+        known = pattern.accumulation, pattern.rest, self.cap
+        if own_data is None and self._reported == known:
             return
-        self._reported = () if own_data else (self._pattern.accumulation, self.cap)
-        state = LoopState(self._pattern.accumulation, *(self.cap or (1.0, 0)))
+        self._reported = () if own_data else known
+        state = LoopState(pattern.accumulation, pattern.rest.value, *(self.cap or (1.0, 0)))
         if own_data is not None:
             done = max(own_data.done, 0)
             state = replace(state, data=own_data.name, done=done, own=max(own_data.own, 0))

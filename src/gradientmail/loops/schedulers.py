@@ -6,6 +6,7 @@ steps, one for each epoch.
 """
 
 import copy
+import math
 import operator
 import warnings
 from collections.abc import Iterable, Sequence
@@ -17,6 +18,9 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from gradientmail.loops.rates import innermost
 from gradientmail.loops.schedules import move_to, position_of
+
+TRIAL_ROOM = 16
+"""The moves that a script may make in a step that is undone afterwards."""
 
 
 class _Saved(NamedTuple):
@@ -35,7 +39,7 @@ class Schedulers:
         self.all = found
         self._plateaus = [each for each in found if isinstance(each, ReduceLROnPlateau)]
         self._counting = [each for each in found if not isinstance(each, ReduceLROnPlateau)]
-        self._cycles = [each for each in found if isinstance(each, OneCycleLR)]
+        self._cycles = [each for each in enumerate(self._counting) if isinstance(each[1], OneCycleLR)]
         self._positions = [
             partial(getattr, each, "last_epoch")
             if isinstance(each, LRScheduler)
@@ -60,10 +64,16 @@ class Schedulers:
         """Whether one of the schedulers belongs to ``optimizer``."""
         return id(optimizer) in self._steered
 
-    def allow_step(self) -> None:
-        """Take a ``OneCycleLR`` back from its end, where it raises if it is stepped again."""
-        for cycle in self._cycles:
-            cycle.last_epoch = min(cycle.last_epoch, cycle.total_steps - 1)
+    def allow_step(self, paces: Sequence[float] | None) -> None:
+        """Take a ``OneCycleLR`` back from its end, where it raises if it is stepped again.
+
+        ``paces`` are the schedulers' moves in a step, if they are known.
+        """
+        for index, cycle in self._cycles:
+            room = max(math.ceil(paces[index]) if paces else 1, TRIAL_ROOM * self._is_trial, 1)
+            if (excess := cycle.last_epoch + room - cycle.total_steps) > 0:
+                cycle.last_epoch -= excess
+                self._before[index] -= excess
 
     def watch(self, *, is_trial: bool = False) -> None:
         """Begin to watch the script. In a trial, ``take_moves`` undoes what it does."""

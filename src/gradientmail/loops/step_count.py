@@ -1,6 +1,7 @@
 """Groups a script's iterations into optimizer steps, and numbers them as one machine would."""
 
 from gradientmail.loops.step_pattern import StepPattern
+from gradientmail.loops.timeline import Rest
 
 
 class StepCount:
@@ -22,13 +23,13 @@ class StepCount:
     def at(self, *, is_in_iteration: bool, has_stepped: bool) -> int:
         """Return the run's step. ``has_stepped`` refers to the current iteration."""
         if has_stepped:
-            return self.completed + max(self._whole_steps(self.open), 1)
+            return self.completed + self._ended_steps()
         return self.completed + self._whole_steps(self.open - is_in_iteration)
 
     def end_step(self, *, is_idle: bool) -> None:
         """Count the open iterations as a step."""
         if not is_idle:
-            self.completed += max(self._whole_steps(self.open), 1)
+            self.completed += self._ended_steps()
             self.own += 1
         self.previous = self.open
         self.open = 0
@@ -36,12 +37,23 @@ class StepCount:
 
     def end_pass(self) -> None:
         """Carry the open iterations over to the next pass."""
-        skipped = self._whole_steps(self.open)
-        self.completed += skipped
-        self.carried += self.open - skipped * self._pattern.accumulation
+        self.completed += self._whole_steps(self.open)
+        self.carried = self._with_carried(self.open)
+        if self._pattern.knows_accumulation:
+            self.carried %= self._pattern.accumulation
         self.open = 0
         self.previous = 0
 
-    def _whole_steps(self, iterations: int) -> int:
+    def _ended_steps(self) -> int:
+        """The steps in the open iterations, which end with one. A scaler may have skipped others."""
         pattern = self._pattern
-        return iterations // pattern.accumulation if pattern.knows_accumulation else 0
+        is_rest = pattern.rest is Rest.STEPPED and self.open % pattern.accumulation > 0
+        return max(self._whole_steps(self.open) + is_rest, 1)
+
+    def _whole_steps(self, iterations: int) -> int:
+        if not self._pattern.knows_accumulation:
+            return 0
+        return self._with_carried(iterations) // self._pattern.accumulation
+
+    def _with_carried(self, iterations: int) -> int:
+        return iterations + (self.carried if self._pattern.rest is Rest.CARRIED else 0)

@@ -7,7 +7,7 @@ pass may include what the script does once per epoch. So two steps in a row must
 from statistics import fmean
 from typing import NamedTuple
 
-from gradientmail.loops.timeline import Timeline
+from gradientmail.loops.timeline import Rest, Timeline
 
 MOST_OBSERVED = 12
 """If no two of this many steps in a row agree, their mean stands for the usual step."""
@@ -17,6 +17,7 @@ class Step(NamedTuple):
     """What the script did from one optimizer step to the next."""
 
     iterations: int
+    """Those of the present pass."""
     moves: tuple[float, ...]
     """How far it moved each of its schedulers."""
 
@@ -32,8 +33,7 @@ class StepPattern:
         self.usual = Step(accumulation, ()) if accumulation and not has_schedulers else None
         self.holds = self.usual is not None
         """Whether the last step was a ``usual`` one, so that the next ones will be too."""
-        self.steps_on_rest = accumulation is not None
-        """Whether the script also steps on a partial accumulation at the end of an epoch."""
+        self.rest = Rest.LEFT_OVER if accumulation is None else Rest.STEPPED
         self._observed: list[Step] = []
         self._is_mean = False
 
@@ -44,7 +44,7 @@ class StepPattern:
 
     def steps_before(self, timeline: Timeline, iteration: int) -> int:
         """Return the number of optimizer steps that one machine makes before ``iteration``."""
-        return timeline.steps_before(iteration, self.accumulation, steps_on_rest=self.steps_on_rest)
+        return timeline.steps_before(iteration, self.accumulation, self.rest)
 
     def observe(self, step: Step, *, is_evidence: bool) -> None:
         """Note a step. Unless it ``is_evidence``, it can only confirm the usual step."""
@@ -66,5 +66,5 @@ class StepPattern:
             moves = zip(*(each.moves for each in observed), strict=True)
             self.usual = Step(min(each.iterations for each in observed), tuple(map(fmean, moves)))
             self._is_mean = True
-        if self.usual is not None:
+        if self.usual is not None and self.stated is None:
             self.accumulation = self.usual.iterations

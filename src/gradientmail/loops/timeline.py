@@ -8,9 +8,21 @@ iterations, and each is half as large a share of the job.
 import math
 import operator
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from typing import Any, Literal, NamedTuple, Self
 
 from gradientmail.job.progress import DIGITS
+
+
+class Rest(IntEnum):
+    """What a script does with the last batches of an epoch, if they do not fill a step."""
+
+    LEFT_OVER = 0
+    """They count towards no step, since the script counts the batches of each epoch from 0."""
+    STEPPED = 1
+    """The script makes a step on them."""
+    CARRIED = 2
+    """They begin the next epoch's first step, since the script counts batches across epochs."""
 
 
 class LoopLength(NamedTuple):
@@ -81,14 +93,12 @@ class Timeline:
             self, epoch_length=epoch_length, first_epoch=since, first_iteration=self.start_of(since)
         )
 
-    def steps_before(self, iteration: int, accumulation: int, *, steps_on_rest: bool) -> int:
-        """Return the number of optimizer steps that one machine makes before ``iteration``.
-
-        With ``steps_on_rest``, a partial accumulation at the end of an epoch is a step too.
-        """
-        epoch_steps, rest = divmod(self.epoch_length, accumulation)
-        if rest and steps_on_rest:
-            epoch_steps += 1
+    def steps_before(self, iteration: int, accumulation: int, rest: Rest) -> int:
+        """Return the number of optimizer steps that one machine makes before ``iteration``."""
+        if rest is Rest.CARRIED:
+            return iteration // accumulation
+        rounded = math.ceil if rest is Rest.STEPPED else math.floor
+        epoch_steps = rounded(self.epoch_length / accumulation)
         epochs, batches = divmod(iteration - self.first_iteration, self.epoch_length)
         earlier = self.first_iteration * epoch_steps // self.epoch_length
         return earlier + epochs * epoch_steps + batches // accumulation

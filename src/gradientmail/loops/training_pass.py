@@ -74,17 +74,19 @@ class TrainingPass:
         """Whether the node has had its share of the epoch."""
         clock = self.clock
         pending = clock.count.open
-        if self._real_iterations >= self.batches or pending >= self.batches:
+        if self._real_iterations >= self.batches:
             return True
-        if self.is_missed or clock.progress.is_ended:
-            return self.steps > 0 and not pending
-        if clock.position < self._end:
+        if pending >= max(self.batches, clock.pattern.accumulation):  # the script makes no steps
+            return True
+        if self.steps and not pending and (self.is_missed or clock.is_over):
+            return True
+        if self.is_missed or clock.position < self._end:
             return False
         if not self.is_shortened:  # a script that caps its epochs ends them itself
             return clock.progress.cap is None or self.is_last
         if pending:
             return clock.pattern.knows_accumulation and pending >= clock.pattern.accumulation
-        return self._real_steps > 0 or (self.steps > 0 and clock.is_over)
+        return self.steps > 0 and not clock.is_stale
 
     def next_batch(self) -> Any:
         """Begin an iteration, and return its batch."""
@@ -95,7 +97,7 @@ class TrainingPass:
     def end_iteration(self) -> None:
         """Count the iteration. After a step, skip what the other nodes have done meanwhile."""
         clock = self.clock
-        if not self._count_iteration() or self._loop.is_idle:
+        if not self._count_iteration() or self.is_missed:
             return
         if clock.progress.cap and clock.position > self._end and not self.is_shortened:
             clock.progress.set_cap(None, self.epoch, clock.position)
@@ -105,9 +107,9 @@ class TrainingPass:
         if self.is_shortened and self._end - clock.position < clock.pattern.accumulation:
             clock.skip_to(self._end)  # the script cannot tell that its last step is a partial one
 
-    def _count_iteration(self) -> bool:
+    def _count_iteration(self, *, is_overdue: bool = False) -> bool:
         is_real = not self._loop.is_idle
-        has_stepped = self.clock.end_iteration()
+        has_stepped = self.clock.end_iteration(is_overdue=is_overdue)
         self._is_in_iteration = False
         self.iterations += 1
         self._real_iterations += is_real
@@ -119,7 +121,7 @@ class TrainingPass:
         """Take back the batches that the script has not trained on. Returns ``has_trained``."""
         clock = self.clock
         untrained = 0
-        if self._is_in_iteration and not self._count_iteration():
+        if self._is_in_iteration and not self._count_iteration(is_overdue=True):
             self.iterations -= 1
             untrained = 1
         has_trained = self.has_trained

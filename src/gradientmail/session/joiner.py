@@ -39,7 +39,7 @@ from gradientmail.learner.length import Length
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.billing import is_private
 from gradientmail.mailbox.filesystem.store import folder_of
-from gradientmail.run import Fragment, Run, arrays_over, costs_of, matching_run, planned
+from gradientmail.run import Fragment, Run, arrays_over, costs_of, matching_run, planned, read_run
 from gradientmail.schema import TensorSpec
 from gradientmail.session.arguments import (
     arithmetic_for,
@@ -128,9 +128,12 @@ class Joiner:
         """
 
         def matching(manifest: Manifest) -> Run:
+            passed = wanted
+            if passed is not None and counting is not None and counting.is_estimate:
+                passed = replace(passed, total_samples=read_run(manifest).algorithm.total_samples)
             return in_the_runs_names(
                 parameters,
-                lambda: matching_run(manifest, parameters.schema, wanted, parameters.averaged),
+                lambda: matching_run(manifest, parameters.schema, passed, parameters.averaged),
             )
 
         existing = await self._on_loop(self._exchange.manifest())

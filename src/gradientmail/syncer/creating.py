@@ -60,6 +60,8 @@ class Counting:
     """The samples that the model was already trained on. The run's count starts there."""
     shares_steps: bool = True
     """Whether ``total_samples`` is one machine's job, whose steps the nodes share."""
+    is_estimate: bool = False
+    """Whether ``total_samples`` is only this node's estimate, so that an existing run overrides it."""
 
 
 @dataclass(frozen=True, slots=True)

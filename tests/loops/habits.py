@@ -1,0 +1,439 @@
+"""Composes a training script from habits. It runs with a session, or plain."""
+
+import copy
+import itertools
+import math
+from contextlib import nullcontext
+from dataclasses import dataclass, field, fields
+from typing import NamedTuple
+
+import torch
+from hypothesis import strategies as st
+from torch import nn
+from torch.optim import lr_scheduler as schedulers
+from torch.utils.data import DataLoader
+
+BATCH_SIZE = 2
+RATE = 0.05
+ROWS = torch.randn(200, 3, generator=torch.Generator().manual_seed(0))
+
+
+def one_of(*values):
+    """A field with these choices. The first is the default, and what examples shrink to."""
+    return field(default=values[0], metadata={"choices": values})
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class Habits:
+    """What a script does. Every combination is valid: a habit that does not apply is ignored."""
+
+    loop: str = one_of("epochs", "steps", "shard(epochs)", "shard(steps)", "epochs")
+    first: int = one_of(0, 1)
+    """The number of the first epoch or step."""
+    epochs: int = one_of(4, 1, 2, 3, 6)
+    batches: int = one_of(8, 1, 2, 3, 7, 10, 12, 17)
+    """Those that an epoch trains on."""
+    shuffles: bool = one_of(False, True)
+    makes_loaders: bool = one_of(False, False, True)
+    """Whether each epoch has a new loader."""
+    accumulation: int = one_of(1, 2, 3, 4, 1)
+    rest: str = one_of("left over", "last batch", "after the pass", "global counter")
+    """When the script steps on an epoch's last batches, which do not fill a step."""
+    overflows: tuple[int, ...] = one_of((), (0,), (0, 1, 2), (1,), (5,), (0, 3, 4), (), ())
+    """The steps of a process that its ``GradScaler`` skips."""
+    waits_for_update: bool = one_of(False, True)
+    """Whether the scheduler is left alone in such a step."""
+    schedule: str = one_of(
+        "exponential", "none", "per epoch", "one cycle", "sequential", "lambda", "by hand", "both"
+    )
+    updates_twice: bool = one_of(False, False, False, True)
+    cap: str = one_of("none", "break before", "break after", "islice", "none", "none", "none")
+    """How the script leaves each pass, if its loader has five times that many ``batches``."""
+    spared_steps: int = one_of(0, 0, 0, 2)
+    """The script leaves its last pass this many steps early, by the run's step."""
+    looks: str = one_of(
+        "never", "no_grad first", "eval first", "afterwards", "midway", "peek", "peek first"
+    )
+    """When it reads the training loader without training."""
+    stop: str = one_of("never", "break", "end_run", "never", "never")
+    """How it stops early, after three quarters of its loop."""
+    has_block: bool = one_of(True, False)
+
+    # Where a second process comes in
+    handover: float = one_of(0.5, 0.1, 0.3, 0.65)
+    """The fraction of its steps that the first process makes alone."""
+    resumes: str = one_of("no", "model", "model and range", "session too")
+    """What the second one takes from the last checkpoint of the first."""
+    crashes: bool = one_of(False, False, True)
+    """Whether the first one ends by an exception, and so loses its last steps."""
+    nodes: int = one_of(2, 3)
+
+    def __repr__(self):
+        values = ((each, getattr(self, each.name)) for each in fields(self))
+        given = (f"{each.name}={value!r}" for each, value in values if value != each.default)
+        return f"Habits({', '.join(given)})"
+
+    @property
+    def has_epochs(self):
+        return self.loop != "steps"
+
+    @property
+    def counts_epochs(self):
+        """Whether the script has the older form, which gives ``shard`` the length."""
+        return self.loop.startswith("shard")
+
+    @property
+    def resumes_range(self):
+        """Whether a script that resumes begins its range after the checkpoint."""
+        return self.resumes == "model and range" or self.counts_epochs
+
+    @property
+    def is_capped(self):
+        """A pass's first step and the one that ends it teach nothing, so a cap needs a third."""
+        has_room = self.batches >= 3 * self.accumulation
+        return self.cap != "none" and self.loop in ("epochs", "shard(epochs)") and has_room
+
+    @property
+    def examples(self):
+        """The size of the data set."""
+        return BATCH_SIZE * self.batches * (5 if self.is_capped else 1)
+
+    @property
+    def steps_on_rest(self):
+        if self.loop == "shard(steps)" or self.accumulation > self.batches:
+            return self.has_epochs
+        return self.has_epochs and self.rest in ("last batch", "after the pass")
+
+    @property
+    def steps_after_pass(self):
+        return self.steps_on_rest and self.rest == "after the pass"
+
+    @property
+    def updates(self):
+        """The calls of ``optimizer.step`` in a step. Outside a pass, each is a step of its own."""
+        return 2 if self.updates_twice and not self.steps_after_pass else 1
+
+    @property
+    def leaves_run_open(self):
+        """In the older form, any ``break`` before the length that ``shard`` got is an early stop."""
+        is_short = self.spared_steps > 0 or self.is_capped
+        return self.stop == "break" or (self.loop == "shard(epochs)" and is_short)
+
+    @property
+    def skipped(self):
+        """The ``overflows``. In the older form, a pass without any step is an evaluation."""
+        is_short = self.batches < 4 * self.accumulation
+        return () if self.counts_epochs and is_short else self.overflows
+
+    @property
+    def has_global_counter(self):
+        return self.rest == "global counter" and not self.steps_on_rest
+
+    @property
+    def epoch_steps(self):
+        rounded = math.ceil if self.steps_on_rest else math.floor
+        return max(rounded(self.batches / self.accumulation), 1)
+
+    @property
+    def steps(self):
+        """The length of the plain script."""
+        if self.has_global_counter:
+            return max(self.epochs * self.batches // self.accumulation, 1)
+        if self.has_epochs and not self.is_capped and self.epoch_steps > self.spared_steps:
+            return self.epochs * self.epoch_steps - self.spared_steps
+        return self.epochs * self.epoch_steps
+
+
+def all_habits():
+    """A strategy for ``Habits``."""
+    choices = {each.name: st.sampled_from(each.metadata["choices"]) for each in fields(Habits)}
+    return st.builds(Habits, **choices)
+
+
+class Update(NamedTuple):
+    """One call of ``optimizer.step``."""
+
+    epoch: int
+    step: int
+    """The global step before it."""
+    repeat: int
+    rate: float
+    """The learning rate that it has really used."""
+    skips: int
+    """The steps that this process's scaler has skipped before it."""
+    last_skips: int
+    """Those of them that were the last of a pass."""
+
+
+class Handover(Exception):  # noqa: N818
+    """Ends the first process."""
+
+
+class NoSession:
+    """What the plain script has in place of a session's calls."""
+
+    global_step = 0
+
+    def shard(self, loader, **_):
+        return loader
+
+    def epochs(self, numbers):
+        return numbers
+
+    steps = epochs
+
+    def batches(self, loader):
+        return itertools.chain.from_iterable(itertools.repeat(loader))
+
+    def end_run(self):
+        pass
+
+
+class Process:
+    """One start of the script, and a record of what it has done."""
+
+    def __init__(self, habits, *, before_batch=lambda _: None, is_late=False):
+        self.habits = habits
+        self.before_batch = before_batch
+        self.is_late = is_late
+        self.has_left = False
+        self.model = nn.Linear(3, 1)
+        nn.init.constant_(self.model.weight, 0.1)
+        nn.init.zeros_(self.model.bias)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=RATE)
+        self.scaler = torch.amp.GradScaler("cpu", enabled=bool(habits.skipped))
+        self.by_step = self._step_schedulers()
+        self.by_epoch = []
+        if habits.schedule in ("per epoch", "both"):
+            self.by_epoch.append(schedulers.ExponentialLR(self.optimizer, 0.7))
+        self.schedulers = self.by_step + self.by_epoch
+        self.session = NoSession()
+        self.start = habits.first
+        self.restored = None
+        self.epoch = 0
+        self.tries = 0
+        self.skips = 0
+        self.last_skips = 0
+        self.own_batches = 0
+
+        self.events = []
+        self.updates = []
+        self.steps = 0
+        """Those that were not idle, including the skipped ones."""
+        self.examples = []
+        """The numbers in each batch that it has trained on, with a learning rate above 0."""
+        self.evaluations = []
+        self.epochs = []
+        self.checkpoint = None
+        self.has_read_last_pass = True
+        """Whether it has read its last pass to the end, and has made no step after that."""
+        self._accumulated = []
+
+    def _step_schedulers(self):
+        optimizer = self.optimizer
+        total = self.habits.steps * self.habits.updates
+        match self.habits.schedule:
+            case "exponential" | "both":
+                return [schedulers.ExponentialLR(optimizer, 0.97)]
+            case "one cycle":
+                return [schedulers.OneCycleLR(optimizer, RATE, total, cycle_momentum=False)]
+            case "lambda":
+                return [schedulers.LambdaLR(optimizer, lambda step: 1 / (1 + step))]
+            case "sequential":
+                warmup = schedulers.LinearLR(optimizer, 0.1, total_iters=5)
+                decay = schedulers.CosineAnnealingLR(optimizer, total, eta_min=RATE / 10)
+                return [schedulers.SequentialLR(optimizer, [warmup, decay], [5])]
+        return []
+
+    def weights(self):
+        return nn.utils.parameters_to_vector(self.model.parameters()).detach()
+
+    # Checkpoints
+
+    def _stateful(self):
+        return [self.model, self.optimizer, *self.schedulers]
+
+    def save(self, number):
+        has_state = self.habits.resumes == "session too" and hasattr(self.session, "state_dict")
+        self.checkpoint = {
+            "next": number + 1,
+            "step": self.session.global_step,
+            "epochs": self.epoch + 1 if self.habits.has_epochs else 0,
+            "schedule": self.by_step[0].last_epoch // self.habits.updates if self.by_step else 0,
+            "skips": self.skips,
+            "weights": self.weights(),
+            "states": copy.deepcopy([each.state_dict() for each in self._stateful()]),
+            "session": self.session.state_dict() if has_state else None,
+        }
+
+    def load(self, checkpoint):
+        self.restored = checkpoint
+        for each, state in zip(self._stateful(), checkpoint["states"], strict=True):
+            each.load_state_dict(state)
+        if self.habits.resumes_range:
+            self.start = checkpoint["next"]
+
+    def _restore_session(self):
+        if self.restored and self.restored["session"] is not None:
+            self.session.load_state_dict(self.restored["session"])
+
+    # Loops
+
+    def run(self, session=None):
+        """Run the script. ``Handover`` ends it as a ``break`` would."""
+        self.session = session or self.session
+        with session if session and self.habits.has_block else nullcontext():
+            try:
+                self._over_epochs() if self.habits.has_epochs else self._over_steps()
+            except Handover:
+                self.has_left = True
+                if self.habits.crashes:
+                    session.__exit__(Handover, Handover(), None)
+                session.close()
+        has_stopped = self.habits.stop == "break" or self.habits.counts_epochs
+        if session and has_stopped:  # otherwise the loop has closed it
+            session.close()
+        return self
+
+    def _loader(self):
+        habits = self.habits
+        loader = DataLoader(range(habits.examples), BATCH_SIZE, habits.shuffles)
+        if not habits.has_epochs:
+            return self.session.batches(loader)
+        options = {"accumulation": habits.accumulation} if habits.steps_on_rest else {}
+        if habits.loop == "shard(epochs)":
+            options["epochs"] = range(self.start, habits.first + habits.epochs)
+        elif habits.loop == "shard(steps)":
+            options["steps"] = range(self.restored["step"] if self.restored else 0, habits.steps)
+        return self.session.shard(loader, **options)
+
+    def _over_epochs(self):
+        habits = self.habits
+        loader = None if habits.makes_loaders and not habits.counts_epochs else self._loader()
+        numbers = range(self.start, habits.first + habits.epochs)
+        if not habits.counts_epochs:
+            numbers = self.session.epochs(numbers)
+        self._restore_session()
+        if habits.looks == "peek first" and loader is not None:
+            next(iter(loader))
+        for number in numbers:
+            self.epoch = number - habits.first
+            self.epochs.append(self.epoch)
+            if habits.makes_loaders:
+                loader = self._loader()
+            self._look(loader, "no_grad first", "eval first", "peek")
+            self._train_on(loader)
+            self._look(loader, "afterwards")
+            for scheduler in self.by_epoch:
+                scheduler.step()
+            self.save(number)
+            if self._stops(self.epoch + 1, habits.epochs):
+                break
+
+    def _train_on(self, loader):
+        habits = self.habits
+        cap = habits.batches if habits.is_capped else None
+        is_open = False
+        batches = itertools.islice(loader, cap if habits.cap == "islice" else None)
+        for count, numbers in enumerate(batches, 1):
+            if habits.cap == "break before" and count - 1 == cap:
+                break
+            self._backward(numbers)
+            counter = self.own_batches if habits.has_global_counter else count
+            is_open = counter % habits.accumulation != 0
+            if habits.steps_on_rest and not habits.steps_after_pass:
+                is_open &= count != (cap or len(loader))
+            if not is_open:
+                self._step()
+                if habits.spared_steps and self.session.global_step >= habits.steps:
+                    break
+            if count == 2:
+                self._look(loader, "midway")
+            if habits.cap == "break after" and count == cap:
+                break
+        has_rest = is_open and habits.steps_on_rest
+        if has_rest:
+            self._step()
+        self.has_read_last_pass = not (has_rest or habits.is_capped or habits.spared_steps)
+        self.last_skips += self.tries - 1 in habits.skipped
+
+    def _over_steps(self):
+        """An iteration is a step or, with a global counter, one of its batches."""
+        habits = self.habits
+        per_step = habits.accumulation if habits.has_global_counter else 1
+        total = habits.steps * per_step
+        numbers = self.session.steps(range(self.start, habits.first + total))
+        self._restore_session()
+        batches = self._loader()
+        for number in numbers:
+            done = number + 1 - habits.first
+            for _ in range(habits.accumulation // per_step):
+                self._backward(next(batches))
+            if done % per_step == 0:
+                self._step()
+                stops = self._stops(done, total)
+                if self.tries % 3 == 0 or done == total:
+                    self.save(number)
+                if stops:
+                    break
+
+    def _stops(self, done, total):
+        if self.habits.stop == "never" or not 0.75 * total <= done < total:
+            return False
+        if self.habits.stop == "end_run":
+            self.session.end_run()
+        is_plain = isinstance(self.session, NoSession)
+        return self.habits.stop == "break" or self.habits.counts_epochs or is_plain
+
+    def _look(self, loader, *now):
+        looks = self.habits.looks
+        counts_epochs = self.habits.counts_epochs
+        if looks == "peek" and looks in now:
+            next(iter(loader))
+        elif looks in now:
+            self.model.train(looks != "eval first")
+            is_known = looks == "eval first" or (looks == "afterwards" and not counts_epochs)
+            with torch.set_grad_enabled(is_known):
+                self.evaluations.append(sorted(torch.cat(list(loader)).tolist()))
+            self.model.train()
+
+    # Steps
+
+    def _backward(self, numbers):
+        self.before_batch(self)
+        self.own_batches += 1
+        assert self.own_batches < 1000, "the loop does not end"
+        self._accumulated.append(numbers.tolist())
+        rows = ROWS[numbers]
+        self.scaler.scale((self.model(rows) - rows[:, :1].sin()).square().mean()).backward()
+
+    def _step(self):
+        habits = self.habits
+        step = self.session.global_step
+        skips = self.skips, self.last_skips
+        overflows = self.tries in habits.skipped
+        if overflows:
+            self.model.bias.grad.fill_(math.inf)
+        if habits.schedule == "by hand":
+            self.optimizer.param_groups[0]["lr"] = RATE / (1 + step)
+        for repeat in range(habits.updates):
+
+            def note(optimizer, *_, repeat=repeat):
+                rate = optimizer.param_groups[0]["lr"]
+                self.updates.append(Update(self.epoch, step, repeat, rate, *skips))
+
+            with self.optimizer.register_step_pre_hook(note):  # it runs after the session's
+                self.scaler.step(self.optimizer)
+            self.scaler.update()
+            if not (overflows and habits.waits_for_update):
+                for scheduler in self.by_step:
+                    scheduler.step()
+        self.optimizer.zero_grad()
+        if overflows or self.updates[-1].rate:
+            self.steps += 1
+            self.examples += self._accumulated
+        self._accumulated = []
+        self.tries += 1
+        self.skips += overflows
+        if isinstance(self.session, NoSession):
+            self.session.global_step += 1
