@@ -186,6 +186,34 @@ def test_import_loads_no_framework() -> None:
     assert "urllib3" not in loaded
 
 
+def loaded_by(code: str) -> set[str]:
+    """The modules of the package that a new interpreter has loaded after ``code``."""
+    code = f"import sys, gradientmail as gm\n{code}\nprint(*sys.modules)"
+    shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    return {name for name in shown.stdout.split() if name.startswith("gradientmail.")}
+
+
+def test_import_loads_no_store_adapter_or_sharding() -> None:
+    assert {name.rpartition(".")[2] for name in loaded_by("")} == {
+        "errors",
+        "runtime",
+        "lazy_names",
+    }
+
+
+def test_a_session_in_a_folder_loads_no_other_store(tmp_path) -> None:
+    model = "{'w': __import__('numpy').ones(3, 'float32')}"
+    loaded = loaded_by(f"gm.Session({model}, {str(tmp_path)!r}).close()")
+    assert "gradientmail.mailbox.filesystem" in loaded
+    assert [
+        name for name in loaded if re.search(r"\.(s3|cloud|ssh|torch|integrations)", name)
+    ] == []
+
+
+def test_subpackages_are_attributes_of_the_package() -> None:
+    assert "gradientmail.backend.numpy" in loaded_by("gm.backend.NumpyBackend, gm.events.Closed")
+
+
 def test_errors_and_log_lines_are_ascii():
     """A log file in a Latin-1 locale would lose the whole line. Commands replace such signs."""
     root = Path(__file__).parents[1] / "src/gradientmail"

@@ -6,11 +6,8 @@ optimizer, wrap your loader with ``session.shard``, and loop over ``session.epoc
 frameworks, call ``session.step(samples=...)`` after every optimizer step.
 """
 
-from gradientmail import events
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.merge_rules import Rda, Spectral, Sum, WeightedMean
-from gradientmail.algorithm.partition import ByBytes, Strided
-from gradientmail.backend.tree import Tree
+from typing import TYPE_CHECKING, Any
+
 from gradientmail.errors import (
     GradientMailError,
     LearnerReplaced,
@@ -23,15 +20,23 @@ from gradientmail.errors import (
     SchemaMismatch,
     SessionClosed,
 )
-from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.cloud.store import CloudMailbox
-from gradientmail.mailbox.filesystem.store import FilesystemMailbox
-from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.mailbox.s3.store import S3Mailbox
-from gradientmail.mailbox.urls import open_mailbox
-from gradientmail.runtime.workers import spawn_context
-from gradientmail.session.align import align
-from gradientmail.session.session import Session
+from gradientmail.runtime.lazy_names import import_name
+
+if TYPE_CHECKING:
+    from gradientmail import events
+    from gradientmail.algorithm.diloco import DiLoCo
+    from gradientmail.algorithm.merge_rules import Rda, Spectral, Sum, WeightedMean
+    from gradientmail.algorithm.partition import ByBytes, Strided
+    from gradientmail.backend.tree import Tree
+    from gradientmail.mailbox.base import Mailbox
+    from gradientmail.mailbox.cloud.store import CloudMailbox
+    from gradientmail.mailbox.filesystem.store import FilesystemMailbox
+    from gradientmail.mailbox.memory import MemoryMailbox
+    from gradientmail.mailbox.s3.store import S3Mailbox
+    from gradientmail.mailbox.urls import open_mailbox
+    from gradientmail.runtime.workers import spawn_context
+    from gradientmail.session.align import align
+    from gradientmail.session.session import Session
 
 __all__ = [
     "ByBytes",
@@ -64,14 +69,39 @@ __all__ = [
     "spawn_context",
 ]
 
+_MODULES = {
+    "ByBytes": "gradientmail.algorithm.partition",
+    "CloudMailbox": "gradientmail.mailbox.cloud.store",
+    "DiLoCo": "gradientmail.algorithm.diloco",
+    "FilesystemMailbox": "gradientmail.mailbox.filesystem.store",
+    "Mailbox": "gradientmail.mailbox.base",
+    "MemoryMailbox": "gradientmail.mailbox.memory",
+    "Rda": "gradientmail.algorithm.merge_rules",
+    "S3Mailbox": "gradientmail.mailbox.s3.store",
+    "Session": "gradientmail.session.session",
+    "Spectral": "gradientmail.algorithm.merge_rules",
+    "Strided": "gradientmail.algorithm.partition",
+    "Sum": "gradientmail.algorithm.merge_rules",
+    "Tree": "gradientmail.backend.tree",
+    "WeightedMean": "gradientmail.algorithm.merge_rules",
+    "align": "gradientmail.session.align",
+    "open_mailbox": "gradientmail.mailbox.urls",
+    "spawn_context": "gradientmail.runtime.workers",
+}
+"""The module of each name that is imported on first use."""
 
-def __getattr__(name: str) -> str:
-    """Look up ``__version__`` on demand. It is ``0+unknown`` if the package is not installed."""
-    if name == "__version__":
-        from importlib.metadata import PackageNotFoundError, version
 
-        try:
-            return version("gradientmail")
-        except PackageNotFoundError:
-            return "0+unknown"
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+def __getattr__(name: str) -> Any:
+    """Import a name on first use. ``__version__`` is ``0+unknown`` if it is not installed."""
+    if name != "__version__":
+        return import_name(__name__, name, _MODULES)
+    from importlib.metadata import PackageNotFoundError, version
+
+    try:
+        return version("gradientmail")
+    except PackageNotFoundError:
+        return "0+unknown"
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

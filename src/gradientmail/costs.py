@@ -128,3 +128,12 @@ class Costs:
 
 def _nanoseconds(dtype: str | None) -> dict[str, float]:
     return QUANTIZED_NANOSECONDS[dtype] if dtype in QUANTIZED else PLAIN_NANOSECONDS
+
+
+SOFT_DELETE_SECONDS = 7 * 86_400
+"""Google and Azure usually keep a deleted object for this long, and bill for it."""
+
+
+def soft_delete_dollars(bytes_per_second: float, price: float = 0.023) -> str:
+    """The monthly bill for deleting at this rate, at ``price`` per GB and month."""
+    return f"${bytes_per_second * SOFT_DELETE_SECONDS / 1e9 * price:,.2f}"

@@ -23,7 +23,9 @@ from gradientmail.testing.virtual_time import run_virtual
 )
 @pytest.mark.one_case
 def test_a_node_says_once_what_its_downloads_can_cost(cloud, names, step, warns, monkeypatch):
-    monkeypatch.setattr("gradientmail.session.joiner.cloud_of", lambda _: cloud)
+    monkeypatch.setattr(
+        "gradientmail.mailbox.description.StoreDescription.provider", lambda _: cloud
+    )
 
     async def main():
         world = World(DiLoCo(sync_every=6, fragments=2, quorum_size=len(names)))

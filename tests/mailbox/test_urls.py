@@ -8,7 +8,6 @@ import pytest
 from tests.mailbox.filesystem.folders import names
 
 import gradientmail as gm
-from gradientmail.mailbox.billing import is_private
 from gradientmail.mailbox.cloud.bucket import Address
 from gradientmail.mailbox.ssh.address import SshAddress
 from gradientmail.mailbox.urls import (
@@ -85,7 +84,10 @@ def test_an_ssh_url_names_a_folder_on_a_host():
 
 def test_a_host_of_ssh_is_private_by_the_rule_for_buckets():
     for host, private in {"10.0.0.5": True, "nas": True, "me@example.com:22": False}.items():
-        assert is_private(gm.open_mailbox(f"ssh://{host}/run", create=False)) is private
+        assert (
+            gm.open_mailbox(f"ssh://{host}/run", create=False).describe_store().is_private()
+            is private
+        )
 
 
 def test_a_plain_path_is_taken_literally(tmp_path):

@@ -44,7 +44,7 @@ from gradientmail.commands.stores.examining import (
     finding_of,
     no_answer,
 )
-from gradientmail.costs import THREADS
+from gradientmail.costs import THREADS, soft_delete_dollars
 from gradientmail.errors import GradientMailError
 from gradientmail.events import MemoryPlanned
 from gradientmail.mailbox.base import RESERVED, Mailbox
@@ -310,9 +310,7 @@ def _lack_of_room(folder: Path, plan: Workload) -> Iterator[Finding]:
 
 
 def _soft_delete(url: str, plan: Workload, prices: Prices) -> Finding:
-    cost = soft_delete.monthly_dollars(
-        bill.uploaded_bytes(plan) / plan.round_seconds, prices.storage
-    )
+    cost = soft_delete_dollars(bill.uploaded_bytes(plan) / plan.round_seconds, prices.storage)
     caution = soft_delete.caution(cloud_address(url), f"{cost} a month more than the estimate")
     return finding_of(caution)
 

@@ -21,7 +21,7 @@ from gradientmail.commands.base import (
 from gradientmail.data.loaders import checked_deal
 from gradientmail.events.reporting import STORY
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.mailbox.memory import MemoryMailbox
+from gradientmail.mailbox.description import description_of
 from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
 from gradientmail.run import matching_run, read_run
 from gradientmail.session.session import Session
@@ -231,8 +231,8 @@ def _level(arguments: argparse.Namespace) -> int:
 async def _check_mailbox(url: str, algorithm: DiLoCo) -> None:
     """Raise if the store cannot be reached, or holds a run with other options."""
     store = await asyncio.to_thread(open_with_key, url, customer_key())
-    if isinstance(store, MemoryMailbox):
-        raise ValueError("no other node can reach memory://: pass a folder or a bucket")  # noqa: TRY004
+    if description_of(store).kind == "memory":
+        raise ValueError("no other node can reach memory://: pass a folder or a bucket")
     manifest = await find_manifest(Exchange(with_few_retries(store)))
     if manifest is not None:
         existing = read_run(manifest)

@@ -2,12 +2,10 @@
 
 from collections.abc import Iterator
 
-from gradientmail.costs import EGRESS, GB
+from gradientmail.costs import EGRESS, GB, soft_delete_dollars
 from gradientmail.events import MailboxCaution
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.cloud import soft_delete
-from gradientmail.mailbox.cloud.store import address_of
-from gradientmail.mailbox.s3.store import is_at_aws
+from gradientmail.mailbox.description import description_of
 from gradientmail.run import Run
 from gradientmail.syncer.facts import Fact, RoundRead
 
@@ -15,28 +13,20 @@ DAILY_DOLLARS = 20
 """A node speaks of egress that can cost more than this."""
 
 
-def cloud_of(store: Mailbox) -> str:
-    """The key in ``EGRESS`` of a store that has answered; empty for any other server."""
-    address = address_of(store)
-    if address and not address.endpoint:
-        return "Google" if address.scheme == "gs" else "Azure"
-    return "AWS" if is_at_aws(store) else ""
-
-
 def cost_warnings(store: Mailbox, run: Run) -> Iterator[MailboxCaution]:
     """Yield a warning about what a cloud bucket may bill for keeping deleted objects.
 
     The run's pace and nodes are not known yet, so the figures are per minute and node.
     """
-    address = address_of(store)
-    if address is None:
+    soft_delete = description_of(store).soft_delete
+    if soft_delete is None:
         return
-    base = soft_delete.monthly_dollars(run.traffic.stored / 60)
-    per_node = soft_delete.monthly_dollars(run.traffic.deltas / 60)
+    base = soft_delete_dollars(run.traffic.stored / 60)
+    per_node = soft_delete_dollars(run.traffic.deltas / 60)
     cost = (
         f"about {base} a month plus {per_node} for each node, if this model is synced once a minute"
     )
-    found = soft_delete.caution(address, cost)
+    found = soft_delete(cost)
     yield MailboxCaution(subject=found.subject, detail=found.detail, advice=found.advice)
 
 

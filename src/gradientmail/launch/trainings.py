@@ -11,7 +11,7 @@ from gradientmail.errors import GradientMailError
 from gradientmail.events.reporting import logger, print_from
 from gradientmail.events.spelling import use_flags
 from gradientmail.launch.folder import LaunchFolder
-from gradientmail.mailbox.s3.errors import KEY_VARIABLE
+from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
 
 

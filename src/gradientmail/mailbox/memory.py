@@ -4,6 +4,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Buffer, Iterable, Sequence
 
 from gradientmail.mailbox.base import check_key, flat
+from gradientmail.mailbox.description import StoreDescription
 from gradientmail.runtime.fork_safety import lock_over_forks
 
 
@@ -18,6 +19,10 @@ class MemoryMailbox:
         self._lock = lock_over_forks()
         self._objects: dict[str, bytes] = {}
         self._keys: list[str] = []
+
+    def describe_store(self) -> StoreDescription:
+        """Say that the objects are in this process."""
+        return StoreDescription(kind="memory")
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         """Create ``key`` with a copy of ``data``; False when it exists."""

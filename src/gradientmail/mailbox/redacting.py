@@ -13,6 +13,9 @@ PIECE = re.compile(r"[\w+/%~.-]{8,}")
 PRIVATE_KEY = re.compile(r"-----BEGIN.*?(-----END[A-Z ]*-----|\Z)", re.DOTALL)
 HIDDEN = "***"
 
+KEY_VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"
+"""The environment variable from which the commands take an ``SSECustomerKey``."""
+
 
 def redacted(words: str) -> str:
     """``words`` without private keys, and without the credentials in the environment."""

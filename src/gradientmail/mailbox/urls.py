@@ -16,23 +16,21 @@ import os
 import re
 from collections.abc import Sequence
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote_to_bytes
 
 from gradientmail.clock import MonotonicClock
 from gradientmail.mailbox.base import Mailbox, check_key
-from gradientmail.mailbox.cloud.bucket import Address
-from gradientmail.mailbox.cloud.store import CloudMailbox
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
+from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.mailbox.s3.arguments import PARAMETERS, check_place
-from gradientmail.mailbox.s3.errors import KEY_VARIABLE
-from gradientmail.mailbox.s3.store import S3Mailbox
-from gradientmail.mailbox.ssh.address import SshAddress
-from gradientmail.mailbox.ssh.pool import DEFAULT_LIMIT
-from gradientmail.mailbox.ssh.store import SshMailbox
 from gradientmail.runtime.fork_safety import lock_over_forks
+
+if TYPE_CHECKING:  # a store that needs a server is imported with its first address
+    from gradientmail.mailbox.cloud.bucket import Address
+    from gradientmail.mailbox.s3.store import S3Mailbox
+    from gradientmail.mailbox.ssh.address import SshAddress
 
 FORMS = (
     "write s3://bucket/prefix?endpoint=https://host&region=name, gs://bucket/prefix, "
@@ -123,11 +121,11 @@ def open_mailbox(url: str | os.PathLike[str], *, create: bool = True) -> Mailbox
     if folder is not None:
         return FilesystemMailbox(folder, create=create)
     if _scheme(url) in CLOUD_OPTIONS:
-        return CloudMailbox(cloud_address(url))
+        return _open_cloud(url)
     if _scheme(url) == "s3":
-        return S3Mailbox(**s3_arguments(url))
+        return _open_s3(url)
     if _scheme(url) == "ssh":
-        return SshMailbox(ssh_address(url), create=create, connections=_ssh_connections(url))
+        return _open_ssh(url, create=create)
     return _memory(url)
 
 
@@ -138,12 +136,11 @@ def open_to_read(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
     It may also write a stop request, which needs no create-once.
     """
     if _scheme(url) in CLOUD_OPTIONS:
-        store = CloudMailbox(cloud_address(url), max_concurrency=at_once)
-    else:
-        options = {"max_concurrency": at_once, "allow_overwrites": True}
-        store = open_with_key(url, customer_key, create=False, **options)
-    if isinstance(store, S3Mailbox):
-        store.limit_ranges(RANGES_AT_ONCE)
+        return with_few_retries(_open_cloud(url, max_concurrency=at_once))
+    if _scheme(url) != "s3":
+        return with_few_retries(open_mailbox(url, create=False))
+    store = _open_s3(url, customer_key, max_concurrency=at_once, allow_overwrites=True)
+    store.limit_ranges(RANGES_AT_ONCE)
     return with_few_retries(store)
 
 
@@ -156,6 +153,27 @@ def open_with_key(url: str, customer_key: str, *, create: bool = True, **options
     """Like ``open_mailbox``, but pass ``options`` and any ``customer_key`` to an S3 store."""
     if _scheme(url) != "s3":
         return open_mailbox(url, create=create)
+    return _open_s3(url, customer_key, **options)
+
+
+def _open_cloud(url: str, **options: Any) -> Mailbox:
+    from gradientmail.mailbox.cloud.store import CloudMailbox
+
+    return CloudMailbox(cloud_address(url), **options)
+
+
+def _open_ssh(url: str, *, create: bool) -> Mailbox:
+    from gradientmail.mailbox.ssh.pool import DEFAULT_LIMIT
+    from gradientmail.mailbox.ssh.store import SshMailbox
+
+    found = SSH_URL.fullmatch(url)
+    connections = int(found["connections"]) if found and found["connections"] else DEFAULT_LIMIT
+    return SshMailbox(ssh_address(url), create=create, connections=connections)
+
+
+def _open_s3(url: str, customer_key: str = "", **options: Any) -> "S3Mailbox":
+    from gradientmail.mailbox.s3.store import S3Mailbox
+
     arguments = s3_arguments(url)
     if customer_key:
         arguments["parameters"]["SSECustomerKey"] = customer_key
@@ -182,6 +200,8 @@ def path_of(url: str) -> str | None:
 
 def s3_arguments(url: str) -> dict[str, Any]:
     """The arguments of ``S3Mailbox`` that an ``s3://`` URL stands for."""
+    from gradientmail.mailbox.s3.arguments import PARAMETERS
+
     found = S3_URL.fullmatch(url)
     if found is None:
         raise ValueError(
@@ -196,8 +216,11 @@ def s3_arguments(url: str) -> dict[str, Any]:
     return {"bucket": found["bucket"], "prefix": prefix, "parameters": parameters, **arguments}
 
 
-def cloud_address(url: str) -> Address:
+def cloud_address(url: str) -> "Address":
     """The place that a ``gs://``, ``az://`` or ``abfss://`` URL stands for."""
+    from gradientmail.mailbox.cloud.bucket import Address
+    from gradientmail.mailbox.s3.arguments import check_place
+
     found = CLOUD_URL.fullmatch(url)
     if found is None:
         raise ValueError(
@@ -216,8 +239,10 @@ def cloud_address(url: str) -> Address:
     return Address("gs" if scheme == "gs" else "az", found["bucket"], prefix, **given)
 
 
-def ssh_address(url: str) -> SshAddress:
+def ssh_address(url: str) -> "SshAddress":
     """The place that an ``ssh://`` URL stands for."""
+    from gradientmail.mailbox.ssh.address import SshAddress
+
     found = SSH_URL.fullmatch(url)
     if found is None or not 0 < int(found["port"] or 22) < 2**16:
         raise ValueError(
@@ -232,11 +257,6 @@ def ssh_address(url: str) -> SshAddress:
         user=found["user"] or "",
         port=int(found["port"]) if found["port"] else None,
     )
-
-
-def _ssh_connections(url: str) -> int:
-    found = SSH_URL.fullmatch(url)
-    return int(found["connections"]) if found and found["connections"] else DEFAULT_LIMIT
 
 
 def _options(query: str | None, known: Sequence[str]) -> dict[str, str]:

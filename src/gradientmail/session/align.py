@@ -17,7 +17,7 @@ from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.learner.handoff import rounds_held
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
-from gradientmail.mailbox.filesystem.store import folder_of
+from gradientmail.mailbox.description import description_of
 from gradientmail.run import matching_run, payload_arrays
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.systems import require_posix
@@ -155,7 +155,7 @@ def _load(
 
 
 def _no_run(mailbox: Mailbox) -> MailboxCaution:
-    folder = folder_of(mailbox)
+    folder = description_of(mailbox).folder
     nearby = other_runs(folder) if folder else ""
     address = shown_address(mailbox) or "this mailbox"
     detail = f"align found no run in {address} and loaded nothing"

@@ -19,9 +19,9 @@ from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.description import description_of
 from gradientmail.mailbox.filesystem.listing import located
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
-from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.overdue import reported_if_overdue
 from gradientmail.mailbox.urls import open_mailbox, path_of
 from gradientmail.runtime import open_sessions
@@ -95,14 +95,9 @@ def values_of(metrics: object) -> dict[str, float | None]:
     return values
 
 
-def is_free(store: Mailbox) -> bool:
-    """Whether ``store`` is a folder or memory. Requests to other stores may cost money."""
-    return isinstance(store, FilesystemMailbox | MemoryMailbox)
-
-
 def for_store(settings: Settings, store: Mailbox) -> Settings:
     """Return ``settings`` with the polling rate that suits this kind of store."""
-    return replace(settings, is_remote=not is_free(store))
+    return replace(settings, is_remote=not description_of(store).is_local)
 
 
 def options_for(parameters: Parameters, wanted: DiLoCo | None = None) -> DiLoCo:
@@ -159,9 +154,9 @@ def store_in_use(address: object) -> Mailbox | None:
             address if open_sessions.is_in_use(address) and isinstance(address, Mailbox) else None
         )
     found = open_sessions.mailbox_at(address)
-    if isinstance(found, FilesystemMailbox):
+    if folder := description_of(found).folder:
         path = path_of(address) if isinstance(address, str) else str(address)
-        if found.path != located(path or ""):
+        if folder != str(located(path or "")):
             return None  # the working directory has changed
     return found if isinstance(found, Mailbox) else None
 

@@ -18,7 +18,7 @@ from gradientmail.backend.fingerprints import STATISTIC
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.statistics import local_statistics
 from gradientmail.clock import inline
-from gradientmail.diagnostics.costs import cloud_of, cost_warnings
+from gradientmail.diagnostics.costs import cost_warnings
 from gradientmail.diagnostics.resuming import resumed_state
 from gradientmail.events import (
     Event,
@@ -37,8 +37,7 @@ from gradientmail.learner.handoff import Handoff, SnapshotBuffer, rounds_held
 from gradientmail.learner.learner import Learner
 from gradientmail.learner.length import Length
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.billing import is_private
-from gradientmail.mailbox.filesystem.store import folder_of
+from gradientmail.mailbox.description import description_of
 from gradientmail.run import Fragment, Run, arrays_over, costs_of, matching_run, planned, read_run
 from gradientmail.schema import TensorSpec
 from gradientmail.session.arguments import (
@@ -46,7 +45,6 @@ from gradientmail.session.arguments import (
     check_finite,
     check_formats,
     in_the_runs_names,
-    is_free,
     options_for,
 )
 from gradientmail.session.lifecycle import Lifecycle, Machine
@@ -85,6 +83,7 @@ class Joiner:
     ) -> None:
         """``backend`` is that of the model. Nothing is read or written yet."""
         self._store = store
+        self._description = description_of(store)
         self._settings = settings
         self._backend = backend
         self._pool = backend.pool()
@@ -272,7 +271,7 @@ class Joiner:
         """Check and copy the model's parameters, for a new run."""
         self._at_hand.clear()
         check_finite(parameters)
-        folder = folder_of(self._store)
+        folder = self._description.folder
         nearby = other_runs(folder) if folder else ""
         if nearby:
             detail = f"this session creates a new run in {folder}, although {nearby}"
@@ -327,15 +326,15 @@ class Joiner:
         self._check_formats(run.fragments, run.algorithm)
         arithmetic = arithmetic_for(self._backend, run.schema, run.algorithm)
         if self._settings.is_billed is None:  # only a store that has answered knows its address
-            is_billed = not (is_free(self._store) or is_private(self._store))
+            is_billed = not (self._description.is_local or self._description.is_private())
             self._settings = replace(self._settings, is_billed=is_billed)
         observe = diagnostics.observer(
             run,
             self._settings,
             self._clock,
             self._announce,
-            mailbox=folder_of(self._store) or shown_address(self._store),
-            cloud=cloud_of(self._store) if self._settings.is_billed else "",
+            mailbox=self._description.folder or shown_address(self._store),
+            cloud=self._description.provider() if self._settings.is_billed else "",
             handoff=self._handoff,
         )
         watch = await self._on_loop(self._read_records(run, observe))

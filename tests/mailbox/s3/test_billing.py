@@ -1,19 +1,21 @@
 """Which stores make a long run save egress."""
 
+from urllib.parse import urlsplit
+
 import numpy as np
 import pytest
 
 import gradientmail as gm
-from gradientmail.mailbox import billing
+from gradientmail.mailbox.description import StoreDescription
 from gradientmail.session.session import member_of
 
 PRIVATE = ["127.0.0.1:9000", "[::1]", "10.1.2.3", "100.64.0.7", "localhost", "minio", "nas.local"]
 
 
 @pytest.mark.parametrize("host", [*PRIVATE, "store.example.com", "11.0.0.1"])
-def test_a_server_is_known_by_its_address(host, monkeypatch):
-    monkeypatch.setattr(billing, "endpoint_of", lambda _: f"http://{host}")
-    assert billing.is_private(gm.MemoryMailbox()) == (host in PRIVATE)
+def test_a_server_is_known_by_its_address(host):
+    description = StoreDescription(find_host=lambda: urlsplit(f"http://{host}").hostname)
+    assert description.is_private() == (host in PRIVATE)
 
 
 def is_billed(store, **options):
@@ -27,5 +29,7 @@ def test_the_address_decides_unless_the_user_does(moto, prefix, tmp_path, monkey
     box = gm.S3Mailbox("tests", prefix, region="us-east-1")
     assert (is_billed(box), is_billed(box, billed=True)) == (False, True)
     assert (is_billed(tmp_path), is_billed(tmp_path, billed=True)) == (False, True)
-    monkeypatch.setattr(billing, "endpoint_of", lambda _: "https://store.example.com")
+    monkeypatch.setattr(
+        box, "describe_store", lambda: StoreDescription(find_host=lambda: "store.example.com")
+    )
     assert (is_billed(box), is_billed(box, billed=False)) == (True, False)

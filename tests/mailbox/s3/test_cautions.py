@@ -9,7 +9,6 @@ from tests.mailbox.s3.boxes import BUCKET, always, mailbox, put, wait_for
 from tests.mailbox.s3.fault_proxy import Fault
 
 from gradientmail import S3Mailbox
-from gradientmail.diagnostics.costs import cloud_of
 from gradientmail.mailbox.s3 import probe
 
 
@@ -74,8 +73,8 @@ def test_a_server_that_the_environment_names_is_not_aws(moto, prefix, monkeypatc
     monkeypatch.setenv("AWS_ENDPOINT_URL", moto)
     box = S3Mailbox("tests", prefix, region="us-east-1")
     assert put(box, "a", b"")
-    assert (box._connections().bucket.endpoint, cloud_of(box)) == (moto, "")
+    assert (box._connections().bucket.endpoint, box.describe_store().provider()) == (moto, "")
     monkeypatch.setattr(
         type(box._connections().bucket), "endpoint", "https://s3.eu-west-1.amazonaws.com"
     )
-    assert cloud_of(box) == "AWS"
+    assert box.describe_store().provider() == "AWS"

@@ -20,7 +20,6 @@ from tests.mailbox.s3.boxes import delete, get, keys, payload, put
 
 import gradientmail as gm
 from gradientmail.mailbox.base import get_at_most
-from gradientmail.mailbox.billing import is_private
 from gradientmail.mailbox.filesystem import staging
 from gradientmail.mailbox.ssh import sftp
 
@@ -183,8 +182,8 @@ def test_calls_wait_until_another_user_has_shared_a_new_folder(
 def test_an_alias_is_billed_like_the_name_that_it_stands_for(start_sshd):
     aliases = "Host gpu\nHostName gpu.example.com\nHost nas.example.com\nHostName 10.0.0.5\n"
     start_sshd().config.write_text(f"ProxyCommand false\n{aliases}")
-    assert not is_private(gm.open_mailbox("ssh://gpu/run", create=False))
-    assert is_private(gm.open_mailbox("ssh://nas.example.com/run", create=False))
+    assert not gm.open_mailbox("ssh://gpu/run", create=False).describe_store().is_private()
+    assert gm.open_mailbox("ssh://nas.example.com/run", create=False).describe_store().is_private()
 
 
 # Refusals

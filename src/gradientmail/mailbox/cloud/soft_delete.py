@@ -1,15 +1,8 @@
-"""What soft delete would cost a run. obstore cannot read whether it is on."""
+"""The warning about soft delete. obstore cannot read whether it is on."""
 
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.cloud.azure import azure_options
 from gradientmail.mailbox.cloud.bucket import Address
-
-KEPT_SECONDS = 7 * 86_400
-
-
-def monthly_dollars(bytes_per_second: float, price: float = 0.023) -> str:
-    """The bill for deleting at this rate, at ``price`` per GB and month."""
-    return f"${bytes_per_second * KEPT_SECONDS / 1e9 * price:,.2f}"
 
 
 def caution(address: Address, cost: str) -> Caution:

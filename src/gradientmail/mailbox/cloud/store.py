@@ -10,12 +10,15 @@ import threading
 import time
 from collections.abc import Buffer, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any
+from urllib.parse import urlsplit
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import POOLED_BYTES, RESERVED, Abandoned, flat, is_key
+from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.cloud.bucket import Address, CloudBucket
+from gradientmail.mailbox.description import StoreDescription
 from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
 from gradientmail.mailbox.parts import PART_BYTES, WHOLE_BYTES, divide_up, named_hash
 from gradientmail.mailbox.transfers import read_object, side_by_side
@@ -56,6 +59,18 @@ class CloudMailbox:
     def __repr__(self) -> str:
         """The class, and the place of its objects."""
         return f"CloudMailbox({self._bucket.where})"
+
+    def describe_store(self) -> StoreDescription:
+        """Say which provider this is, if the mailbox was opened by a URL."""
+        address, _ = self.__getstate__()
+        if not isinstance(address, Address):
+            return StoreDescription()
+        provider = "Google" if address.scheme == "gs" else "Azure"
+        return StoreDescription(
+            find_host=lambda: urlsplit(address.endpoint or "").hostname or "",
+            cloud="" if address.endpoint else provider,
+            soft_delete=partial(soft_delete.caution, address),
+        )
 
     def __str__(self) -> str:
         """The mailbox's URL, or obstore's description of a store that was passed in."""
@@ -189,14 +204,6 @@ class CloudMailbox:
             yield width
         finally:
             self._free_parts.release(width)
-
-
-def address_of(mailbox: object) -> Address | None:
-    """The address of a mailbox that was opened by a URL of Google or Azure."""
-    if not isinstance(mailbox, CloudMailbox):
-        return None
-    store, _ = mailbox.__getstate__()
-    return store if isinstance(store, Address) else None
 
 
 def _copies(view: memoryview, nbytes: int, abandoned: threading.Event) -> Iterator[bytes]:

@@ -23,7 +23,6 @@ from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from multiprocessing.context import get_spawning_popen
-from pathlib import Path
 from typing import Any, Self
 
 from gradientmail.errors import MailboxUnavailable
@@ -36,6 +35,7 @@ from gradientmail.mailbox.base import (
     flat,
     is_key,
 )
+from gradientmail.mailbox.description import StoreDescription
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.filesystem.cautions import (
     RUN_FOLDERS,
@@ -104,6 +104,10 @@ class FilesystemMailbox:
     def __repr__(self) -> str:
         """The constructor call that opens this mailbox."""
         return f"FilesystemMailbox({self.path!r})"
+
+    def describe_store(self) -> StoreDescription:
+        """Say that this is a folder, and where."""
+        return StoreDescription(kind="folder", folder=str(self.path))
 
     def __str__(self) -> str:
         """The folder's path, as it was passed."""
@@ -344,12 +348,6 @@ class FilesystemMailbox:
             "run will continue. If you moved it to another disk, or want a new run there, restart "
             "all its processes"
         )
-
-
-def folder_of(mailbox: object) -> str:
-    """The path of a ``FilesystemMailbox``; empty for another store, or for a mock of one."""
-    path = getattr(mailbox, "path", "") if isinstance(mailbox, FilesystemMailbox) else ""
-    return str(path) if isinstance(path, str | Path) else ""
 
 
 def _checked_path(path: str) -> str:

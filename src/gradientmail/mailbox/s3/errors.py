@@ -5,7 +5,7 @@ The message quotes the store. A hint follows where the store's words do not say 
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import Throttled
-from gradientmail.mailbox.redacting import redacted
+from gradientmail.mailbox.redacting import KEY_VARIABLE, redacted
 
 # The codes of failures that are not the store's answers.
 NETWORK = "network"
@@ -55,8 +55,6 @@ MENDABLE_CODES = {
 }
 """Before the store's first answer, these codes mean a wrong setting. Later they mean an outage."""
 
-KEY_VARIABLE = "GRADIENTMAIL_SSE_CUSTOMER_KEY"
-"""The environment variable from which the commands take an ``SSECustomerKey``."""
 
 NEW_KEYS = (
     "put valid credentials where boto3 looks for them (environment, ~/.aws, the machine's role). "

@@ -15,9 +15,11 @@ from functools import partial
 from itertools import batched
 from multiprocessing.context import get_spawning_popen
 from typing import Any, Self
+from urllib.parse import urlsplit
 
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.base import POOLED_BYTES, Caution, flat, is_key
+from gradientmail.mailbox.description import StoreDescription
 from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
 from gradientmail.mailbox.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, cut, named_hash
 from gradientmail.mailbox.s3.arguments import check_options, check_place, checked_parameters
@@ -106,6 +108,12 @@ class S3Mailbox:
         """A constructor call with the bucket, the prefix and the endpoint."""
         where = f", endpoint_url={self.endpoint_url!r}" if self.endpoint_url else ""
         return f"S3Mailbox({self.bucket!r}, {self.prefix!r}{where})"
+
+    def describe_store(self) -> StoreDescription:
+        """Say where the requests go, which boto3's configuration may decide."""
+        return StoreDescription(
+            find_host=lambda: urlsplit(self._connections().bucket.endpoint).hostname or ""
+        )
 
     def __str__(self) -> str:
         """The mailbox's URL, with the endpoint as its only option."""
@@ -284,19 +292,6 @@ class _Connections:
         await side_by_side(delete_one, names if left is None else left, self.lanes.bulk_width)
         if left is None:
             self.takes_batches = False
-
-
-def endpoint_of(mailbox: object) -> str:
-    """Where an ``S3Mailbox`` has sent its requests, which boto3's configuration may decide."""
-    if not isinstance(mailbox, S3Mailbox):
-        return ""
-    return mailbox._connections().bucket.endpoint  # noqa: SLF001
-
-
-def is_at_aws(mailbox: object) -> bool:
-    """Whether a mailbox's requests have gone to AWS itself, and not to another server of S3."""
-    url = endpoint_of(mailbox)
-    return url.startswith("https://s3") and ".amazonaws.com" in url
 
 
 async def _send_parts(lanes: Lanes, bucket: Bucket, name: str, view: memoryview) -> bool:

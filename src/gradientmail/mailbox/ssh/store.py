@@ -10,6 +10,7 @@ from functools import partial
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import POOLED_BYTES, Caution, check_size, flat, size_limit
+from gradientmail.mailbox.description import StoreDescription
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.names import may_begin_a_key, name_of
 from gradientmail.mailbox.parts import named_hash
@@ -18,6 +19,7 @@ from gradientmail.mailbox.ssh.address import SshAddress
 from gradientmail.mailbox.ssh.connection import SshConnection
 from gradientmail.mailbox.ssh.folder import RemoteFolder
 from gradientmail.mailbox.ssh.pool import DEFAULT_LIMIT, ConnectionPool, Purpose
+from gradientmail.mailbox.ssh.program import host_name
 from gradientmail.mailbox.ssh.reading import list_folders, list_keys, read_object
 from gradientmail.mailbox.ssh.striping import Striper
 from gradientmail.mailbox.ssh.writing import Writer
@@ -70,6 +72,10 @@ class SshMailbox:
     def __repr__(self) -> str:
         """The class, and the place of its objects."""
         return f"SshMailbox({self.address})"
+
+    def describe_store(self) -> StoreDescription:
+        """Say which host this is, as ssh's configuration resolves it."""
+        return StoreDescription(find_host=partial(host_name, self.address))
 
     def __str__(self) -> str:
         """The mailbox's URL."""

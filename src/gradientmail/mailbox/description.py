@@ -1,0 +1,59 @@
+"""``StoreDescription``: what a store says about itself, beyond the four operations of a mailbox."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from ipaddress import ip_address
+from typing import Literal
+
+from gradientmail.mailbox.base import Caution
+
+PRIVATE_DOMAINS = (".localhost", ".local", ".internal", ".home.arpa")
+
+
+def _no_host() -> str:
+    return ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoreDescription:
+    """The result of a store's optional method ``describe_store``.
+
+    A store without that method counts as a server on the internet, whose traffic is billed.
+    """
+
+    kind: Literal["memory", "folder", "server"] = "server"
+    folder: str = ""
+    """The absolute path of a folder."""
+    find_host: Callable[[], str] = _no_host
+    """Returns a server's host name, if it is known. Call it only once the store has answered."""
+    cloud: Literal["", "Google", "Azure"] = ""
+    """The provider, if the store's address names it."""
+    soft_delete: Callable[[str], Caution] | None = None
+    """If the store may bill for deleted objects, returns that warning for a cost in words."""
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the store is a folder or memory, where requests are quick and free."""
+        return self.kind != "server"
+
+    def is_private(self) -> bool:
+        """Whether a server that has answered is outside the internet. It makes no DNS query."""
+        host = self.find_host()
+        if not host:
+            return False
+        try:
+            return not ip_address(host).is_global
+        except ValueError:
+            return "." not in host or host.endswith(PRIVATE_DOMAINS)
+
+    def provider(self) -> str:
+        """Return ``AWS``, ``Google`` or ``Azure`` for a store that has answered, or else ``""``."""
+        host = self.find_host()
+        return "AWS" if host.startswith("s3") and ".amazonaws.com" in host else self.cloud
+
+
+def description_of(store: object) -> StoreDescription:
+    """Return what ``store`` says about itself, or the default for a store that says nothing."""
+    describe = getattr(store, "describe_store", None)
+    description = describe() if describe is not None else None
+    return description if isinstance(description, StoreDescription) else StoreDescription()
