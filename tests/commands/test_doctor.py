@@ -324,7 +324,26 @@ def test_a_folder_that_did_not_exist_is_removed(cli, monkeypatch):
     monkeypatch.setattr(checks, "RACES", 1)
     ended = cli(f"doctor not/there {QUICK}")
     assert (ended.status, list(Path().iterdir())) == (0, [])
-    assert "a month of training: $6.68" in ended.out
+    assert "$" not in ended.out
+
+
+def test_prices_are_quoted_unless_the_store_is_a_disk(cli):
+    assert "a month of training: $6.68" in cli("doctor --nodes 2").out
+    assert "$" not in cli("doctor --ssh --nodes 2").out
+    assert "egress" in cli("doctor --ssh --nodes 2 --price-egress 0.05").out
+
+
+def test_the_gpu_needs_room_for_three_fragments(cli):
+    command = "doctor --params 1B --dtype bf16 --fragments 20"
+    assert cli(f"{command} --json").json["gpu_bytes"] == pytest.approx(3e8, rel=1e-4)
+    assert "286.1 MiB of that GPU's memory" in cli(command).out
+
+
+@pytest.mark.parametrize(("steps", "intervals"), [(1600, 4), (4000, 10)])
+def test_a_job_of_few_sync_intervals_is_predicted(steps, intervals, cli):
+    command = f"doctor --nodes 4 --sync-every 100 --steps {steps}"
+    assert cli(f"{command} --json").json["job_intervals"] == intervals
+    assert ("fewer than 10 sync intervals (about 4)" in cli(command).out) == (intervals == 4)
 
 
 @pytest.mark.full_size
@@ -349,7 +368,7 @@ def test_the_json_has_the_expected_keys(cli):
     found = cli(f"doctor memory://keys --sync-every 4 --json {QUICK}").json
     assert estimates.keys() == {
         *("plan", "round", "stored_bytes", "link_megabits", "monthly_dollars", "memory"),
-        "arithmetic",
+        *("arithmetic", "gpu_bytes"),
     }
     assert "in fused kernels, from numba" in estimates["arithmetic"]
     assert found.keys() == {"url", "usable", "verdict", "findings", "latency_ms", *estimates}

@@ -315,6 +315,11 @@ def test_the_layout_of_a_library_is_kept(weights, others, newest, cli):
     assert_holds(f"out/{weights}.safetensors", newest)
 
 
+def test_a_broken_adapter_config_is_named(newest, cli):
+    write({"like/adapter_config.json": "{", "like/adapter_model.safetensors": net().state_dict()})
+    assert "like/adapter_config.json" in cli("export run out --like like").err
+
+
 @pytest.mark.parametrize("code", ["", "auto_map", "custom_pipelines"])
 def test_an_export_loses_no_file_and_loads_as_its_model(code, newest, cli):
     replaced = ["dict.txt", "1_Pooling/config.json", "tokenizer.model"]

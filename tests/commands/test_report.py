@@ -108,13 +108,14 @@ def long_run(rounds: int) -> dict[str, Any]:
         }
         for i in range(8)
     ]
-    columns = dict.fromkeys(
-        ("loss", "rate", "cosine", "quorum", "grace", "sync", "up", "down"), values
-    )
+    columns = dict.fromkeys(("loss", "rate", "cosine", "quorum", "grace", "sync"), values)
     return {
         "title": MARKUP,
         "about": MARKUP,
         "facts": [[MARKUP, MARKUP]],
+        "findings": [MARKUP],
+        "table": [[MARKUP], [MARKUP]],
+        "speed_unit": "samples/s",
         "rounds": numbers,
         "times": [1.8e9 + 10 * number for number in numbers],
         "samples": [1000 * (number + 1) for number in numbers],
@@ -133,7 +134,7 @@ def test_a_browser_draws_20000_rounds_on_a_laptop_and_on_a_phone(
     """Text of a run stays text, and nothing is wider than the window."""
     page = as_html(long_run(20_000))
     found = drawn(page, tmp_path, width)
-    assert len(found["pixels"]) == 7
+    assert len(found["pixels"]) == 6
     assert min(found["pixels"]) > 3
     assert found["wide"] <= found["window"] <= width
 
@@ -179,7 +180,7 @@ def test_the_page_has_the_figures_of_the_records(cli):
     assert [(x["name"], x["presence"]) for x in data["learners"]] == [("a", "1111"), ("b", "0101")]
     assert data["rate"] == [8, 8, 12, 12]
     assert data["metrics"] == [["accuracy", [0.5] * 4]]
-    assert [bool(down) for down in data["down"]] == [False, True, False, True]
+    assert [name for name, _ in data["facts"] if "AWS" in name] == []
     assert len(data["times"]) == 4
     assert data["samples"] == [80, 240, 320, 480]
 

@@ -49,6 +49,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
         "merged_share": pytest.approx(0.5, abs=0.03),
         "scaled": 0,
         "left_out": 0,
+        "departure": None,
     }
     numbers = {
         "parameters": 6,
@@ -73,6 +74,8 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop("is_cut_short"), status.pop("deals_data")] == [False, False]
     times = {"created_at", "committed_at", "joined_at"}
     assert status.pop("stopped_early") is False
+    assert [status.pop(x) for x in ("unit", "setting_differences")] == ["samples", []]
+    assert status.pop("speedup") is None
     assert status.keys() == {
         "options",
         "created_by",

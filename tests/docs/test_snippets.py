@@ -19,6 +19,7 @@ ELSEWHERE = {
     "data.md",
     "fine-tuning.md",
     "frameworks.md",
+    "rented-machines.md",
     "storage.md",
     "tools.md",
     "trainers.md",

@@ -66,7 +66,7 @@ def test_a_node_says_who_has_left_and_how_far_the_run_is(tmp_path, capsys, monke
         until(lambda: seen.of(events.LearnerLeft))
         train(session)
     shown = capsys.readouterr().err
-    assert "gradientmail: b left the run\n" in shown
+    assert "gradientmail: b left the run: stopped\n" in shown
     assert "gradientmail: 33% done" in shown
     assert "session.step" not in shown
 

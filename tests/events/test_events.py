@@ -39,8 +39,9 @@ def test_every_event_is_a_frozen_value_that_is_logged_as_one_line_at_its_level(f
     made = one_of_each(flag)
     for event in made:
         log_events(event)
-        with pytest.raises(FrozenInstanceError):
-            setattr(event, fields(event)[0].name, None)
+        for field in fields(event):
+            with pytest.raises(FrozenInstanceError):
+                setattr(event, field.name, None)
     assert len(made) > 50
     assert [(record.levelno, record.getMessage()) for record in caplog.records] == [
         (event.level, str(event)) for event in made
@@ -127,6 +128,11 @@ def test_repetitions_reach_callbacks_but_do_not_flood_the_log(make, caplog):
         announce(make(number))
     assert (len(heard), len(caplog.records)) == (100, 2 * 7)
     assert caplog.messages[-2] == f"{make(63)} (31 similar lines omitted)"
+
+
+def test_data_that_differs_from_a_nodes_own_earlier_data_says_so():
+    assert "before this start" in str(events.DataDiffers(learner="a", other="a", kind="length"))
+    assert "before this start" not in str(events.DataDiffers(learner="a", other="b", kind="length"))
 
 
 def test_new_and_rare_warnings_are_always_logged(caplog):

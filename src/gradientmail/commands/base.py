@@ -77,7 +77,10 @@ def run_option(text: str) -> tuple[str, object]:
     for choice in CHOICES.get(name, ()):
         if choice.__name__ == value.removesuffix("()"):
             return name, choice()
-    return name, option_value(value)
+    found = option_value(value)
+    if name == "total_samples" and isinstance(found, str | float):
+        return name, amount(value)
+    return name, found
 
 
 def option_value(text: str) -> object:

@@ -49,7 +49,13 @@ from gradientmail.errors import GradientMailError
 from gradientmail.events import MemoryPlanned
 from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.cloud import soft_delete
-from gradientmail.mailbox.urls import CLOUD_OPTIONS, cloud_address, open_with_key, path_of
+from gradientmail.mailbox.urls import (
+    CLOUD_OPTIONS,
+    cloud_address,
+    is_on_a_disk,
+    open_with_key,
+    path_of,
+)
 from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
 from gradientmail.syncer.memory.scratch.budget import Budget, Where, default_folder, estimate
 from gradientmail.syncer.memory.scratch.machine import IN_MEMORY, available_memory, file_system
@@ -77,9 +83,9 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "doctor",
         help="check a store, and estimate a run's bandwidth, cost and memory",
         description="Check that a store can hold a run, measure its latency and throughput, and "
-        "estimate the run's cost and a node's host memory. If the store already holds "
-        "a run, the estimates are for that run. Exit status: 0 if the store can be "
-        "used, 1 if not, 2 for invalid arguments.",
+        "estimate a node's memory and, for a bucket or with a --price, the run's cost. If the "
+        "store already holds a run, the estimates are for that run. Exit status: 0 if the store "
+        "can be used, 1 if not, 2 for invalid arguments.",
     )
     add = parser.add_argument
     url = f"{URL_HELP}; omit it to get only the estimates"
@@ -137,6 +143,8 @@ def _add_run_options(parser: argparse.ArgumentParser) -> None:
         ("--step-seconds", _positive, usual.step_seconds, "duration of one optimizer step"),
     ):
         add(flag, type=kind, default=default, help=f"{what} (default: %(default)g)")
+    steps = "optimizer steps of the job on one machine; used to predict its sync intervals"
+    add("--steps", type=amount, help=steps)
     poll = "poll_interval of the sessions, in seconds (default: adapts to the rounds)"
     add("--poll", type=_positive, default=usual.poll, help=poll)
     model = "a safetensors file or a model folder to read tensor shapes from, instead of --params"
@@ -187,7 +195,7 @@ async def run(arguments: argparse.Namespace) -> int:
     if url is None:
         if not arguments.given:  # a script whose $URL is empty must not report success
             raise ValueError("pass the url of a store, or describe a run, such as --params 7B")
-        fields, lines = _estimated(plan, prices, scratch, link, arguments.ranks)
+        fields, lines = _estimated(arguments, plan, prices, scratch, link)
         lines += ["", "No store was checked: pass its address to check one."]
         print(json.dumps(fields) if arguments.json else "\n".join(lines))
         return FINE
@@ -212,7 +220,7 @@ async def run(arguments: argparse.Namespace) -> int:
         if url.partition("://")[0].lower() in CLOUD_OPTIONS:
             found.findings.append(_soft_delete(url, bill.over_a_month(plan), prices))
 
-    fields, lines = _estimated(plan, prices, scratch, link, arguments.ranks)
+    fields, lines = _estimated(arguments, plan, prices, scratch, link)
     if arguments.json:
         findings = [asdict(finding) for finding in found.findings]
         latency = {timed.operation: asdict(timed) for timed in found.latency}
@@ -406,19 +414,24 @@ def _link(arguments: argparse.Namespace) -> LinkRates:
 
 
 def _estimated(
-    plan: Workload, prices: Prices, scratch: Where, link: LinkRates, ranks: int
+    arguments: argparse.Namespace, plan: Workload, prices: Prices, scratch: Where, link: LinkRates
 ) -> tuple[dict[str, object], list[str]]:
     """The estimates as the fields of ``--json``, and as text."""
     dollars = bill.monthly_dollars(bill.over_a_month(plan), prices)
-    memory = _memory(plan, scratch, ranks)
+    memory = _memory(plan, scratch, arguments.ranks)
     fields = estimates.as_fields(plan, dollars, memory)
-    lines = list(estimates.as_lines(plan, dollars, memory))
+    is_free = plan.over_ssh or (arguments.url is not None and is_on_a_disk(arguments.url))
+    has_prices = prices != Prices() or not is_free
+    lines = list(estimates.as_lines(plan, dollars if has_prices else None, memory))
     fields["arithmetic"] = arithmetic_line()
     lines.append(arithmetic_line())
     if link is not None:
         choices = links.choices(plan, *link)
         fields["choices"] = [asdict(choice) for choice in choices]
         lines += links.lines_of_advice(choices)
+    if arguments.steps:
+        fields["job_intervals"] = estimates.job_intervals(plan, arguments.steps)
+        lines += estimates.lines_of_job(plan, arguments.steps)
     return fields, lines
 
 

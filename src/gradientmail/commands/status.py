@@ -29,6 +29,7 @@ from gradientmail.commands.runs.records import is_headline, shown_value
 from gradientmail.commands.runs.state import Status, read_status
 from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted, shown_rate, shown_seconds
+from gradientmail.events.units import shown_amount, shown_speed, speed_unit
 from gradientmail.exchange.curves import LOSS
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import is_merger
@@ -36,17 +37,7 @@ from gradientmail.exchange.layout import is_merger
 WATCH_SECONDS = 10.0
 MOST_ABSENT = 20
 """The table shows at most this many nodes that are silent, unknown or have left."""
-COLORS = {"live": "green", "late": "yellow", "silent": "red"}
-HEADINGS = (
-    "node",
-    "state",
-    "rounds",
-    "steps merged",
-    "steps/s",
-    "samples/s",
-    "loss",
-    "last seen",
-)
+COLORS = {"live": "green", "late": "yellow", "silent": "red", "failed": "red"}
 CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
@@ -63,12 +54,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "status",
         help="show a run's nodes, throughput, loss and problems",
         description=(
-            "Show a run's evaluations, nodes, throughput, loss and problems, from its latest "
+            "Show a run's evaluations, nodes, speedup, loss and problems, from its latest "
             "records. This makes about forty requests, however long the run is, plus "
             f"{MEAN_ROUNDS} for each kept round if there is no validation loss. Exit status: 1 if "
-            "a PROBLEM is shown (for example, there is no run, or all nodes left before "
-            "total_samples, early stopping or a gradientmail stop), 2 for invalid arguments, "
-            "otherwise 0."
+            "a PROBLEM is shown (for example, there is no run, a node has failed, or all nodes "
+            "left before total_samples, early stopping or a gradientmail stop), 2 for invalid "
+            "arguments, otherwise 0."
         ),
     )
     parser.add_argument("url", help=URL_HELP).required = False  # ``--watch URL`` takes it
@@ -168,6 +159,8 @@ def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
     if status.period:
         limit = f", limited by {status.period_limit}" if status.period_limit else ""
         yield Line(f"sync interval (period): {status.period:,} steps{limit}")
+    if status.speedup:
+        yield from map(Line, status.speedup.sentences())
     if status.best:
         yield Line(f"best, for export --best and fork --best: {in_words(status.best)}")
     if status.kept_rounds:
@@ -177,7 +170,7 @@ def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
     yield from map(Line, _ending(status))
     yield Line("")
     if status.learners:
-        yield from _table(status.learners)
+        yield from _table(status.learners, status.unit)
         yield Line("")
 
 
@@ -205,7 +198,7 @@ def _ending(status: Status) -> Iterator[str]:
         yield "a node has ended the run"
     if request := status.stop or status.passed_stop:
         unit, number = request
-        point = f"round {number}" if unit == "round" else f"{number:,} samples"
+        point = f"round {number}" if unit == "round" else _count(number, status)
         outcome = ""
         if status.passed_stop:
             outcome = ", but continued: it was restarted, or a loop ignores session.stopping"
@@ -241,9 +234,9 @@ def _pace(status: Status, now: float) -> Iterator[str]:
     if status.rounds_per_hour is not None:
         yield f"{shown_rate(status.rounds_per_hour)} rounds/h"
     if status.tokens_per_second is not None:
-        yield f"{shown_rate(status.tokens_per_second)} samples/s"
+        yield f"{shown_speed(status.tokens_per_second, status.unit)} {speed_unit(status.unit)}"
     if status.samples is not None:
-        yield f"{status.samples:,} samples so far"
+        yield f"{_count(status.samples, status)} so far"
     if status.loss is not None:
         number, earlier = status.losses[len(status.losses) // 4]
         yield f"training loss {status.loss:.4g} ({earlier:.4g} in round {number})"
@@ -253,15 +246,21 @@ def _pace(status: Status, now: float) -> Iterator[str]:
             yield f"{name} {value:.4g}"
 
 
-def _table(learners: Sequence[LearnerStatus]) -> Iterator[Line]:
+def _count(samples: int, status: Status) -> str:
+    return f"{shown_amount(samples, status.unit)} {status.unit}"
+
+
+def _table(learners: Sequence[LearnerStatus], unit: str) -> Iterator[Line]:
     absent = [node for node in learners if node.state in ("silent", "unknown", "left")]
-    absent.sort(key=lambda node: -node.share)
+    absent.sort(key=lambda node: (_state(node) != "failed", -node.share, node.seen_seconds or 0.0))
     hidden = {node.learner for node in absent[MOST_ABSENT:]}
     shown = [node for node in learners if node.learner not in hidden]
-    heading, *rows = table([HEADINGS, *map(_row, shown)])
+    cells = [_row(node, unit) for node in shown]
+    headings = list(cells[0])
+    heading, *rows = table([headings, *(list(row.values()) for row in cells)])
     yield Line(heading)
     for node, row in zip(shown, rows, strict=True):
-        yield Line(row, COLORS.get(node.state))
+        yield Line(row, COLORS.get(_state(node)))
     if hidden:
         yield Line(f"... and {len(hidden):,} more; --json lists all")
     if any(node.state == "unknown" for node in learners):
@@ -270,20 +269,28 @@ def _table(learners: Sequence[LearnerStatus]) -> Iterator[Line]:
         )
 
 
-def _row(node: LearnerStatus) -> tuple[str, ...]:
-    last_seen = f"{shown_seconds(node.seen_seconds or 0.0)} ago"
+def _state(node: LearnerStatus) -> str:
+    """The node's state or, once it has left, its reason."""
+    return node.departure.reason if node.departure and node.state == "left" else node.state
+
+
+def _row(node: LearnerStatus, unit: str) -> dict[str, str]:
+    """The node's cells by their headings."""
+    state = _state(node)
+    if node.departure and node.departure.detail and state in ("stopped", "preempted"):
+        state += f" ({node.departure.detail})"
+    speed = node.tokens_per_second
+    figures = {
+        "rounds": f"{node.share:.0%}",
+        "steps merged": "-" if node.merged_share is None else f"{node.merged_share:.0%}",
+        "steps/s": "-" if node.steps_per_second is None else f"{node.steps_per_second:.3g}",
+    }
+    figures.setdefault(speed_unit(unit), "-" if speed is None else shown_speed(speed, unit))
+    figures["loss"] = "-" if LOSS not in node.metrics else shown_value(node.metrics[LOSS])
     if is_merger(node.learner):
-        return (node.learner, node.state, "-", "-", "-", "-", "-", last_seen)
-    return (
-        node.learner,
-        node.state,
-        f"{node.share:.0%}",
-        "-" if node.merged_share is None else f"{node.merged_share:.0%}",
-        "-" if node.steps_per_second is None else f"{node.steps_per_second:.3g}",
-        "-" if node.tokens_per_second is None else shown_rate(node.tokens_per_second),
-        "-" if LOSS not in node.metrics else shown_value(node.metrics[LOSS]),
-        "-" if node.seen_seconds is None else last_seen,
-    )
+        figures = dict.fromkeys(figures, "-")
+    last_seen = "-" if node.seen_seconds is None else f"{shown_seconds(node.seen_seconds)} ago"
+    return {"node": node.learner, "state": state, **figures, "last seen": last_seen}
 
 
 def _verdict(problems: Sequence[Problem]) -> Iterator[Line]:

@@ -19,7 +19,9 @@ from gradientmail.commands.base import (
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_learners
+from gradientmail.events.units import EPOCHS
 from gradientmail.exchange import layout
+from gradientmail.exchange.departures import read_departures
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run
@@ -42,9 +44,9 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser = subcommands.add_parser(
         "stop",
         help="stop all nodes at the same round, or remove one node",
-        description="Ask all nodes to stop at the same round. At that round session.stopping "
-        "becomes true, and the training loop should exit. If you start the nodes "
-        "again later, the run resumes.",
+        description="Ask all nodes to stop at the same round. At that round their training ends, "
+        "and session.stopping becomes true. If you start the nodes again later, the run "
+        "resumes.",
     )
     parser.add_argument("url", help=URL_HELP)
     when = parser.add_mutually_exclusive_group()
@@ -71,7 +73,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--node",
         metavar="NAME",
-        help="stop only this node, and ignore updates from its name until --cancel",
+        help="stop only this node, and ignore its name until --cancel; status then no longer "
+        "reports its failure",
     )
     return parser
 
@@ -99,13 +102,16 @@ async def stop(
     By default it ends once all nodes can have read the request, or at an older request's round
     if that comes sooner. Raises ``ValueError`` for a point that the run has passed or cannot see.
     """
+    counted = run.manifest.unit_name
+    if at_samples is not None and counted == EPOCHS:
+        raise ValueError("the run counts epochs, not samples: use --at-round")
     record, notice = await _newest_and_notice(exchange, run)
     leases = await exchange.keys(layout.LEASES)
     older = set(filter(None, map(layout.parse_stop_key, leases)))
     request = _request(record, notice, older, at_round, at_samples)
     unit, number = request
     key = layout.stop_key("round" if unit == "round" else "samples", number)
-    text = f"after round {number}" if unit == "round" else f"after {number:,} samples"
+    text = f"after round {number}" if unit == "round" else f"after {number:,} {counted}"
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so that a request always exists
     await exchange.delete(old for old in leases if old.startswith(layout.STOPS) and old != key)
     if all(layout.is_merger(who) for who, _ in layout.beats_among(leases)):
@@ -124,10 +130,12 @@ async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = F
     leases = await exchange.keys(layout.LEASES)
     out = layout.out_among(leases)
     holders = {who for who, _ in layout.beats_among(leases)}
-    if name not in holders | out:  # it may be between two starts
+    absent = await read_departures(exchange)
+    if name not in {*holders, *out, *absent}:  # it may be between two starts
         recent = range(await newest_round(exchange, run) + 1)[-RECENT:]
         records = await read_records(exchange, recent)
-        known = holders | out | {part.learner for record in records for part in record.participants}
+        known = {part.learner for record in records for part in record.participants}
+        known |= {*holders, *out, *absent}
         if name not in known:
             names = shown_learners(sorted(known), 100) or "none"
             raise ValueError(f"the run has no node {name!r}; its nodes are: {names}")
@@ -139,6 +147,8 @@ async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = F
     await exchange.mailbox.put_if_absent(layout.out_key(name), b"{}")
     is_last = all(map(layout.is_merger, holders - out - {name}))
     rest = "No other node is in the run now" if is_last else "The other nodes continue"
+    if name in absent and name not in holders:
+        return f"{name} has left already, and cannot rejoin until --cancel. {rest}"
     return f"{name} will stop within a few rounds, and cannot rejoin until --cancel. {rest}"
 
 
@@ -185,7 +195,7 @@ def _request(
         if samples is None:
             raise ValueError("version 0.1.0 merged rounds without counting samples: use --at-round")
         if at_samples <= samples:
-            raise ValueError(f"the run has {samples:,} samples already")
+            raise ValueError(f"the run has reached {samples:,} already")
         return "samples", at_samples
     if at_round is None:
         ahead = [number for unit, number in older if unit == "round" and number > newest]

@@ -28,7 +28,7 @@ def observer(
         Solitude(settings.learner, mailbox),
         QuorumWait(run.algorithm.quorum_size, settings.poll_interval, clock),
         Departure(len(run.fragments), handoff),
-        Outliers(),
+        Outliers(handoff),
         Egress(run, cloud),
         Movement(len(run.fragments)),
         ProgressReporter(
@@ -37,6 +37,7 @@ def observer(
             clock,
             lambda: handoff.exchange_share,
             run.algorithm.total_samples,
+            run.manifest.unit_name,
         ),
     )
 

@@ -14,6 +14,7 @@ from gradientmail.events import (
     UntrainedPartsDiffer,
 )
 from gradientmail.events.reporting import is_due
+from gradientmail.learner.handoff import Handoff
 from gradientmail.run import Run, is_outlier
 from gradientmail.syncer.facts import DeltaSent, Fact, RoundRead
 
@@ -62,14 +63,18 @@ class Movement:
 
 
 class Outliers:
-    """Names each learner once whose deltas the guard finds long."""
+    """Names each learner once whose deltas the guard finds long.
 
-    def __init__(self) -> None:
+    While the nodes' settings differ it names none, since the one with long deltas may be right.
+    """
+
+    def __init__(self, handoff: Handoff) -> None:
+        self._handoff = handoff
         self._named: set[str] = set()
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield the warnings that ``fact`` makes due."""
-        if not isinstance(fact, RoundRead):
+        if not isinstance(fact, RoundRead) or self._handoff.settings_differ:
             return
         for part in fact.record.participants:
             if is_outlier(fact.record, part) and part.learner not in self._named:

@@ -7,6 +7,7 @@ from time import monotonic
 
 from gradientmail.clock import Clock
 from gradientmail.events import Event, TrainingProgress
+from gradientmail.events.units import SAMPLES
 from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, period_steps
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.learner.handoff import Handoff
@@ -30,12 +31,14 @@ class ProgressReporter:
         clock: Clock,
         exchange_share: Callable[[], float],
         total: int | None = None,
+        unit: str = SAMPLES,
     ) -> None:
         self._own = own
         self._fragments = fragments
         self._clock = clock
         self._exchange_share = exchange_share
         self._total = total
+        self._unit = unit
         self._records = deque[RoundRecord](maxlen=2 * fragments + 1)
         self._reported_at = clock.now()
         self._interval = FIRST_SECONDS
@@ -56,7 +59,7 @@ class ProgressReporter:
             done = min(fact.record.samples_so_far, total)
             yield TrainingProgress(
                 round=fact.record.round,
-                learners=len(fact.live),
+                learners=_most_together(records, fact.live),
                 loss=mean_loss(records[-self._fragments :], SAMPLED),
                 samples_per_second=speed,
                 exchange_share=min(self._exchange_share(), 1.0),
@@ -65,7 +68,14 @@ class ProgressReporter:
                 progress=done / total if total else None,
                 seconds_left=(total - done) / speed if total and speed else None,
                 own_samples_per_second=min(own_speed, speed) if own_speed and speed else None,
+                unit=self._unit,
             )
+
+
+def _most_together(records: Sequence[RoundRecord], live: frozenset[str]) -> int:
+    """The most live nodes in one round. A killed process stays live until its lease expires."""
+    together = (sum(part.learner in live for part in record.participants) for record in records)
+    return max(*together, 1)
 
 
 def _speed_of(learner: str, records: Sequence[RoundRecord]) -> float | None:

@@ -53,6 +53,7 @@ from gradientmail.events.loops import (
     WaitingForOtherData,
 )
 from gradientmail.events.metrics import to_json_lines, to_tensorboard, to_wandb
+from gradientmail.events.nodes import HungUp, LearnerFailed, SettingsDiffer
 from gradientmail.events.problems import (
     AdaptersMerged,
     BuffersQuantized,
@@ -124,11 +125,13 @@ __all__ = [
     "Event",
     "GaveUp",
     "HandedOver",
+    "HungUp",
     "JobCaution",
     "JobClassified",
     "Joined",
     "LayersNotInitialized",
     "LearnerAppeared",
+    "LearnerFailed",
     "LearnerLeft",
     "LearnerLost",
     "LearnerMissing",
@@ -161,6 +164,7 @@ __all__ = [
     "RunUnfinished",
     "SameBatches",
     "ScratchFailed",
+    "SettingsDiffer",
     "SnapshotPublished",
     "SnapshotRejected",
     "StateRestored",

@@ -51,5 +51,9 @@ class DataDiffers(Event):
     def __str__(self) -> str:
         explanation = _EXPLANATIONS.get(self.kind, "differs")
         fields = shown_names([ascii(name) for name in self.fields]) if self.fields else ""
-        subject = f"compared with the data that {self.other} has read, the data of {self.learner}"
+        earlier = " before this start" if self.other == self.learner else ""
+        subject = (
+            f"compared with the data that {self.other} has read{earlier}, the data of "
+            f"{self.learner}"
+        )
         return f"{subject} {as_user_writes(explanation).format(fields=fields)}"

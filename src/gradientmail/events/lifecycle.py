@@ -11,10 +11,11 @@ from gradientmail.events.base import (
     shown_bytes,
     shown_learners,
     shown_names,
-    shown_rate,
     shown_seconds,
 )
+from gradientmail.events.speedup import Speedup
 from gradientmail.events.spelling import as_user_writes
+from gradientmail.events.units import SAMPLES, shown_speed, speed_unit
 from gradientmail.runtime.pickles import set_fields
 
 
@@ -319,7 +320,7 @@ class TrainingProgress(Event):
     round: int
     """The newest committed round."""
     learners: int
-    """The number of live nodes."""
+    """The number of live nodes that have trained together in the newest rounds."""
     loss: float | None
     """The mean loss over the newest rounds; None unless nodes pass a loss to ``step``."""
     samples_per_second: float | None
@@ -335,6 +336,8 @@ class TrainingProgress(Event):
     seconds_left: float | None = None
     own_samples_per_second: float | None = None
     """This node's part of ``samples_per_second``; None if it is in none of the newest rounds."""
+    unit: str = SAMPLES
+    """``steps`` or ``epochs`` (of 10⁹ samples), if the run counts those in place of samples."""
 
     @property
     def done(self) -> str:
@@ -349,7 +352,7 @@ class TrainingProgress(Event):
         """The progress line that is printed by default. ``str(event)`` adds details to it."""
         text = f"{self.done or f'round {self.round}'}; {counted(self.learners, 'node')}"
         if self.samples_per_second is not None:
-            text += f", {_speeds(self.samples_per_second, self.own_samples_per_second)}"
+            text += f", {_speeds(self.samples_per_second, self.own_samples_per_second, self.unit)}"
         if self.loss is not None:
             text += f", loss {self.loss:.4g}"
         return text
@@ -368,9 +371,9 @@ def _done(progress: float) -> str:
     return f"{int(100 * progress + 1e-9)}% done"
 
 
-def _speeds(of_run: float, own: float | None) -> str:
-    here = "" if own is None else f" ({shown_rate(own)} here)"
-    return f"{shown_rate(of_run)} samples/s{here}"
+def _speeds(of_run: float, own: float | None, unit: str) -> str:
+    here = "" if own is None else f" ({shown_speed(own, unit)} here)"
+    return f"{shown_speed(of_run, unit)} {speed_unit(unit)}{here}"
 
 
 @event_class(DEBUG)
@@ -419,8 +422,12 @@ class LearnerAppeared(OfLearner):
 class LearnerLeft(OfLearner):
     """A node left the run: its lease was deleted."""
 
+    reason: str = ""
+    """``finished``, ``stopped``, ``preempted`` or ``failed``; empty if it has recorded none."""
+
     def __str__(self) -> str:
-        return self._said("left the run", "left the run")
+        left = f"left the run: {self.reason}" if self.reason else "left the run"
+        return self._said(left, left)
 
 
 @event_class(WARNING)
@@ -462,8 +469,8 @@ class StopRequested(Event):
         if self.round is None:
             return "the request to stop was withdrawn or postponed"
         return (
-            f"the run will stop after round {self.round}, where session.stopping becomes true. To "
-            "keep training, use gradientmail stop --cancel"
+            f"the run will stop after round {self.round}. To keep training, use gradientmail stop "
+            "--cancel"
         )
 
 
@@ -575,6 +582,10 @@ class Closed(Event):
     """The mean throughput of all nodes together during this session; None without steps."""
     own_samples_per_second: float | None = None
     """This node's part of ``samples_per_second``."""
+    unit: str = SAMPLES
+    """As in ``TrainingProgress``."""
+    speedup: Speedup | None = None
+    """The whole run's speed against its fastest node's; None if no two nodes trained together."""
 
     def __str__(self) -> str:
         how = "left the run" if self.clean else "left the run without waiting"
@@ -587,13 +598,16 @@ class Closed(Event):
         if self.progress is not None and self.reason != "ended":
             text += f"; {_done(self.progress)}"
         if self.samples_per_second is not None:
-            text += f"; on average {_speeds(self.samples_per_second, self.own_samples_per_second)}"
+            speeds = _speeds(self.samples_per_second, self.own_samples_per_second, self.unit)
+            text += f"; on average {speeds}"
+        if self.speedup is not None:
+            text = "; ".join([text, *self.speedup.sentences()])
         return text
 
 
 _REASONS = {
     "finished": ", because the run has reached its total_samples",
-    "ended": ", because a node ended the run",
+    "ended": ", because the run has ended",
     "early": ", because it stopped early",
     "stopped": ", as gradientmail stop asked",
     "signal": ", after a signal",

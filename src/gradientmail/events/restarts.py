@@ -15,9 +15,8 @@ class TakenOut(Event):
 
     def __str__(self) -> str:
         return (
-            f"{self.learner} was removed from the run: session.stopping is true, and its steps "
-            f"are not merged. To let it rejoin, use gradientmail stop URL --node {self.learner} "
-            "--cancel"
+            f"{self.learner} was removed from the run, so its steps are not merged. To let it "
+            f"rejoin, use gradientmail stop URL --node {self.learner} --cancel"
         )
 
 
@@ -111,9 +110,9 @@ class RunResumed(Event):
 
     def __str__(self) -> str:
         state = {
-            "finished": "has reached its total_samples, so session.stopping is true. To train "
+            "finished": "has reached its total_samples, so nothing is left to train. To train "
             "further, use gradientmail fork --set total_samples=N",
-            "ended": "was ended by one of its nodes, so session.stopping is true. To train "
+            "ended": "has ended, so nothing is left to train. To train "
             "further, use gradientmail fork",
             "stopped": "was stopped earlier; resuming despite that request (gradientmail stop "
             "--cancel removes it)",

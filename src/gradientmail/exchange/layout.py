@@ -16,7 +16,7 @@ import unicodedata
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, lru_cache
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from gradientmail.mailbox.base import check_key
 
@@ -39,6 +39,7 @@ END = "leases/_end.json"
 EARLY_STOPS = "leases/_early/"
 """The prefix of the marks that trainers leave when they stop early. Only commands read them."""
 GATES = "gates/"
+DEPARTURES = "departures/"
 EVALUATIONS_ALL = "evaluations/all/"
 EVALUATIONS_NEWEST = "evaluations/newest/"
 BLOBS = "blobs/"
@@ -48,6 +49,7 @@ BLOBS_SNAPSHOTS = "blobs/snapshots/"
 STARTS = "starts/"
 SCALE = "starts/scale.json"
 JOBS = "starts/jobs/"
+SETTINGS = "starts/settings/"
 UPLOADS = "starts/uploads/"
 WANTED = "starts/uploads/wanted.json"
 SEEDS = "seeds/"
@@ -64,6 +66,7 @@ FOLDERS = (
     CLAIMS,
     LEASES,
     GATES,
+    DEPARTURES,
     "evaluations/",
     BLOBS,
     STARTS,
@@ -102,6 +105,10 @@ _SWEPT = re.compile(rf"leases/_swept/{_TEN_DIGITS}\.json")
 _SEED = re.compile(rf"{SEEDS}(0|[1-9][0-9]{{0,18}})/({_ID.pattern})")
 _STOP = re.compile(r"leases/_stop/(round|samples)-([0-9]{1,18})\.json")
 _OUT = re.compile(rf"{OUT}{_LEARNER}\.json")
+_DEPARTURE = re.compile(
+    rf"{DEPARTURES}{_TEN_DIGITS}\.{_LEARNER}\.([0-9a-f]{{16}})\.([a-z]{{1,16}})\.json"
+)
+_DEFAULT_ID = re.compile(r"(.+)-[0-9a-f]{8}-[0-9]+")
 _EVALUATIONS = re.compile(r"evaluations/(all|newest)/[0-9a-f]{32}\.json")
 _CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_TEN_DIGITS}\.json")
 _INIT_BLOB = re.compile(rf"blobs/init/{_THREE_DIGITS}/{_BLOB_NAME}")
@@ -119,6 +126,7 @@ _UNPARSED = re.compile(
     | {STARTS}samples/[0-9a-f]{{32}}\.json
     | {EARLY_STOPS}{_TEN_DIGITS}\.json
     | {JOBS}[0-9a-f]{{32}}
+    | {SETTINGS}[0-9a-f]{{12}}\.json
     | {UPLOADS}{_THREE_DIGITS}
     | {CATALOG}[0-9]{{4}}\.json
     | ({UNITS}|{QUEUE_DONE}|{QUEUE}(claims|starts)/{_GENERATION}/)[^/]+
@@ -163,6 +171,12 @@ def default_learner_id() -> str:
     host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower())
     host = host[: 64 - len(process) - 1].strip("-") or "node"
     return check_learner_id(f"{host}-{process}")
+
+
+def host_of(learner: str) -> str:
+    """The host name in a ``default_learner_id``; empty for any other id."""
+    match = _DEFAULT_ID.fullmatch(learner)
+    return match[1] if match else ""
 
 
 @cache
@@ -376,6 +390,32 @@ def out_among(keys: Iterable[str]) -> frozenset[str]:
     return frozenset(match[1] for match in map(_OUT.fullmatch, keys) if match)
 
 
+class DepartureKey(NamedTuple):
+    """The parts of the key that says why a node has left."""
+
+    round: int
+    learner: str
+    token: str
+    reason: str
+
+
+def departure_key(name: DepartureKey) -> str:
+    """The key of a node's departure."""
+    number = _ten_digits(name.round, "round")
+    return f"{DEPARTURES}{number}.{check_learner_id(name.learner)}.{name.token}.{name.reason}.json"
+
+
+def parse_departure_key(key: str) -> DepartureKey | None:
+    """The parts of a departure's key."""
+    match = _DEPARTURE.fullmatch(key)
+    return DepartureKey(int(match[1]), match[2], match[3], match[4]) if match else None
+
+
+def settings_key(digest: str) -> str:
+    """The key of the settings that a node's snapshots name by this digest."""
+    return f"{SETTINGS}{digest}.json"
+
+
 def new_evaluations_key(prefix: str) -> str:
     """A random key under ``EVALUATIONS_ALL`` or ``EVALUATIONS_NEWEST``."""
     return f"{prefix}{os.urandom(16).hex()}.json"
@@ -568,6 +608,7 @@ def is_run_key(key: str) -> bool:
         parse_swept_key,
         parse_stop_key,
         parse_gate_key,
+        parse_departure_key,
         parse_seed_key,
         parse_cursor_key,
         parse_marker_key,

@@ -16,6 +16,7 @@ from functools import cache
 from typing import Annotated, Any, Self, override
 
 from gradientmail.errors import ProtocolError
+from gradientmail.events.units import EPOCHS, SAMPLES, STEPS
 from gradientmail.exchange import layout
 from gradientmail.exchange.fields import (
     INT_LIMIT,
@@ -37,6 +38,7 @@ from gradientmail.exchange.fields import (
     text,
 )
 from gradientmail.exchange.layout import BlobKey, is_learner_id, is_sha256
+from gradientmail.exchange.tally import Tally, Timesheet
 from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
 from gradientmail.slices import read_slices, whole_schema
 
@@ -67,6 +69,10 @@ def _is_hex(digits: str) -> bool:
     return bool(re.fullmatch("[0-9a-f]*", digits)) and len(digits) % 2 == 0
 
 
+def _is_short_digest(digits: str) -> bool:
+    return len(digits) == 12 and _is_hex(digits)
+
+
 def _quorum_seconds(value: object, where: str) -> float:
     """Version 0.4.0 could write a negative time if a node joined during a commit."""
     return max(signed_number(value, where), 0.0)
@@ -95,6 +101,7 @@ _WallTime = Annotated[float | None, or_default(number, None)]
 _Measured = Annotated[float | None, or_default(number, None)]
 _RateFactor = Annotated[float, _positive]
 _RunId = Annotated[str, or_default(any_text, "")]
+_Settings = Annotated[str, or_default(text(_is_short_digest, "12 hexadecimal digits"), "")]
 _Metrics = Annotated[Metrics, or_default(sequence(_metric, MOST_METRICS), ())]
 
 
@@ -180,11 +187,11 @@ class Parent:
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """How the callback that has created a run counts its samples."""
+    """How the callback or the loop that has created a run counts its samples."""
 
     count: Annotated[str, any_text]
     """``trainer`` if it counts by the trainer's batch size. Otherwise the callback's argument
-    ``count``: ``auto`` or ``samples``."""
+    ``count``: ``auto`` or ``samples``. A loop that knows no samples has ``steps`` or ``epochs``."""
     step_samples: _Count = 0
     """With ``trainer``, the samples in one of the creator's steps."""
 
@@ -261,6 +268,11 @@ class Manifest(_Record):
         if self.parent:
             origin += self.run_id
         return hashlib.sha256(origin.encode()).hexdigest()
+
+    @property
+    def unit_name(self) -> str:
+        """What messages call the run's samples."""
+        return self.unit.count if self.unit and self.unit.count in (STEPS, EPOCHS) else SAMPLES
 
     @property
     def samples(self) -> int:
@@ -437,6 +449,9 @@ class SnapshotRecord(_Record):
 
     A training loop writes it, because its steps may differ much in size.
     """
+    settings: _Settings = ""
+    """The digest of the settings that the learner has stored, if it knows its job's."""
+    timesheet: Annotated[Timesheet | None, or_default(annotated(Timesheet), None)] = None
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or learner."""
@@ -475,6 +490,7 @@ class Participant:
     """As in the learner's snapshot."""
     loop: _Loop = None
     counter: _Counter = None
+    settings: _Settings = ""
 
     @property
     def merged_steps(self) -> int:
@@ -586,6 +602,7 @@ class RoundRecord(_Record):
     """Whether the closer has followed the manifest's ``bounded``."""
     rms: Annotated[bool, boolean] = False
     """Whether the fragment has slices, and its deltas' lengths count by their root mean square."""
+    tally: Annotated[Tally | None, or_default(annotated(Tally), None)] = None
     best: _Best = None
     """The state that the run keeps as its best, from this round on."""
 

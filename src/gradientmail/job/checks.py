@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 from gradientmail.events import JobCaution
+from gradientmail.job.comparison import settings_of
 from gradientmail.job.description import ROUNDING, Job, enter_job, find_difference, recorded_jobs
 from gradientmail.job.node import ask_store
 from gradientmail.job.plan import UNITS
@@ -33,6 +34,9 @@ def check_job(progress: JobProgress, job: Job | None) -> Job | None:
             _refuse_other_job(progress, job)
         else:
             ask_store(progress.node, partial(enter_job, job=job))
+    if job is not None and not progress.node.outlook.is_finished:
+        board = progress.node.board
+        progress.node.compare(settings_of(job, progress.plan, 1 if board is None else board.ranks))
     if progress.scale is None:
         progress.on_scale = partial(_compare_length, progress)
     else:
@@ -73,7 +77,8 @@ def _refuse_other_job(progress: JobProgress, job: Job) -> None:
 def _planned(progress: JobProgress, subject: str) -> str:
     plan = progress.plan
     unit = "iterations" if plan.count == "loop" else "steps"
-    return f"{subject} plans {int(plan.steps)} {unit} of {plan.step_samples} examples"
+    size = "" if plan.stands_in else f" of {plan.step_samples} examples"
+    return f"{subject} plans {int(plan.steps)} {unit}{size}"
 
 
 def _creator_step(progress: JobProgress) -> int:

@@ -47,6 +47,8 @@ class Job:
     """If early stopping has ended the job, the last round that its node loaded."""
     data: str = ""
     """With ``stopped_at``, the name of the cursor that sharded its data, if any."""
+    compared: Settings = field(default_factory=dict)
+    """More settings, which only nodes that train together compare. A finished run ignores them."""
 
     def differences(self, recorded: "Job", creator_step: int = 0) -> list[str]:
         """Describe each way in which this job differs from a ``recorded`` one.
@@ -56,18 +58,7 @@ class Job:
         has recorded none is assumed to have ``creator_step`` examples in a step, if that is known.
         """
         least, most = self._batching_ratios(recorded, creator_step)
-        scaled = {
-            name: (value, recorded.settings[name])
-            for name, value in self.settings.items()
-            if SCALED.fullmatch(name)
-            and _is_scaled(value, recorded.settings.get(name), least, most)
-        }
-        unscaled = {
-            name: value
-            for name, value in self.settings.items()
-            if (value, recorded.settings.get(name)) not in scaled.values()  # hparams repeat some
-        }
-        found = changes(unscaled, recorded.settings)
+        found = changes(self.unscaled(recorded, creator_step), recorded.settings)
         if not recorded.settings and least == most and self.digest != recorded.digest:
             found.append("its optimizer, its schedule or its data differs")
         common = sorted(self.weights.keys() & recorded.weights.keys())
@@ -75,6 +66,21 @@ class Job:
         if len(other) > len(common) / 2:  # a few may have random rows, as for added tokens
             found.append(f"its base weights differ, for example {other[0]}")
         return found
+
+    def unscaled(self, recorded: "Job", creator_step: int = 0) -> Settings:
+        """Return the settings, without those whose ``recorded`` values the batching explains."""
+        least, most = self._batching_ratios(recorded, creator_step)
+        scaled = [
+            (value, recorded.settings[name])
+            for name, value in self.settings.items()
+            if SCALED.fullmatch(name)
+            and _is_scaled(value, recorded.settings.get(name), least, most)
+        ]
+        return {
+            name: value
+            for name, value in self.settings.items()
+            if (value, recorded.settings.get(name)) not in scaled  # hparams repeat some
+        }
 
     def differs_only_in_accumulation(self, recorded: "Job") -> bool:
         """Whether both have the same batch size and ranks, so no hardware explains the rest."""
@@ -127,7 +133,9 @@ async def enter_job(mailbox: Mailbox, job: Job) -> None:
 
 async def record_job(mailbox: Mailbox, job: Job) -> None:
     """Store ``job`` in the run."""
-    text = json.dumps(asdict(job) | RETIRED)
+    members = asdict(job) | RETIRED
+    del members["compared"]
+    text = json.dumps(members)
     await mailbox.put_if_absent(layout.JOBS + digest(text), text.encode())
 
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Protocol
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event
 from gradientmail.exchange.records import LoopState, Unit
+from gradientmail.job.comparison import NodeSettings
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
@@ -51,6 +52,10 @@ class JobNode(Protocol):
 
     def announce(self, event: Event) -> None:
         """Send an event to the node's callbacks. On any rank but the first, it does nothing."""
+        ...
+
+    def compare(self, settings: NodeSettings) -> None:
+        """From now on, warn of nodes that train with other ``settings``."""
         ...
 
     def report_loop(self, state: LoopState) -> None:

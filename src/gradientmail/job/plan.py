@@ -33,6 +33,8 @@ class JobPlan:
     """The passes over the data. Rounding to whole steps changes each by up to one step."""
     is_comparable: bool = True
     """False if the size of the data may differ between nodes or between epochs."""
+    stands_in: str = ""
+    """``steps`` or ``epochs``, if a loop knows no batch size, and counts those as its samples."""
 
     @property
     def sets_length(self) -> bool:
@@ -59,6 +61,8 @@ class JobPlan:
         algorithm = algorithm or DiLoCo.auto()
         total = algorithm.total_samples or self.samples
         unit = Unit(self.count, self.step_samples) if self.count == "trainer" else None
+        if self.stands_in:
+            unit = Unit(self.stands_in)
         counting = Counting(
             unit,
             done=total * self.done // int(self.steps),

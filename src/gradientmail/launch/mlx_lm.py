@@ -112,7 +112,10 @@ class _Training(TrainingCallback):
             if isinstance(module, LoRALinear | DoRALinear):
                 settings[f"{name}.scale"] = f"{module.scale:g}"
         batching = [self._args.batch_size, self._args.grad_accumulation_steps, 1]
-        return Job(digest([len(data), examples, repr(rates)]), settings, batching=batching)
+        peak = max(float(rate) for _, rate in rates)
+        compared = {"optimizer": type(self._given["optimizer"]).__name__, "peak_lr": f"{peak:g}"}
+        of_settings = digest([len(data), examples, repr(rates)])
+        return Job(of_settings, settings, batching=batching, compared=compared)
 
     def feed(self, **options: Any) -> Iterator[Any]:
         """Stand in for ``iterate_batches``. Only the training's batches ``loop``."""

@@ -185,6 +185,8 @@ class Handoff:
     plan: PublishPlan = field(default_factory=PublishPlan)
     exchange_share: float = 0.0
     """The share of the learner's time that ``step`` spends on the exchange."""
+    exchange_seconds: float = 0.0
+    """That time in seconds."""
     loop_load: LoopLoad = field(default_factory=LoopLoad)
     publishing: int = -1
     """The round of the snapshot that the learner is copying, or of the last one that it copied."""
@@ -199,6 +201,10 @@ class Handoff:
     """Whether this node's last steps must be committed, or their data is lost to the run."""
     shares_data: bool = False
     """Whether other nodes take over the data that this one does not read."""
+    settings: str = ""
+    """The digest under which this node's settings are stored; empty until they are."""
+    settings_differ: bool = False
+    """Whether some of the nodes that train now have different settings."""
     is_idle: bool = False
     """Whether the learner waits for data, and makes no steps."""
 

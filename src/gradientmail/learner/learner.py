@@ -187,6 +187,7 @@ class Learner:
             self._overrun.check(self.counts.step)
             self.plan()
         self._busy = self._busy + self._now() - entered
+        self._handoff.exchange_seconds = self._busy
         self.aligner.waited = 0.0
 
     def add_samples(self, samples: int) -> None:

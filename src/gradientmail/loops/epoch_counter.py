@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 from weakref import WeakSet
 
+from gradientmail.events.units import EPOCH_SAMPLES, EPOCHS
 from gradientmail.job.plan import JobPlan
 from gradientmail.job.progress import DIGITS
 from gradientmail.loops import cautions
@@ -21,7 +22,7 @@ from gradientmail.loops.stopping import LoopStopped
 from gradientmail.loops.timeline import LoopLength
 from gradientmail.loops.training_pass import TrainingPass
 
-UNKNOWN_EPOCH = LoopData(batches=1, samples=10**9, is_lasting=False)
+UNKNOWN_EPOCH = LoopData(batches=1, samples=EPOCH_SAMPLES, is_lasting=False, stands_in=EPOCHS)
 """The size of an epoch in a run that is created before the script has made its loader."""
 
 

@@ -29,7 +29,7 @@ from gradientmail.loops.ema import MovingAverage, statistics_of
 from gradientmail.loops.hooks import OptimizerHooks, trained_by
 from gradientmail.loops.rate_watch import RateWatch
 from gradientmail.loops.schedulers import Schedulers
-from gradientmail.loops.settings import lasting_settings, model_settings
+from gradientmail.loops.settings import lasting_settings, model_settings, schedule_settings
 from gradientmail.loops.timeline import LoopLength
 
 if TYPE_CHECKING:
@@ -166,7 +166,10 @@ class TrainingLoop:
         settings["schedulers"] = str([type(each).__name__ for each in self.schedulers.all])
         if length.unit == "epochs":
             settings["loop.epochs"] = str(length.span.stop)
-        return Job(digest(repr(settings)), settings, batching=[batch_size])
+        compared = schedule_settings(self.schedulers.all)
+        if length.unit != "epochs":
+            compared[f"loop.{length.unit}"] = str(length.span.stop)
+        return Job(digest(repr(settings)), settings, batching=[batch_size], compared=compared)
 
     @contextmanager
     def joining(self) -> Generator[None]:

@@ -28,6 +28,8 @@ class LoopData(NamedTuple):
     """The name that the script has given its data with ``deal=``."""
     is_lasting: bool = True
     """Whether the loader was made before the loop, so that it stands for all epochs."""
+    stands_in: str = ""
+    """As in ``JobPlan``."""
 
 
 def plan_of(length: LoopLength, data: LoopData) -> JobPlan:
@@ -40,6 +42,7 @@ def plan_of(length: LoopLength, data: LoopData) -> JobPlan:
         done=start,
         epochs=timeline.epochs or 1,
         is_comparable=data.is_lasting and not (data.name and timeline.epochs),
+        stands_in=data.stands_in,
     )
 
 

@@ -1,15 +1,28 @@
 """Reads the settings of optimizers and models, to compare them between two starts of a script."""
 
 import sys
+from functools import partial
 from typing import Any
 
 from torch import nn
+from torch.optim import lr_scheduler
 
 from gradientmail.backend.torch.shards import whole_shape
 from gradientmail.data.contents import digest
 from gradientmail.job.description import Settings
 from gradientmail.job.settings import flattened
 from gradientmail.loops.rates import innermost
+
+LENGTHS = {
+    lr_scheduler.ConstantLR: "total_iters",
+    lr_scheduler.CosineAnnealingLR: "T_max",
+    lr_scheduler.CosineAnnealingWarmRestarts: "T_0",
+    lr_scheduler.LinearLR: "total_iters",
+    lr_scheduler.OneCycleLR: "total_steps",
+    lr_scheduler.PolynomialLR: "total_iters",
+    lr_scheduler.StepLR: "step_size",
+}
+"""The argument that gives each of PyTorch's schedulers its length."""
 
 
 def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
@@ -32,6 +45,21 @@ def lasting_settings(optimizers: list[Any]) -> Settings:
     found = optimizer_settings(optimizers, is_fresh=False)
     scheduled = [name for name in found if ".group." in name and name.endswith(".weight_decay")]
     return {name: value for name, value in found.items() if name not in scheduled}
+
+
+def schedule_settings(schedulers: list[Any]) -> Settings:
+    """Return the lengths of the schedulers, as far as they show them."""
+    found: Settings = {}
+    for number, scheduler in enumerate(schedulers):
+        kinds = (kind for kind in LENGTHS if isinstance(scheduler, kind))
+        values = {LENGTHS[kind]: getattr(scheduler, LENGTHS[kind], None) for kind in kinds}
+        if isinstance(scheduler, lr_scheduler.MultiStepLR):
+            values["milestones"] = sorted(scheduler.milestones)
+        if isinstance(scheduler, lr_scheduler.LambdaLR):
+            for function in scheduler.lr_lambdas:
+                values |= function.keywords if isinstance(function, partial) else {}
+        found |= flattened(f"scheduler.{number}", values)
+    return found
 
 
 def optimizer_layout(optimizers: list[Any]) -> Settings:

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from gradientmail.data.generators import shift_global_seeds
+from gradientmail.events.units import STEPS
 from gradientmail.loops.clock import LoopClock
 from gradientmail.loops.loop import TrainingLoop
 from gradientmail.loops.loop_progress import LoopData, plan_of
@@ -15,6 +16,8 @@ def step_numbers(
     """Check the arguments of ``Session.steps``, and return its numbers. The first joins the run."""
     length = LoopLength(checked_range("total", total), "iterations")
     data = LoopData(batches=length.span.stop, samples=checked_count("samples", samples))
+    if data.samples == 1:
+        data = data._replace(stands_in=STEPS)
     intervals = every if isinstance(every, Iterable) else [every]
     intervals = [checked_count("every", interval) for interval in intervals]
     loop.set_length(length, lambda: plan_of(length, data))

@@ -180,6 +180,11 @@ def _open_s3(url: str, customer_key: str = "", **options: Any) -> "S3Mailbox":
     return S3Mailbox(**arguments, **options)
 
 
+def is_on_a_disk(url: str) -> bool:
+    """Whether ``url`` names a folder, here or on an ssh host, so that no cloud's prices apply."""
+    return _scheme(url) in ("", "file", "ssh")
+
+
 def path_of(url: str) -> str | None:
     """Return the path of the folder that ``url`` names, or None if the store is not a folder.
 

@@ -1,4 +1,4 @@
-"""Catches the signals of ``stop_on`` while a session wants them, and then gives them back."""
+"""Catches SIGHUP and those of ``stop_on`` while a session wants them, and then gives them back."""
 
 import os
 import signal
@@ -16,6 +16,8 @@ _earlier: dict[int, Any] = {}
 """Maps each signal to the handler that it had before ``listen``."""
 _caught: dict[Listener, int] = {}
 """The first signal that each listener has received."""
+_before_hangup: dict[Listener, Callable[[], None]] = {}
+"""The functions that run before SIGHUP ends the process."""
 
 
 def checked(stop_on: Iterable[int]) -> frozenset[int]:
@@ -46,9 +48,26 @@ def listen(listener: Listener, numbers: frozenset[int]) -> None:
     _listeners[listener] = numbers
     workers.shield(listener, numbers)
     for number in numbers:
-        earlier = signal.signal(number, _catch)
-        if earlier is not _catch:
-            _earlier[number] = signal.SIG_DFL if earlier is None else earlier
+        _take(number)
+
+
+def before_hangup(listener: Listener, call: Callable[[], None]) -> None:
+    """Until ``forget(listener)``, run ``call`` before SIGHUP ends the process.
+
+    It does nothing if the program handles or ignores that signal, or off the main thread.
+    """
+    handler = signal.getsignal(signal.SIGHUP)
+    if handler is _catch:
+        handler = _earlier[signal.SIGHUP]
+    if handler == signal.SIG_DFL and threading.current_thread() is threading.main_thread():
+        _before_hangup[listener] = call
+        _take(signal.SIGHUP)
+
+
+def _take(number: int) -> None:
+    earlier = signal.signal(number, _catch)
+    if earlier is not _catch:
+        _earlier[number] = signal.SIG_DFL if earlier is None else earlier
 
 
 def caught(numbers: Container[int]) -> int:
@@ -64,8 +83,12 @@ def forget(listener: Listener) -> None:
 
 def _give_back(listener: Listener) -> None:
     _caught.pop(listener, None)
-    for number in _listeners.pop(listener, ()):
-        if not _listening_to(number) and signal.getsignal(number) is _catch:
+    numbers = set(_listeners.pop(listener, ()))
+    if _before_hangup.pop(listener, None):
+        numbers.add(signal.SIGHUP)
+    for number in numbers:
+        is_wanted = _listening_to(number) or (number == signal.SIGHUP and _before_hangup)
+        if not is_wanted and signal.getsignal(number) is _catch:
             with suppress(ValueError):  # not on the main thread: ``_catch`` will do it
                 signal.signal(number, _earlier[number])
 
@@ -79,7 +102,13 @@ def _catch(number: int, _frame: object) -> None:
     for listener in listeners:
         _caught.setdefault(listener, number)
         listener(number)
-    if not listeners:
+    if listeners or signal.getsignal(number) is not _catch:  # the program's handler has called it
+        return
+    try:
+        if number == signal.SIGHUP:
+            for call in tuple(_before_hangup.values()):
+                call()
+    finally:
         signal.signal(number, _earlier[number])
         signal.raise_signal(number)
 

@@ -16,7 +16,6 @@ from gradientmail.backend.statistics import is_running_statistic
 from gradientmail.errors import MissingExtra, SchemaMismatch
 from gradientmail.events import Callback, StoreOverdue, log_events
 from gradientmail.events.base import shown_names
-from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.description import description_of
@@ -213,7 +212,6 @@ def average_statistics(parameters: Parameters) -> None:
     names = frozenset(filter(is_running_statistic, parameters.local_buffers))
     if names:
         parameters.average_only(names)
-        logger.info('a new run averages the statistics of batch norm, unless buffers="local"')
 
 
 def in_the_runs_names[T](parameters: Parameters, attempt: Callable[[], T]) -> T:

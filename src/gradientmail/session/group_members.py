@@ -8,11 +8,13 @@ from gradientmail.diagnostics.same_batches import FirstBatches
 from gradientmail.events import Event
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.records import LoopState
+from gradientmail.job.comparison import NodeSettings
 from gradientmail.job.node import Terms
 from gradientmail.learner.learner import Outlook
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.open_sessions import Board
+from gradientmail.session.causes import HUNG_UP, UNCLOSED
 from gradientmail.session.companions import Companions
 from gradientmail.session.host import Host
 from gradientmail.session.member import Request
@@ -77,10 +79,17 @@ class FollowingMember:
         """Record a stop signal, which the leader collects with its next ping."""
         self._rank.part.signal = signal
 
+    def hang_up(self) -> None:
+        """Leave the cause for the leader, which records it."""
+        self._rank.link.leave_note(None, HUNG_UP)
+
     def end_run(self, *, waits: bool = False) -> None:
         """Do nothing, because the leader does this for the whole node."""
 
     def stop_early(self) -> None:
+        """Do nothing, because the leader does this for the whole node."""
+
+    def compare(self, settings: NodeSettings) -> None:
         """Do nothing, because the leader does this for the whole node."""
 
     def report_loop(self, state: LoopState) -> None:
@@ -98,7 +107,8 @@ class FollowingMember:
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
         """Disconnect. The other ranks report ``error`` as the reason."""
-        del never_closed
+        if never_closed:
+            self._rank.link.leave_note(None, UNCLOSED)
         self._rank.leave(error)
         self._rank.release_model()
 
@@ -170,6 +180,10 @@ class LeadingMember:
         """Record a stop signal. The other ranks see it at their next synchronization."""
         self._host.hurry(signal)
 
+    def hang_up(self) -> None:
+        """Record in the run that SIGHUP ends this process."""
+        self._host.hang_up()
+
     def end_run(self, *, waits: bool = False) -> None:
         """Ask all nodes to end the run. The other ranks see it at their next synchronization."""
         self._host.end_run(waits=waits)
@@ -177,6 +191,10 @@ class LeadingMember:
     def stop_early(self) -> None:
         """Record that the trainer is stopping early, before it closes the session."""
         self._host.stop_early()
+
+    def compare(self, settings: NodeSettings) -> None:
+        """From now on, warn of nodes that train with other ``settings``."""
+        self._host.compare(settings)
 
     def report_loop(self, state: LoopState) -> None:
         """Let the next snapshots tell the other nodes of this state of the training loop."""

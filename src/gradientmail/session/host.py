@@ -1,6 +1,7 @@
 """Runs a session's node in this process: starts its background thread, and stops it again."""
 
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -14,10 +15,12 @@ from gradientmail.diagnostics.model import model_warnings
 from gradientmail.diagnostics.optimizers import OptimizerWatch
 from gradientmail.diagnostics.progress import MeanSpeeds
 from gradientmail.errors import SessionClosed
-from gradientmail.events import Closed, Event, NeverClosed, TaskFailed
-from gradientmail.events.reporting import Announcer, in_words
+from gradientmail.events import Closed, Event, HungUp, NeverClosed, TaskFailed
+from gradientmail.events.reporting import Announcer, in_words, logger
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.records import LoopState
+from gradientmail.exchange.speedups import speedup_of
+from gradientmail.job.comparison import NodeSettings, compare_while_training
 from gradientmail.job.node import Terms
 from gradientmail.learner.handoff import Handoff
 from gradientmail.learner.learner import Learner, Outlook
@@ -34,7 +37,9 @@ from gradientmail.session.arguments import (
     reopened,
     store_at,
 )
+from gradientmail.session.causes import HUNG_UP, UNCLOSED, Cause, cause_of_error, cause_of_stop
 from gradientmail.session.companions import Companions
+from gradientmail.session.departures import DepartureNews, Farewell
 from gradientmail.session.joiner import Joiner
 from gradientmail.session.lifecycle import Machine
 from gradientmail.session.member import NOTHING_SAVED, Request
@@ -52,6 +57,8 @@ LEAVE_SECONDS = 30.0
 """Seconds that a clean exit waits for the store to finish a commit and delete the lease."""
 ABANDON_SECONDS = 0.8
 """Seconds that an exit by exception waits for the store to delete the lease."""
+FAILURE_SECONDS = 1.2
+"""A node that has failed waits this much longer, so that a distant store gets its record."""
 BLOCKED_SECONDS = 0.3
 """A background thread that is this late is considered blocked, and is abandoned."""
 SETTLE_DATA_SECONDS = 10.0
@@ -73,6 +80,7 @@ class Host:
         self._request: Request | None = request
         self._leader = leader
         self._announce = Announcer(request.callbacks)
+        self._news = DepartureNews(self._announce)
         self.identity = frozenset({id(request.model)})
         self.store: Mailbox | None = None
         self._is_running = False
@@ -88,7 +96,8 @@ class Host:
         self._request = None  # a closed session must not hold the model
         if request is None:
             raise RuntimeError("a host joins once")
-        joining = self._start(request).join(
+        joiner = self._start(request)
+        joining = joiner.join(
             self.parameters,
             request.algorithm,
             counting=request.counting,
@@ -97,7 +106,10 @@ class Host:
         life = at_once(joining)
         self._life = life
         self._speeds = MeanSpeeds(life.handoff)
+        self._farewell = Farewell(life.node, life.handoff)
         self._has_joined = True
+        self._news.node = life.node
+        self.thread.notify(self._farewell.take_place)
         self.companions = Companions.start(
             life,
             self.thread,
@@ -107,6 +119,8 @@ class Host:
             has_ranks=self._leader is not None,
         )
         run = life.node.context.run
+        if joiner.has_created and run.averaged and request.buffers is None:
+            logger.info('the new run averages the statistics of batch norm, unless buffers="local"')
         for event in model_warnings(self.parameters, run, request.buffers):
             life.handoff.announce(event)
         self._optimizers = OptimizerWatch(
@@ -147,7 +161,7 @@ class Host:
         thread.gives_way = lambda: handoff.is_copying
         call = partial(inline, thread.call)
         machine = Machine(offload=thread.offload, hashing=thread.hash, call=call)
-        joiner = Joiner(store, for_store(settings, store), backend, handoff, machine, announce)
+        joiner = Joiner(store, for_store(settings, store), backend, handoff, machine, self._news)
         self._presence = joiner.presence
         self._pool = backend.pool()
         self._is_running = True
@@ -280,6 +294,22 @@ class Host:
         """Record a ``stop_on`` signal."""
         self._life.hurry(signal)
 
+    def hang_up(self) -> None:
+        """Record that SIGHUP ends this process, and delete the lease. For a signal handler."""
+        if not self._is_running:
+            return
+        patience = ABANDON_SECONDS + FAILURE_SECONDS
+
+        async def leave() -> None:
+            await self._farewell.leave(HUNG_UP, patience=patience, finish=False)
+            self._announce(HungUp(learner=self.learner.name))
+
+        leaving = self.thread.submit(leave())
+        deadline = time.monotonic() + patience
+        while not leaving.done() and time.monotonic() < deadline:
+            with suppress(BaseException):  # a DataLoader's handler raises as its workers die too
+                time.sleep(0.01)
+
     def end_run(self, *, waits: bool = False) -> None:
         """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
         if waits and not is_background_thread():  # a callback would wait for its own thread
@@ -291,6 +321,11 @@ class Host:
     def stop_early(self) -> None:
         """Record that the trainer is stopping early, before it closes the session."""
         self._life.stops_early = True
+
+    def compare(self, settings: NodeSettings) -> None:
+        """From now on, warn of nodes that train with other ``settings``."""
+        comparing = partial(compare_while_training, self.node.context, self.handoff, settings)
+        self.thread.notify(lambda: self._presence.tasks.start_endless(comparing()))
 
     def report_loop(self, state: LoopState) -> None:
         """Let the next snapshots tell the other nodes of this state of the training loop."""
@@ -324,7 +359,7 @@ class Host:
         warning = run_unfinished(learner.outlook(), learner.counts)
         if warning and not self._life.stops_early:
             self._announce.unless_blocked(warning)
-        self._stop(clean=True)
+        self._stop(self._cause(None), clean=True)
 
     def _is_left_out(self) -> bool:
         """Whether ``stop --node`` or the guard drops this node's steps. Both warn separately."""
@@ -344,16 +379,29 @@ class Host:
             learner = self.learner
             run = self.node.context.run
             self.handoff.events.extend(skipped_flush(learner.name, run, learner.counts))
-        self._stop(clean=False, at_exit=error is None)
+        cause = self._cause(error, never_closed=never_closed)
+        self._stop(cause, clean=False, at_exit=error is None)
+
+    def _cause(self, error: BaseException | None, *, never_closed: bool = False) -> Cause:
+        """Why this node leaves. An error on another rank precedes this rank's own."""
+        of_rank = None if self._leader is None else self._leader.link.cause
+        cause = of_rank or cause_of_error(error)
+        if cause is not None or not self._has_joined:
+            return cause or UNCLOSED
+        reason = self._reason()
+        if never_closed and reason is StopReason.PROGRAM:
+            return UNCLOSED
+        return cause_of_stop(reason, self.handoff.signal)
 
     def withdraw(self, error: SessionClosed) -> None:
         """Make ``step`` raise ``error``, and start to delete the lease. Safe on any thread."""
         if self._is_running:
             self.handoff.fail(error)
-            leave = partial(self.node.leave, patience=LEAVE_SECONDS, finish=False)
+            cause = self._cause(None)
+            leave = partial(self._farewell.leave, cause, patience=LEAVE_SECONDS, finish=False)
             self.thread.notify(lambda: self.thread.loop.create_task(leave()))
 
-    def _stop(self, *, clean: bool, at_exit: bool = False) -> None:
+    def _stop(self, cause: Cause, *, clean: bool, at_exit: bool = False) -> None:
         """Delete the lease and stop the background thread. Unless ``clean``, wait only briefly."""
         if not self._is_running:
             return
@@ -361,9 +409,11 @@ class Host:
         self._optimizers = None
         try:
             patience = self._life.limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS
-            self._sign_off(patience, finish=clean)
+            if not clean and cause.reason == "failed" and self._has_joined:
+                patience += FAILURE_SECONDS
+            self._sign_off(cause, patience, finish=clean)
         except (KeyboardInterrupt, SystemExit):  # a signal ends the wait; delete the lease anyway
-            self._sign_off(ABANDON_SECONDS, finish=False)
+            self._sign_off(cause, ABANDON_SECONDS, finish=False)
             raise
         finally:
             try:
@@ -392,16 +442,21 @@ class Host:
         handoff = self.handoff
         counts = handoff.counts
         speed, own_speed = self._speeds.read()
+        run = self.node.context.run
+        steps = counts.step - counts.resumed_at
+        speedup = speedup_of(handoff.records, run.manifest, run.algorithm.total_samples)
         return Closed(
             learner=self.node.settings.learner,
             rounds_seen=handoff.rounds_seen,
             clean=clean,
             merged_share=counts.merged_share(),
-            steps=counts.step - counts.resumed_at,
+            steps=steps,
             reason=self._reason().value if clean else "",
             progress=handoff.progress(),
             samples_per_second=speed,
             own_samples_per_second=own_speed,
+            unit=run.manifest.unit_name,
+            speedup=speedup if clean and steps else None,
         )
 
     def _reason(self) -> StopReason:
@@ -409,11 +464,13 @@ class Host:
         by_script = StopReason.EARLY if self._life.stops_early else StopReason.PROGRAM
         return self.handoff.stop_reason() or by_script
 
-    def _sign_off(self, patience: float, *, finish: bool) -> None:
+    def _sign_off(self, cause: Cause, patience: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
             # If joining has failed, the session raises that error, and reports no other.
-            leaver = self.node if self._has_joined else self._presence
-            leaving = leaver.leave(patience=patience, finish=finish)
+            if self._has_joined:
+                leaving = self._farewell.leave(cause, patience=patience, finish=finish)
+            else:
+                leaving = self._presence.leave(patience=patience, finish=finish)
             self.thread.call(leaving, patience + BLOCKED_SECONDS)
 
     def _release(self) -> None:

@@ -105,6 +105,8 @@ class Joiner:
         self._payloads = self.presence.payloads
         self._memory = Memory(self._pool.take)
         self._overflow = self._memory
+        self.has_created = False
+        """Whether this node has created the run."""
         self._at_hand: dict[int, Payload] = {}
         """By fragment, the payloads that this node need not download.
 
@@ -305,6 +307,7 @@ class Joiner:
         # The learner id alone does not identify the creator, since a restarted node reuses it.
         has_own_parameters = stored.init == tuple(payload.ref for payload in payloads)
         if has_own_parameters and stored.created_by == self._settings.learner:
+            self.has_created = True
             made = len(stored.plan)
             asked = draft.algorithm.fragments
             event = RunCreated(

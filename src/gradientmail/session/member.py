@@ -78,6 +78,10 @@ class Member(JobNode, Protocol):
         """Record a ``stop_on`` signal. It only sets a flag, so a signal handler may call it."""
         ...
 
+    def hang_up(self) -> None:
+        """Record in the run that SIGHUP ends this process. Returns within about two seconds."""
+        ...
+
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
         ...

@@ -290,6 +290,7 @@ class Session:
                 self._step = self._member.step
             self._register(request.mailbox)
             stop_signals.listen(self._member.hurry, signals)
+            stop_signals.before_hangup(self._member.hurry, self._member.hang_up)
         except BaseException as error:  # also Ctrl-C: the caller gets no session to close
             self._end(error)
             raise

@@ -34,6 +34,7 @@ from gradientmail.syncer.publishing import Publisher
 from gradientmail.syncer.relay import Relay
 from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.syncer.tasks import Work
+from gradientmail.syncer.timekeeping import Timekeeper
 
 CAUTIONS_SECONDS = 2.0
 """A clean exit waits up to this many seconds for tasks that only produce warnings."""
@@ -186,6 +187,7 @@ class TrainingNode(Node):
             own_deltas=self._own_deltas,
             commits=self._commits,
             evaluations=self.evaluations,
+            timekeeper=Timekeeper(context, handoff, presence.began_at),
             woken=self.woken,
         )
         relay = Relay(context, handoff, snapshot_buffers, publisher, self.woken)

@@ -62,6 +62,7 @@ class NodePresence:
         self._learner = settings.learner
         self._handoff = handoff
         self._clock = clock
+        self.began_at = clock.now()
         self._announce = announce
         self.paced = PacedMailbox(self._watched(mailbox), settings, clock, announce)
         self._retrying = self._retried(self.paced, random)

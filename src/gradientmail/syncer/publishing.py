@@ -21,6 +21,7 @@ from gradientmail.syncer.facts import DeltaSent
 from gradientmail.syncer.origins import Origins
 from gradientmail.syncer.own_deltas import OwnDeltas
 from gradientmail.syncer.snapshot_buffers import SnapshotBuffers
+from gradientmail.syncer.timekeeping import Timekeeper
 
 REPLACEMENTS = 4
 """The maximum attempts to replace this node's own unusable snapshot. A store may ignore deletes."""
@@ -40,6 +41,7 @@ class Publisher:
         commits: Commits,
         woken: Signal,
         evaluations: Evaluations,
+        timekeeper: Timekeeper,
     ) -> None:
         """``woken`` is set whenever the handoff has changed."""
         self._context = context
@@ -48,6 +50,7 @@ class Publisher:
         self._snapshot_buffers = snapshot_buffers
         self._origins = origins
         self._evaluations = evaluations
+        self._timekeeper = timekeeper
         self._own_deltas = own_deltas
         self._commits = commits
         self._last_taken = -1, 0.0
@@ -98,6 +101,7 @@ class Publisher:
             return  # after Ctrl-C it may be posted twice
         self._last_taken = round_number, outgoing.started
         context.measurements.began_snapshot()
+        self._timekeeper.count(outgoing)
         context.watch.note_snapshot(round_number, outgoing.local_step, is_final=outgoing.final)
         if outgoing.final:
             if not self._commits.holds_back_finals:
@@ -227,6 +231,8 @@ class Publisher:
             rate_factor=outgoing.rate_factor if self._context.run.rules.sums else 1.0,
             loop=outgoing.loop,
             counter=outgoing.counter,
+            settings=self._handoff.settings,
+            timesheet=self._timekeeper.timesheet,
             run=self._context.exchange.run_id,
             upload_seconds=seconds,
             uplink=self._context.measurements.uplink.rate,

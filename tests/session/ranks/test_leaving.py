@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from tests.session.ranks.launch import CONTEXT, launched, on_ranks, until
 from tests.session.ranks.models import QUICK, Training, leases, lockstep, log, net, piece, records
+from tests.session.test_departures import recorded
 from tests.sizes import full_size
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -73,6 +74,40 @@ def test_an_exception_on_one_rank_is_named_on_the_others(culprit, tmp_path):
     reason = f"rank {culprit} of this node left with KeyError: 'no such batch'"
     assert said == [f"this session is closed: {reason}"] * 2
     assert not leases(tmp_path)
+
+
+def one_ends(folder, how):
+    """Rank 1 has no ``with`` block."""
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    session = joined(folder)
+    if dist.get_rank() == 0:
+        with session:
+            step_on(session)
+    while session.rounds_seen < 1:
+        session.step(samples=1)
+    if how in ("SIGKILL", "SIGHUP"):
+        signal.raise_signal(signal.Signals[how])
+    if how != "exit":
+        with session:
+            raise KeyboardInterrupt if how == "Ctrl-C" else KeyError("no such batch")
+
+
+@pytest.mark.parametrize(
+    ("how", "reason", "detail"),
+    [
+        ("error", "failed", "rank 1: KeyError: 'no such batch'"),
+        ("exit", "failed", "rank 1: the program exited"),
+        ("SIGHUP", "failed", "rank 1: SIGHUP"),
+        ("SIGKILL", "failed", "one of its ranks"),
+        ("Ctrl-C", "stopped", "Ctrl-C"),
+    ],
+)
+@pytest.mark.one_case
+def test_the_node_records_why_a_later_rank_has_left(how, reason, detail, tmp_path):
+    with launched(2, one_ends, tmp_path, how) as launch:
+        assert isinstance(launch.outcomes()[0], gm.SessionClosed)
+    ((found_reason, found_detail),) = recorded(tmp_path).values()
+    assert (found_reason, found_detail[: len(detail)]) == (reason, detail)
 
 
 def waits_for_a_quorum(folder):

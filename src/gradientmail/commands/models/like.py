@@ -151,12 +151,19 @@ def _check(folder: Path, found: Match, lacking: Sequence[str], *, is_adapter: bo
         raise ValueError(
             f"{folder} lacks the run's {shown_names(new)}, and has {unknown} instead. {SAVE_IT}"
         )
-    options = json.loads((folder / ADAPTER_CONFIG).read_bytes()) if is_adapter else {}
+    options = _adapter_options(folder / ADAPTER_CONFIG) if is_adapter else {}
     if found.tied and options.get("ensure_weight_tying"):
         raise ValueError(
             f"PEFT saves {found.tied[0].tensor.name} as a copy of a trained tensor, which export "
             "cannot do: load the run with gm.align, and call save_pretrained"
         )
+
+
+def _adapter_options(file: Path) -> dict[str, object]:
+    try:
+        return dict(json.loads(file.read_bytes()))
+    except (ValueError, TypeError) as error:
+        raise ValueError(f"{file} does not hold a JSON object: {error}") from None
 
 
 def _warnings(folder: Path, found: Match, lacking: Sequence[str]) -> Iterator[str]:

@@ -12,6 +12,7 @@ from statistics import fmean
 from gradientmail.commands.runs.best import best_of, in_words
 from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, plan_of
 from gradientmail.commands.runs.comparison import Comparison
+from gradientmail.commands.runs.conditions import conditions_of
 from gradientmail.commands.runs.history import History
 from gradientmail.commands.runs.learners import FEW_ROUNDS, merged_share
 from gradientmail.commands.runs.records import (
@@ -24,9 +25,12 @@ from gradientmail.commands.runs.records import (
 )
 from gradientmail.costs import EGRESS, GB
 from gradientmail.events.base import counted, shown_bytes, shown_seconds
+from gradientmail.events.units import in_speed_unit, in_unit, speed_unit
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.speedups import speedup_of
+from gradientmail.mailbox.urls import is_on_a_disk
 
 MOST_METRICS = 8
 """Up to this many regular metrics get a chart, and as many rare ones."""
@@ -63,6 +67,7 @@ def comparison_data(histories: Sequence[History], comparison: Comparison) -> dic
         "title": f"{len(histories)} runs",
         "about": comparison.about,
         "table": comparison.table,
+        "unit": comparison.unit,
         "runs": [history.url for history in histories],
         "curves": charts,
     }
@@ -78,9 +83,9 @@ def run_data(history: History) -> dict[str, object]:
     if len(names) < len(attendance):
         presence_note = f"The {len(names)} most active of {len(attendance)} nodes"
     times = [record.closed_at for record in records]
-    samples = [record.samples for record in records]
-    cosines = [record.cosine for record in records]
-    traffic = _traffic(history)
+    unit = run.manifest.unit_name
+    samples = [record.samples and in_unit(record.samples, unit) for record in records]
+    rates = (rate for stretch in history.stretches() for rate in _rates(stretch))
     stints = _stints(history)
     headline_charts, rare_charts = _evaluation_charts(history)
     return {
@@ -88,6 +93,10 @@ def run_data(history: History) -> dict[str, object]:
         "about": f"{sum(spec.count for spec in run.schema):,} parameters in "
         f"{counted(len(run.fragments), 'fragment')}, created by {run.manifest.created_by}",
         "facts": _facts(history, learners=len(attendance)),
+        "findings": _findings(history),
+        "table": _departures(history),
+        "unit": unit,
+        "speed_unit": speed_unit(unit),
         "rounds": [record.round for record in records],
         "fragments": len(run.fragments),
         "times": None if None in times else times,
@@ -97,13 +106,11 @@ def run_data(history: History) -> dict[str, object]:
         "evaluations": headline_charts,
         "rare_metrics": rare_charts,
         "metrics": _regular_metrics(history),
-        "rate": [rate for stretch in history.stretches() for rate in _rates(stretch)],
-        "cosine": _by_period(records, cosines, weights=[1] * len(records)),
-        "quorum": _rounded([record.quorum_seconds for record in records]),
-        "grace": _rounded([record.grace_seconds for record in records]),
-        "sync": _rounded([record.estimates.sync for record in records]),
-        "up": [round(up) for up, _ in traffic],
-        "down": [down for _, down in traffic],
+        "rate": _rounded([rate and in_speed_unit(rate, unit) for rate in rates]),
+        "cosine": _by_period(records, [record.cosine for record in records]),
+        "quorum": _by_period(records, [record.quorum_seconds for record in records]),
+        "grace": _by_period(records, [record.grace_seconds for record in records]),
+        "sync": _by_period(records, [record.estimates.sync for record in records]),
         "presence_note": presence_note,
         "learners": [_learner(name, history, stints[name]) for name in names],
     }
@@ -124,7 +131,7 @@ def _facts(history: History, learners: int) -> list[tuple[str, str]]:
     uploaded = rounds_per_record * sum(up for up, _ in traffic)
     downloaded = rounds_per_record * sum(down for _, down in traffic)
     best = best_of(history.run, records[-1] if records else None, history.evaluations)
-    return [
+    facts = [
         *((f"{found.name}, {found.source}", shown_value(found.value)) for found in headlines),
         *([(f"best: {in_words(best)}", shown_value(best.value))] if best else []),
         ("rounds", f"{history.rounds:,}"),
@@ -132,9 +139,31 @@ def _facts(history: History, learners: int) -> list[tuple[str, str]]:
         (time_label, shown_seconds(seconds) if times else "-"),
         ("last loss", "-" if last_loss is None else shown_value(last_loss)),
         ("traffic", shown_bytes(round(uploaded + downloaded))),
+    ]
+    if is_on_a_disk(history.url):
+        return facts
+    return [
+        *facts,
         ("estimated cost on AWS S3", f"${_dollars(history, seconds):,.2f}" if seconds > 0 else "-"),
         ("extra egress cost outside AWS", f"${downloaded / GB * EGRESS['AWS']:,.2f}"),
     ]
+
+
+def _findings(history: History) -> list[str]:
+    """What the other nodes have gained the run, and what has cost much of that."""
+    run = history.run
+    speedup = speedup_of(history.records, run.manifest, run.algorithm.total_samples)
+    sentences = [*(speedup.sentences() if speedup else ()), *conditions_of(speedup)]
+    return [text[0].upper() + text[1:] for text in sentences]
+
+
+def _departures(history: History) -> list[tuple[str, ...]]:
+    """The table of the nodes that have left; empty if there is none."""
+    rows = [
+        (each.learner, f"{each.round:,}", each.reason, each.detail)
+        for each in history.departures[:MOST_LEARNERS]
+    ]
+    return [("node", "left before round", "reason", ""), *rows] if rows else []
 
 
 def _traffic(history: History) -> list[tuple[float, float]]:
@@ -269,11 +298,13 @@ def _breaks(stints: Sequence[range]) -> list[float]:
 # Series
 
 
-def _by_period(records: Sequence[RoundRecord], values: Series, weights: Sequence[float]) -> Series:
+def _by_period(
+    records: Sequence[RoundRecord], values: Series, weights: Sequence[float] = ()
+) -> Series:
     """For each round, the weighted mean of its period. Single rounds differ by their fragments."""
     means: Series = []
     for _, indices in groupby(range(len(records)), lambda index: records[index].version):
-        period = [(values[index], weights[index]) for index in indices]
+        period = [(values[index], weights[index] if weights else 1.0) for index in indices]
         known = [(value, weight) for value, weight in period if value is not None and weight > 0]
         total = sum(weight for _, weight in known)
         mean = sum(value * weight for value, weight in known) / total if known else None

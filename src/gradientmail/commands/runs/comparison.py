@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 from gradientmail.commands.runs.history import History
 from gradientmail.events.base import shown_seconds
+from gradientmail.events.units import EPOCHS, in_unit
 from gradientmail.exchange.curves import LOSS, mean_loss
 from gradientmail.exchange.evaluations import Evaluation, is_held_out_loss, loss_rank
 from gradientmail.exchange.records import RoundRecord
 
 LOSS_MEANS = 20
 """The training loss is noisy, so a run gets at most this many means of it."""
-HEADINGS = ("run", "nodes", "time", "speedup", "samples", "last value", "measured on")
 MODELS_IN_WORDS = {"commit": "the commit", "node": "the nodes' models"}
 
 
@@ -49,6 +49,8 @@ class Comparison(NamedTuple):
     about: str
     table: list[tuple[str, ...]]
     curves: dict[str, list[Curve]]
+    unit: str
+    """What the runs count as their samples."""
 
 
 def compare(histories: Sequence[History], metric: str | None) -> Comparison:
@@ -69,8 +71,10 @@ def compare(histories: Sequence[History], metric: str | None) -> Comparison:
     baseline = crossing(curves[metric][0].points, target)
     rows = [_row(history, curve, target, baseline) for history, curve in runs]
     name = "a training loss of" if metric == LOSS else metric
-    about = f"Time and samples to reach {name} {target:.4g}, a value that all runs reached"
-    return Comparison(about, [HEADINGS, *rows], curves)
+    unit = " or ".join(dict.fromkeys(history.run.manifest.unit_name for history in histories))
+    headings = ("run", "nodes", "time", "speedup", unit, "last value", "measured on")
+    about = f"Time and {unit} to reach {name} {target:.4g}, a value that all runs reached"
+    return Comparison(about, [headings, *rows], curves, unit)
 
 
 def crossing(points: Sequence[Point], target: float) -> Point | None:
@@ -102,7 +106,7 @@ def _row(history: History, curve: Curve, target: float, baseline: Point | None) 
         str(max(len(record.participants) for record in history.records)),
         bound + shown_seconds(shown.seconds),
         speedup,
-        f"{bound}{shown.samples:,.0f}",
+        f"{bound}{shown.samples:,.{2 if history.run.manifest.unit_name == EPOCHS else 0}f}",
         f"{curve.points[-1].value:.4g}",
         curve.measured_on,
     )
@@ -164,7 +168,9 @@ def _means_by_round(evaluations: Sequence[Evaluation]) -> dict[int, float]:
 def _points(history: History, values: dict[int, float]) -> list[Point]:
     """Each round's value, with the seconds and the samples since the run's first step."""
     seconds = _elapsed_seconds(history)
-    samples = [record.samples_so_far - history.run.manifest.samples for record in history.records]
+    manifest = history.run.manifest
+    counts = (record.samples_so_far - manifest.samples for record in history.records)
+    samples = [in_unit(count, manifest.unit_name) for count in counts]
     points = []
     for number, value in values.items():
         if number < 0:

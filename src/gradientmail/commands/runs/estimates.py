@@ -6,9 +6,34 @@ from dataclasses import asdict
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.runs import bill, links
 from gradientmail.commands.runs.bill import Prices, Workload
+from gradientmail.commands.runs.conditions import conditions_in
 from gradientmail.costs import EGRESS
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted, shown_bytes
+
+STAGED_FRAGMENTS = 3
+"""A GPU holds up to two incoming fragments, and the copy of an outgoing one."""
+
+
+def gpu_bytes(plan: Workload) -> int:
+    """The GPU memory that a node of one rank needs in addition to its training's."""
+    return STAGED_FRAGMENTS * max(part.theta for part in plan.costs.parts)
+
+
+def job_intervals(plan: Workload, steps: int) -> float:
+    """The sync intervals of a job in which one machine would make this many ``steps``."""
+    return steps / plan.nodes / plan.sync_every
+
+
+def lines_of_job(plan: Workload, steps: int) -> Iterator[str]:
+    """What to expect of a job in which one machine would make this many ``steps``."""
+    intervals = job_intervals(plan, steps)
+    yield (
+        f"\nWith {counted(plan.nodes, 'node')}, a job of {steps:,} steps lasts about "
+        f"{counted(max(round(intervals), 1), 'sync interval')} of {plan.sync_every:,} steps."
+    )
+    if plan.nodes > 1:
+        yield from (f"{text}." for text in conditions_in({"job_intervals": max(intervals, 1)}))
 
 
 def as_fields(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> dict[str, object]:
@@ -25,11 +50,14 @@ def as_fields(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) ->
         "link_megabits": {"follower": follower, "closer": closer},
         "monthly_dollars": costs,
         "memory": asdict(memory),
+        "gpu_bytes": gpu_bytes(plan),
     }
 
 
-def as_lines(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> Iterator[str]:
-    """The estimates as text. ``costs`` are a month's dollars by item."""
+def as_lines(
+    plan: Workload, costs: dict[str, float] | None, memory: MemoryPlanned
+) -> Iterator[str]:
+    """The estimates as text. ``costs`` are a month's dollars by item, if the store has prices."""
     requests = bill.requests_of(plan)
     yield (
         "\n"
@@ -45,6 +73,19 @@ def as_lines(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> 
         "aggregator.\n"
         "With less (--uplink, --downlink), the nodes sync less often."
     )
+    if costs is not None:
+        yield from _lines_of_bill(plan, costs)
+    if plan == links.adapted(Workload().with_options(DiLoCo.auto())):
+        yield "This run is an example. Describe yours with --params, --nodes and --step-seconds."
+    where = "warning: on this machine" if isinstance(memory, MemoryShort) else "On this machine"
+    yield f"\n{where}, with {counted(plan.fragments, 'fragment')} of {plan.dtype}: {memory}."
+    yield (
+        f"On a GPU it also needs up to {shown_bytes(gpu_bytes(plan))} of that GPU's memory, unless "
+        "stage_on_device=False."
+    )
+
+
+def _lines_of_bill(plan: Workload, costs: dict[str, float]) -> Iterator[str]:
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
     yield f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),"
     yield "if the store charges per request and per gigabyte. To change the prices, see --help."
@@ -59,7 +100,3 @@ def as_lines(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> 
         yield f"A store at AWS would add ${aws['egress']:,.0f} for downloads by nodes outside it."
     if not costs["uploads"]:
         yield f"Nodes at AWS would add ${aws['uploads']:,.0f} for uploads to a store outside it."
-    if plan == links.adapted(Workload().with_options(DiLoCo.auto())):
-        yield "This run is an example. Describe yours with --params, --nodes and --step-seconds."
-    where = "warning: on this machine" if isinstance(memory, MemoryShort) else "On this machine"
-    yield f"\n{where}, with {counted(plan.fragments, 'fragment')} of {plan.dtype}: {memory}."

@@ -7,8 +7,11 @@ from functools import partial
 from operator import attrgetter
 
 from gradientmail.commands.base import show_progress
+from gradientmail.commands.runs.absences import read_absences
+from gradientmail.commands.runs.learners import read_beats
 from gradientmail.commands.runs.records import newest_round, step_metrics
 from gradientmail.exchange import layout
+from gradientmail.exchange.departures import Departure
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss, newest
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -35,6 +38,8 @@ class History:
     evaluations: list[Evaluation]
     batches: int
     """The number of batches of evaluations that the run has stored."""
+    departures: tuple[Departure, ...] = ()
+    """The nodes that have left and are not back. Failures come first, then the newest."""
 
     @property
     def lost(self) -> int:
@@ -88,7 +93,9 @@ async def read_history(exchange: Exchange, run: Run, url: str) -> History:
     rounds = await newest_round(exchange, run) + 1
     records = await _read_rounds(exchange, _sampled_rounds(rounds))
     evaluations = sorted(stored + _only_in_records(records, stored), key=attrgetter("round", "at"))
-    return History(url, run, rounds, records, evaluations, batches=len(batch_keys))
+    beats = await read_beats(exchange, await exchange.keys(layout.LEASES))
+    departures = tuple((await read_absences(exchange, beats)).values())
+    return History(url, run, rounds, records, evaluations, len(batch_keys), departures)
 
 
 def _sampled_rounds(rounds: int) -> Sequence[int]:

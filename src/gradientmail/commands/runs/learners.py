@@ -5,9 +5,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from types import MappingProxyType
 from typing import Literal
 
 from gradientmail.exchange import layout
+from gradientmail.exchange.departures import Departure
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import BEAT_SECONDS, Beat, Participant, RoundRecord
 from gradientmail.mailbox.base import Unreadable
@@ -46,6 +48,8 @@ class LearnerStatus:
     """In how many of the newest rounds the guard has scaled its delta down or left it out."""
     left_out: int
     """In how many of the newest rounds the guard has left its delta out."""
+    departure: Departure | None = None
+    """Why it has left, if it has recorded that."""
 
     @property
     def is_training(self) -> bool:
@@ -79,9 +83,11 @@ def learners_of(
     beats: Mapping[str, Beat],
     now: float,
     fragments: int,
+    *,
     out: frozenset[str] = frozenset(),
+    absences: Mapping[str, Departure] = MappingProxyType({}),
 ) -> tuple[LearnerStatus, ...]:
-    """The learners that hold a lease, appear in ``records`` or are taken ``out``, sorted by id."""
+    """The learners that hold a lease, appear in ``records``, are ``out`` or were lost, by id."""
     merged: dict[str, list[tuple[RoundRecord, Participant]]] = {}
     rejected: dict[str, list[str]] = {}
     for record in records:
@@ -89,17 +95,22 @@ def learners_of(
             merged.setdefault(part.learner, []).append((record, part))
         for learner, reason in record.rejected:
             rejected.setdefault(learner, []).append(reason)
+    unplanned = (name for name, departure in absences.items() if departure.is_unplanned)
     learners = []
-    for name in sorted({*beats, *merged, *rejected, *out}):
+    for name in sorted({*beats, *merged, *rejected, *out, *unplanned}):
+        departure = absences.get(name)
         status = _learner(
             name,
             merged=merged.get(name, []),
             rejected=rejected.get(name, []),
-            beat=beats.get(name),
+            beat=None if departure else beats.get(name),  # it may have left its lease behind
             records=records,
             now=now,
             fragments=fragments,
         )
+        if departure is not None:
+            seen_seconds = max(now - departure.at, 0.0) if departure.at else status.seen_seconds
+            status = replace(status, departure=departure, seen_seconds=seen_seconds)
         learners.append(replace(status, state="out") if name in out else status)
     return tuple(learners)
 

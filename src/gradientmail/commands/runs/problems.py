@@ -3,9 +3,12 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from gradientmail.commands.runs.absences import failure_in_words
+from gradientmail.commands.runs.conditions import conditions_of
 from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.state import Status
 from gradientmail.events.base import counted, shown_names, shown_seconds
+from gradientmail.exchange.departures import Departure
 from gradientmail.exchange.layout import is_merger
 
 STALL_ROUNDS = 5
@@ -19,6 +22,8 @@ PARALLEL = 0.99
 NEARLY_PARALLEL = 0.92
 """Learners reach this cosine if they read the same batches a few steps apart, but also on their own
 data early in training."""
+MOST_FAILURES = 5
+"""At most this many failed nodes get a line of their own."""
 FIRST_JUDGED = 8
 """The mean cosine of the newest rounds counts from this round on."""
 
@@ -34,11 +39,17 @@ class Problem:
 
 def problems_of(status: Status, now: float) -> list[Problem]:
     """The problems of a run at the time ``now``; none for a healthy run."""
-    if status.is_finished:
-        return [*_damage(status), *_data(status), *_guarded(status)]
-    return [
+    of_any_run = [
         *_damage(status),
+        *_failures(status, now),
+        *_settings(status),
         *_data(status),
+        *(Problem(text, is_notice=True) for text in conditions_of(status.speedup)),
+    ]
+    if status.is_finished:
+        return [*of_any_run, *_guarded(status)]
+    return [
+        *of_any_run,
         *_attendance(status),
         *_guarded(status),
         *_stragglers(status),
@@ -46,6 +57,36 @@ def problems_of(status: Status, now: float) -> list[Problem]:
         *_divergence(status),
         *_same_direction(status),
     ]
+
+
+def _failed(status: Status) -> list[Departure]:
+    """The failures of nodes that are neither back nor removed, the newest first."""
+    departures = (node.departure for node in status.learners if node.state != "out")
+    failures = (each for each in departures if each is not None and each.is_failure)
+    return sorted(failures, key=lambda failure: -failure.round)
+
+
+def _failures(status: Status, now: float) -> Iterator[Problem]:
+    failures = _failed(status)
+    for failure in failures[:MOST_FAILURES]:
+        text = failure_in_words(failure, now)
+        if not status.is_finished:
+            text += (
+                ". Start it again, or go on without it: gradientmail stop URL --node "
+                f"{failure.learner}"
+            )
+        yield Problem(text, is_notice=status.is_finished)
+    if rest := [failure.learner for failure in failures[MOST_FAILURES:]]:
+        text = f"{counted(len(rest), 'more node')} failed: {shown_names(rest)}"
+        yield Problem(text, is_notice=status.is_finished)
+
+
+def _settings(status: Status) -> Iterator[Problem]:
+    """Once no node trains, the differences are only history."""
+    is_over = status.is_finished or not expected(status)
+    for difference in status.setting_differences:
+        text = f"The nodes' settings differed: {difference.named}" if is_over else str(difference)
+        yield Problem(text[0].upper() + text[1:], is_notice=is_over)
 
 
 def _data(status: Status) -> Iterator[Problem]:
@@ -70,12 +111,12 @@ def expected(status: Status) -> list[LearnerStatus]:
 def _attendance(status: Status) -> Iterator[Problem]:
     present = expected(status)
     if not present and not (status.stop_reached or status.stopped_early):
-        has_length = status.progress is not None
+        is_paused = status.progress is not None or bool(_failed(status))
         yield Problem(
-            f"The run is {'paused' if has_length else 'finished'}: all nodes have left. "
+            f"The run is {'paused' if is_paused else 'finished'}: all nodes have left. "
             "gradientmail export writes its model. To continue training, start its script again "
             "with the same address",
-            is_notice=not has_length,
+            is_notice=not is_paused,
         )
     if silent := [node for node in present if node.state == "silent"]:
         least = shown_seconds(min(node.seen_seconds or 0.0 for node in silent))
@@ -96,7 +137,12 @@ def _attendance(status: Status) -> Iterator[Problem]:
 
 
 def _guarded(status: Status) -> Iterator[Problem]:
-    """Deltas that the guard has scaled. After a learner's end, only those that it left out."""
+    """Deltas that the guard has scaled. After a learner's end, only those that it left out.
+
+    If the nodes' settings differ, the node with the long deltas may be the one that is right.
+    """
+    if status.setting_differences:
+        return
     for node in status.learners:
         is_over = node.state == "left" or status.is_finished
         rounds = node.left_out if is_over else node.scaled

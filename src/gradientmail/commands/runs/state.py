@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
+from gradientmail.commands.runs.absences import read_absences
 from gradientmail.commands.runs.best import best_of
 from gradientmail.commands.runs.kept import KeptRound, MeanCache, read_kept_rounds
 from gradientmail.commands.runs.learners import LearnerStatus, learners_of, read_beats
@@ -18,12 +19,16 @@ from gradientmail.commands.runs.records import (
     step_metrics,
 )
 from gradientmail.data.recognizing import read_differences
-from gradientmail.events import DataDiffers
+from gradientmail.events import DataDiffers, SettingsDiffer
+from gradientmail.events.speedup import Speedup
+from gradientmail.events.units import SAMPLES
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss, period_limit, period_steps
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Beat, Best, RoundRecord
+from gradientmail.exchange.speedups import speedup_of
+from gradientmail.job.comparison import find_differences
 from gradientmail.run import Run
 from gradientmail.verification.reading import sound_round
 
@@ -101,6 +106,11 @@ class Status:
     """Whether the nodes let the run deal their data out among them."""
     stopped_early: bool = False
     """Whether a trainer has stopped early, and no round has followed. The run can be continued."""
+    unit: str = SAMPLES
+    """``steps`` or ``epochs`` (of 10⁹ samples), if the run counts those in place of samples."""
+    setting_differences: tuple[SettingsDiffer, ...] = ()
+    """The differences among the nodes that train or, if none does, among the last that did."""
+    speedup: Speedup | None = None
 
     @property
     def is_finished(self) -> bool:
@@ -110,11 +120,15 @@ class Status:
     @property
     def stop_reached(self) -> bool:
         """Whether the run has reached the requested stopping point."""
-        if self.stop is None:
-            return False
-        unit, number = self.stop
-        reached = self.round if unit == "round" else self.samples or 0
-        return reached >= number
+        return is_reached(self.stop, self.round, self.samples)
+
+
+def is_reached(stop: tuple[str, int] | None, newest: int, samples: int | None) -> bool:
+    """Whether a run with this ``newest`` round has reached the point of a stop request."""
+    if stop is None:
+        return False
+    unit, number = stop
+    return (newest if unit == "round" else samples or 0) >= number
 
 
 async def read_status(
@@ -129,7 +143,9 @@ async def read_status(
 
     leases = await exchange.keys(layout.LEASES)
     beats = await read_beats(exchange, leases)
-    learners = learners_of(records, beats, now, len(run.fragments), layout.out_among(leases))
+    absences = await read_absences(exchange, beats)
+    out = layout.out_among(leases)
+    learners = learners_of(records, beats, now, len(run.fragments), out=out, absences=absences)
     joined_at = _joined_at(learners, beats)
 
     round_seconds = _round_seconds(records, joined_at)
@@ -137,7 +153,7 @@ async def read_status(
     speed = sum(learner.tokens_per_second or 0.0 for learner in learners if learner.is_training)
     progress, seconds_left = progress_of(run, records, speed)
     request = next(filter(None, map(layout.parse_stop_key, leases)), None)
-    stop = await _pending_stop(exchange, run, request, newest, len(learners))
+    stop = await pending_stop(exchange, run, request, records)
 
     with_metrics = newest_with_metrics(run, records)
     losses = await _losses(exchange, recent, records)
@@ -181,7 +197,20 @@ async def read_status(
         is_cut_short=layout.END in leases and progress != 1,
         stopped_early=layout.early_stop_key(newest + 1) in leases,
         deals_data=bool(await exchange.keys(layout.CATALOG)),
+        unit=run.manifest.unit_name,
+        setting_differences=await _setting_differences(exchange, run, records, learners),
+        speedup=speedup_of(records, run.manifest, run.algorithm.total_samples),
     )
+
+
+async def _setting_differences(
+    exchange: Exchange, run: Run, records: Sequence[RoundRecord], learners: Sequence[LearnerStatus]
+) -> tuple[SettingsDiffer, ...]:
+    nodes = [node.learner for node in learners if node.is_training]
+    if all(node.state in ("left", "out") for node in learners):
+        nodes = [node.learner for node in learners if node.state == "left"]
+        records = records[-2 * len(run.fragments) :]  # each node's flush takes a sync interval
+    return tuple(await find_differences(exchange.mailbox, records, nodes, {}))
 
 
 def _joined_at(learners: Sequence[LearnerStatus], beats: Mapping[str, Beat]) -> float:
@@ -240,10 +269,12 @@ async def _first_cosine(
     return statistics.median_low(cosines) if cosines and not run.averaged else None
 
 
-async def _pending_stop(
-    exchange: Exchange, run: Run, stop: tuple[str, int] | None, newest: int, learners: int
+async def pending_stop(
+    exchange: Exchange, run: Run, stop: tuple[str, int] | None, records: Sequence[RoundRecord]
 ) -> tuple[str, int] | None:
     """The stop request; None if the run has gone on for longer than its learners take to leave."""
+    learners = len({part.learner for record in records for part in record.participants})
+    newest = records[-1].round if records else -1
     flushed = len(run.fragments) * learners if run.algorithm.flush_on_close else 0
     past = newest - OVERRUN - run.algorithm.in_flight - flushed
     if stop is None or past < 0:

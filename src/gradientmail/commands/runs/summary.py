@@ -2,17 +2,19 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Literal
 
+from gradientmail.commands.runs.absences import read_absences, reasons_counted
 from gradientmail.commands.runs.learners import read_beats, seconds_until_silent
-from gradientmail.commands.runs.records import newest_round, read_records
-from gradientmail.commands.runs.state import progress_of
+from gradientmail.commands.runs.records import RECENT, newest_round, read_records
+from gradientmail.commands.runs.state import is_reached, pending_stop, progress_of
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_bytes, shown_seconds
 from gradientmail.exchange import layout
+from gradientmail.exchange.departures import UNPLANNED
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.run import Run, read_run
@@ -41,14 +43,17 @@ class Summary:
     parameters: int | None = None
     stored_bytes: int | None = None
     """An estimate of what the run takes in its store."""
+    absent: Mapping[str, int] = field(default_factory=dict)
+    """How many nodes have left and are not back, by their reason, such as ``failed``."""
 
 
 def cells_of(summary: Summary, now: float) -> tuple[str, ...]:
     """The texts under ``HEADINGS``."""
     committed_at = summary.committed_at
+    absent = ", ".join(f"{summary.absent[why]} {why}" for why in UNPLANNED if why in summary.absent)
     return (
         summary.state,
-        str(len(summary.nodes)),
+        str(len(summary.nodes)) + (f" ({absent})" if absent else ""),
         "-" if summary.progress is None else f"{int(100 * summary.progress + 1e-9)}%",
         "-" if summary.round is None else str(summary.round),
         "-" if committed_at is None else f"{shown_seconds(max(now - committed_at, 0.0))} ago",
@@ -68,16 +73,12 @@ async def holds_run(exchange: Exchange) -> bool:
     return await exchange.mailbox.get(layout.round_key(0)) is not None
 
 
-async def read_alive(exchange: Exchange, now: float) -> dict[str, float]:
-    """The nodes and mergers that may be alive, each with the seconds until its lease is stale."""
-    beats = await read_beats(exchange, await exchange.keys(layout.LEASES))
-    left = {name: seconds_until_silent(beat, now) for name, beat in beats.items()}
-    return {name: seconds for name, seconds in left.items() if seconds > 0}
-
-
 async def read_summary(exchange: Exchange, now: float) -> Summary:
     """Summarize a store that ``holds_run``, at the time ``now``."""
-    nodes = tuple(name for name in await read_alive(exchange, now) if not layout.is_merger(name))
+    leases = await exchange.keys(layout.LEASES)
+    beats = await read_beats(exchange, leases)
+    alive = (name for name, beat in beats.items() if seconds_until_silent(beat, now) > 0)
+    nodes = tuple(name for name in alive if not layout.is_merger(name))
     try:
         manifest = await find_manifest(exchange)
         if manifest is None:
@@ -90,10 +91,13 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
         return Summary("unreadable", nodes)
 
     progress, _ = progress_of(run, [record] if record else [], speed=0.0)
+    absences = await read_absences(exchange, beats)
+    nodes = tuple(name for name in nodes if name not in absences)
+    out = layout.out_among(leases)
     state: RunState = "training" if nodes else "idle"
-    if progress == 1 or await exchange.mailbox.get(layout.END) is not None:
+    if progress == 1 or layout.END in leases:
         state = "finished"
-    elif not nodes and await exchange.mailbox.get(layout.early_stop_key(newest + 1)) is not None:
+    elif not nodes and await _has_stopped(exchange, run, leases, newest):
         state = "stopped early"
     records_bytes = (newest + 1) * len(record.to_bytes()) if record else 0
     return Summary(
@@ -104,7 +108,20 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
         progress=progress,
         parameters=sum(spec.count for spec in run.schema),
         stored_bytes=len(manifest.to_bytes()) + records_bytes + await _payload_bytes(exchange, run),
+        absent=reasons_counted(each for name, each in absences.items() if name not in out),
     )
+
+
+async def _has_stopped(exchange: Exchange, run: Run, leases: Sequence[str], newest: int) -> bool:
+    """Whether early stopping or ``gradientmail stop`` explains that no round follows ``newest``."""
+    if layout.early_stop_key(newest + 1) in leases:
+        return True
+    request = next(filter(None, map(layout.parse_stop_key, leases)), None)
+    if request is None:
+        return False
+    records = await read_records(exchange, range(newest + 1)[-RECENT:])
+    stop = await pending_stop(exchange, run, request, records)
+    return is_reached(stop, newest, records[-1].samples if records else None)
 
 
 async def _payload_bytes(exchange: Exchange, run: Run) -> int:

@@ -2,6 +2,7 @@
 
 import math
 import signal
+import sys
 import threading
 import weakref
 from collections.abc import Mapping
@@ -476,4 +477,4 @@ def tell_of_rest(session: Session) -> None:
 
 def _leave_at_exit(member: weakref.ref[Membership]) -> None:
     if (alive := member()) is not None:
-        alive.abandon()
+        alive.abandon(sys.exception())

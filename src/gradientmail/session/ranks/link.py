@@ -18,6 +18,7 @@ Ctrl-C ends every wait. When a rank leaves or dies, every wait on every rank end
 """
 
 import ctypes
+import json
 import os
 import pickle
 import threading
@@ -40,6 +41,7 @@ from gradientmail.errors import SessionClosed
 from gradientmail.events.reporting import in_words
 from gradientmail.runtime import exiting
 from gradientmail.runtime.lanes import Lanes
+from gradientmail.session.causes import Cause, cause_of_error
 from gradientmail.session.ranks.layout import LEADER
 from gradientmail.session.ranks.rendezvous import Members, turns
 
@@ -59,7 +61,19 @@ HEAD_START_SECONDS = 3.0
 """After one rank has failed, other ``multiprocessing`` ranks delay their exit by this long."""
 
 _TURN = timedelta(seconds=TURN_SECONDS)
-_DIED = "another rank of this node has ended or was killed; see that rank's output"
+
+
+class _Note(NamedTuple):
+    """Why a rank has left: in a sentence for the other ranks, and for the run if it is an error."""
+
+    text: str
+    cause: Cause | None
+
+
+_DIED = _Note(
+    "another rank of this node has ended or was killed; see that rank's output",
+    Cause("failed", "one of its ranks has ended or was killed"),
+)
 
 
 class Transfer(NamedTuple):
@@ -85,6 +99,8 @@ class Link:
         """Whether the ranks have agreed to disconnect, so that a closed connection is expected."""
         self._reason = ""
         """Why the link is broken; empty while it works."""
+        self.cause: Cause | None = None
+        """The error of the rank that has broken the link, as the node records it in the run."""
         self._lock = threading.RLock()
         self._process = os.getpid()
         self._threads: list[threading.Thread] = []
@@ -125,7 +141,7 @@ class Link:
 
     def lost(self) -> SessionClosed:
         """Disconnect after another rank has left, and return the error that says why."""
-        note = "" if self._reason else self._note()
+        note = None if self._reason else self._note()
         was_connected = self._break(note or _DIED)
         if was_connected and note:
             _exit_second()
@@ -133,12 +149,20 @@ class Link:
 
     def fail(self, error: BaseException | None) -> None:
         """Disconnect, and leave a note with ``error`` for the other ranks."""
+        self._break(self.leave_note(error, cause_of_error(error)))
+
+    def leave_note(self, error: BaseException | None, cause: Cause | None) -> _Note:
+        """Tell the other ranks why this one leaves. Only the first note of all ranks counts."""
+        rank = self.members.ranks[self.index]
         how = "left" if error is None else f"left with {in_words(error):.2000}"
-        reason = f"rank {self.members.ranks[self.index]} of this node {how}"
+        text = f"rank {rank} of this node {how}".encode(errors="replace").decode()
+        if cause is not None and cause.reason == "failed":
+            cause = cause._replace(detail=f"rank {rank}: {cause.detail}")
+        note = _Note(text, cause)
         if not self._reason and not self.parting:
             with suppress(RuntimeError):  # the process that served the store has ended
-                self.members.store.compare_set("left", "", reason.encode(errors="replace").decode())
-        self._break(reason)
+                self.members.store.compare_set("left", "", json.dumps(note))
+        return note
 
     def close(self, error: BaseException | None) -> None:
         """Call ``fail``, and wait briefly for the link's threads to end.
@@ -157,19 +181,21 @@ class Link:
         # The default group's store keeps its port as long as anything refers to it.
         self.members = replace(self.members, store=dist.HashStore())
 
-    def _note(self) -> str:
-        """The reason that a leaving rank has put into the store; empty if there is none."""
+    def _note(self) -> _Note | None:
+        """The note that a leaving rank has put into the store, if there is one."""
         with suppress(RuntimeError):  # the process that served the store has ended
             if not self.parting and self.members.store.check(["left"]):
-                return self.members.store.get("left").decode()
-        return ""
+                text, cause = json.loads(self.members.store.get("left"))
+                return _Note(text, cause and Cause(*cause))
+        return None
 
-    def _break(self, reason: str) -> bool:
+    def _break(self, note: _Note) -> bool:
         """Disconnect. Returns False if the link was broken already."""
         with self._lock:
             if self.broken.is_set():
                 return False
-            self._reason = reason
+            self.cause = note.cause
+            self._reason = note.text
             self.training.disconnect()
             self.background.disconnect()
             self.broken.set()

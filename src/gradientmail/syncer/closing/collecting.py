@@ -103,6 +103,7 @@ class Collector:
                 record.rate_factor,
                 record.loop,
                 record.counter,
+                record.settings,
             )
             participants.append(participant)
         return tuple(participants)
@@ -122,20 +123,26 @@ class Collector:
         total = context.run.manifest.samples if progress.latest is None else progress.latest.samples
         if total is None:
             return None
-        participants = self.participants()
-        records = (progress.history[number] for number in sorted(progress.history))
-        last = {part.learner: part for record in records for part in record.participants}
-        current = {part.learner: part for part in participants}
+        new_samples = self.new_samples()
         period = progress.latest.period if progress.latest else None
         too_slow = set(period.too_slow if period else ())
-        for part in filter(lambda part: part.scale, participants):
-            snapshot = self.accepted[part.learner]
-            former = current.get(snapshot.resumed_from) or last.get(snapshot.resumed_from)
+        for part in filter(lambda part: part.scale, self.participants()):
             if part.learner in too_slow:
                 total += part.tokens // len(context.run.fragments)
             else:
-                total += _new_samples(snapshot, last.get(part.learner), former)
+                total += new_samples[part.learner]
         return min(total, MOST_COUNTED)
+
+    def new_samples(self) -> dict[str, int]:
+        """The samples that each contributor has trained on since its previous contribution."""
+        history = self._context.watch.progress.history
+        records = (history[number] for number in sorted(history))
+        last = {part.learner: part for record in records for part in record.participants}
+        newest = last | {part.learner: part for part in self.participants()}
+        return {
+            learner: _new_samples(snapshot, last.get(learner), newest.get(snapshot.resumed_from))
+            for learner, snapshot in self.accepted.items()
+        }
 
     async def take_new(self) -> bool:
         """Check the snapshots that polling has newly found; return whether there were any."""

@@ -9,6 +9,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.syncer.best import best_after
 from gradientmail.syncer.closing.collecting import Collector
 from gradientmail.syncer.closing.quorum import Waited
+from gradientmail.syncer.closing.tallying import tally_after
 from gradientmail.syncer.commits.base import ComputedStep, StoredStep
 from gradientmail.syncer.context import Context
 from gradientmail.timing.controller import PeriodController
@@ -71,6 +72,7 @@ def record_of(
         ),
         closed_at=context.clock.wall(),
         samples=collector.total_samples(),
+        tally=tally_after(context, collector),
         run=context.exchange.run_id,
         momentum=step.momentum,
         usual=collector.usual,

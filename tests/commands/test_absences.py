@@ -1,0 +1,112 @@
+"""How the commands show nodes that have left, and treat their records."""
+
+import asyncio
+import time
+from pathlib import Path
+
+import pytest
+from tests.commands.histories import history, lease, plant
+from tests.commands.test_report import MARKUP, data_of, drawn
+from tests.session.test_departures import fail
+
+import gradientmail as gm
+from gradientmail.exchange import layout
+from gradientmail.exchange.departures import Departure, write_departure
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import Beat, Manifest
+
+TOKEN = "0" * 16
+
+
+def depart(learner, reason, detail="", run_id=None):
+    exchange = Exchange(gm.FilesystemMailbox("run"))
+    manifest = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes())
+    exchange.run_id = run_id or manifest.run_id
+    departure = Departure(learner, reason, 3, TOKEN, detail, time.time() - 600)
+    asyncio.run(write_departure(exchange, departure))
+
+
+def test_status_list_and_report_show_why_nodes_have_left(cli):
+    history(live="a")
+    depart("b", "stopped", "Ctrl-C")
+    depart("c", "preempted", "SIGTERM")
+    depart("d", "failed", "KeyError: 'x'")
+    ended = cli("status run")
+    rows = [line.split()[:3] for line in ended.out.splitlines() if line[1:3] == "  "]
+    assert [row[:2] for row in rows] == [
+        ["a", "live"],
+        ["b", "stopped"],
+        ["c", "preempted"],
+        ["d", "failed"],
+    ]
+    assert ended.status == 1
+    assert "PROBLEM  Node d failed 10 min ago: KeyError: 'x'." in ended.out
+    assert "1 (1 failed, 1 preempted)" in cli("list").out
+    cli("report run")
+    assert data_of(Path("run.html").read_text("utf-8"))["table"][1] == [
+        *("d", "3", "failed", "KeyError: 'x'")
+    ]
+
+
+def test_a_recorded_text_stays_text_in_the_terminal(cli):
+    history()
+    depart("c", "failed", "\x1b[2Jcleared\nnothing is wrong" + "x" * 1000)
+    assert cli("status run").out.splitlines()[-1].split(": ")[1].startswith("?[2Jcleared. ")
+
+
+@pytest.mark.full_size
+def test_a_recorded_text_stays_text_in_the_page(cli, tmp_path):
+    history()
+    depart("c", "failed", MARKUP)
+    cli("report run")
+    assert MARKUP in drawn(Path("run.html").read_text("utf-8"), tmp_path, 1400)["text"]
+
+
+@pytest.mark.parametrize(("token", "is_problem"), [(TOKEN, True), ("another", False)])
+def test_only_the_lease_of_another_process_shows_that_a_node_is_back(token, is_problem, cli):
+    history(live="a")
+    depart("b", "failed")
+    plant(layout.beat_key("b", 1), Beat(token, at=time.time()).to_bytes())
+    assert cli("status run").status == is_problem
+
+
+def test_the_record_of_an_earlier_run_is_ignored_and_a_damaged_one_is_not(cli):
+    history()
+    depart("c", "failed", run_id="earlier")
+    assert cli("status run").status == 0
+    plant(layout.departure_key(layout.DepartureKey(3, "d", TOKEN, "failed")), b"\xff")
+    assert cli("status run --json").json["problems"][0].startswith("Node d failed. ")
+
+
+def test_many_failures_take_few_lines_and_few_requests(cli, monkeypatch):
+    history()
+    for number in range(200):
+        depart(f"spot-{number}", "failed")
+    keys = []
+    get = gm.FilesystemMailbox.get
+    monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
+    lines = cli("status run").out.splitlines()
+    assert "195 more nodes failed" in lines[-1]
+    assert len(lines) < 45
+    assert len([key for key in keys if key.startswith(layout.DEPARTURES)]) == 20
+
+
+def test_list_and_status_agree_that_a_run_was_stopped(cli):
+    history(live="", total=10**6)
+    plant(layout.stop_key("round", 38), b"{}")
+    assert "stopped early" in cli("status run").out
+    assert cli("list --json").json[0]["state"] == "stopped early"
+    lease("a")
+    assert cli("list --json").json[0]["state"] == "training"
+
+
+@pytest.mark.usefixtures("patient_sessions")
+def test_verify_fork_and_delete_know_the_records(cli):
+    fail("run", "a", KeyError())
+    plant(layout.settings_key("0" * 12), b"{}")
+    assert "ignores" not in cli("verify run").out
+    assert cli("fork run fork --set total_samples=200k").status == 0
+    forked = cli("status fork --json").json["status"]
+    assert (forked["options"]["total_samples"], forked["learners"]) == (200_000, [])
+    assert cli("delete run --yes").status == 0
+    assert not Path("run").exists()

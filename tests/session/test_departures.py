@@ -1,0 +1,236 @@
+"""A node that leaves records why, and the other nodes and the commands show it."""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+import pytest
+from tests.forked import Forked
+from tests.patterns.waiting import until
+from tests.session.models import QUICK, Events
+
+import gradientmail as gm
+from gradientmail import events
+from gradientmail.commands import main
+from gradientmail.exchange import layout
+from gradientmail.exchange.departures import read_departures
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import Manifest
+from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.session import host
+
+RUN = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=10**6)
+
+
+def node(folder, name, algorithm=RUN, **options):
+    weights = {"w": np.zeros(4, np.float32)}
+    options = QUICK | {"callbacks": ()} | options
+    return gm.Session(weights, folder, algorithm=algorithm, learner_id=name, **options)
+
+
+def fail(folder, name, error):
+    with suppress(type(error)), node(folder, name):
+        raise error
+
+
+def recorded(folder):
+    """The reason and the detail of each node that is away."""
+    exchange = Exchange(gm.FilesystemMailbox(folder))
+    exchange.run_id = Manifest.from_bytes(Path(folder, layout.MANIFEST).read_bytes()).run_id
+    found = asyncio.run(read_departures(exchange))
+    return {name: (each.reason, each.detail) for name, each in found.items()}
+
+
+@pytest.fixture
+def problems(tmp_path, capsys):
+    """``problems()`` are those of ``status``, whose exit status agrees with them."""
+
+    def look():
+        capsys.readouterr()
+        status = main(["status", str(tmp_path), "--json"])
+        found = json.loads(capsys.readouterr().out)["problems"]
+        assert status == bool(found)
+        return found
+
+    return look
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise TypeError
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (RuntimeError("CUDA error\nmore"), ("failed", "RuntimeError: CUDA error")),
+        (MemoryError(), ("failed", "MemoryError")),
+        (Unprintable(), ("failed", "Unprintable")),
+        (SystemExit(3), ("failed", "SystemExit: 3")),
+        (SystemExit(0), ("stopped", "its script")),
+        (SystemExit(143), ("preempted", "SIGTERM")),
+        (KeyboardInterrupt(), ("stopped", "Ctrl-C")),
+        (ValueError("\x1b[2J\u202e\ud800!"), ("failed", "ValueError: ?[2J??!")),
+        (ValueError("x " * 10**5), ("failed", f"ValueError: {'x ' * 142}x...")),
+        (OSError("s3://id:se/cr@t@host/a"), ("failed", "OSError: s3://***@host/a")),
+        (OSError("to me:secret@host"), ("failed", "OSError: to ***@host")),
+        (OSError("url: /a?sig=secret&b=1 (403)"), ("failed", "OSError: url: /a?*** (403)")),
+    ],
+    ids=range(12),
+)
+def test_an_error_is_recorded_as_one_harmless_line(error, cause, tmp_path):
+    fail(tmp_path, "b", error)
+    assert recorded(tmp_path) == {"b": cause}
+
+
+def test_a_clean_exit_is_recorded_with_its_reason(tmp_path):
+    short = gm.DiLoCo(2, 1, overlap_steps=0, total_samples=4)
+    node(tmp_path, "a", short).close()
+    with node(tmp_path, "b", short, stop_on=[signal.SIGTERM]):
+        signal.raise_signal(signal.SIGTERM)
+    with node(tmp_path, "c", short) as session:
+        while not session.stopping:
+            session.step(samples=1)
+    with suppress(KeyError), node(tmp_path, "c", short):  # it only loads the finished run's result
+        raise KeyError
+    assert recorded(tmp_path) == {
+        "a": ("stopped", "its script"),
+        "b": ("preempted", "SIGTERM"),
+        "c": ("finished", ""),
+    }
+
+
+@pytest.mark.parametrize("remedy", ["restart", "remove", "finish"])
+def test_a_crashed_node_is_a_problem_until_something_is_done(remedy, tmp_path, problems):
+    with node(tmp_path, "a", callbacks=[seen := Events()]) as first:
+        with suppress(RuntimeError), node(tmp_path, "b"):
+            until(lambda: seen.of(events.LearnerAppeared))
+            raise RuntimeError("CUDA out of memory")
+        until(lambda: seen.of(events.LearnerFailed))
+        assert seen.of(events.LearnerLeft) == [events.LearnerLeft(learner="b", reason="failed")]
+        assert [each.error for each in seen.of(events.LearnerFailed)] == [
+            "RuntimeError: CUDA out of memory"
+        ]
+        while first.rounds_seen < 25:  # more than status reads
+            first.step(samples=1)
+        (problem,) = problems()
+        assert "b failed" in problem
+        assert "RuntimeError: CUDA out of memory" in problem
+
+        if remedy == "restart":
+            node(tmp_path, "b").close()
+        elif remedy == "remove":
+            assert main(["stop", str(tmp_path), "--node", "b"]) == 0
+        else:
+            first.end_run()
+        assert problems() == []
+
+
+def test_a_default_name_takes_the_place_of_one_node_of_its_host(tmp_path):
+    def failed():
+        return {name for name, (reason, _) in recorded(tmp_path).items() if reason == "failed"}
+
+    with suppress(KeyError), node(tmp_path, "gpu-0000000a-1"), node(tmp_path, "gpu-0000000b-2"):
+        raise KeyError
+    fail(tmp_path, "cpu-0000000c-3", KeyError())
+    assert len(failed()) == 3
+    node(tmp_path, "gpu-0000000d-4").close()
+    assert sorted(map(layout.host_of, failed())) == ["cpu", "gpu"]
+    assert layout.host_of(layout.default_learner_id())
+
+
+def test_a_replaced_process_does_not_blame_its_successor(tmp_path):
+    def train_until_replaced():
+        with node(tmp_path, "a") as old:
+            newer.append(node(tmp_path, "a"))
+            until(lambda: old.step(samples=1))
+
+    newer = []
+    with pytest.raises(gm.LearnerReplaced):
+        train_until_replaced()
+    assert recorded(tmp_path) == {}
+    newer.pop().close()
+
+
+@pytest.mark.parametrize("how", ["refuses", "hangs"])
+def test_a_store_that_takes_no_record_changes_nothing_else(how, monkeypatch):
+    class Choosy(WrappedMailbox):
+        async def around(self, call, act):
+            if call.key.startswith(layout.DEPARTURES):
+                if how == "hangs":
+                    await asyncio.Event().wait()
+                raise gm.MailboxRefused("denied")
+            return await act()
+
+    monkeypatch.setattr(host, "ABANDON_SECONDS", 0.8)
+    box = gm.MemoryMailbox()
+    with pytest.raises(KeyError, match="mine"), node(Choosy(box), "a"):
+        raise KeyError("mine")
+    assert not asyncio.run(box.list(layout.LEASES))
+
+
+def hang_up(folder, how):
+    """Get SIGHUP in an open session, and print whether the program has outlived that."""
+    signal.signal(signal.SIGHUP, signal.SIG_IGN if how == "nohup" else signal.SIG_DFL)
+    if how == "own handler":
+        signal.signal(signal.SIGHUP, lambda *_: print("handled"))
+    listed = [signal.SIGHUP] if how == "stop_on" else []
+    session = node(folder, "a", stop_on=listed, callbacks=[events.log_events])
+    if how == "later handler":
+        earlier = signal.signal(signal.SIGHUP, lambda *given: earlier(*given) or print("handled"))
+    if how == "closed":
+        session.close()
+        assert signal.getsignal(signal.SIGHUP) == signal.SIG_DFL
+    if how == "child" and not (child := os.fork()):
+        signal.raise_signal(signal.SIGHUP)
+    elif how == "child":
+        print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    else:
+        os.kill(os.getpid(), signal.SIGHUP)
+        time.sleep(0.05)
+    print("alive")
+    session.close()
+
+
+@pytest.mark.parametrize(
+    ("how", "status", "printed", "reason"),
+    [
+        ("unlisted", -signal.SIGHUP, "", "failed"),
+        ("stop_on", 0, "alive", "failed"),
+        ("nohup", 0, "alive", "stopped"),
+        ("own handler", 0, "handled alive", "stopped"),
+        ("later handler", 0, "handled alive", "stopped"),
+        ("closed", -signal.SIGHUP, "", "stopped"),
+        ("child", 0, "-1 alive", "stopped"),
+    ],
+)
+def test_a_hangup_is_recorded_and_does_what_it_would_have(how, status, printed, reason, tmp_path):
+    with Forked(hang_up, tmp_path, how) as process:
+        assert process.wait() == status
+        assert process.stdout.split() == printed.split()
+        assert ("SIGHUP ends this process" in process.stderr) == (how == "unlisted")
+    found, detail = recorded(tmp_path)["a"]
+    assert (found, "SIGHUP" in detail) == (reason, reason == "failed")
+    assert not list(tmp_path.glob("leases/a/*"))
+
+
+def end_without_a_block(folder, how):
+    session = node(folder, "a")
+    session.step(samples=1)
+    if how == "exit":
+        sys.exit(1)
+    raise RuntimeError("CUDA error")
+
+
+@pytest.mark.parametrize(("how", "detail"), [("raise", "RuntimeError: CUDA error"), ("exit", "")])
+def test_a_program_without_a_with_block_records_its_failure(how, detail, tmp_path):
+    with Forked(end_without_a_block, tmp_path, how) as process:
+        assert process.wait() == 1
+    reason, found = recorded(tmp_path)["a"]
+    assert (reason, detail in found) == ("failed", True)
