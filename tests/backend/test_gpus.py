@@ -119,7 +119,7 @@ def paused(folder, group=None):
                 others = torch.nn.ParameterList(torch.zeros(100) for _ in range(4))
                 with gm.Session(others, folder, learner_id="busy", carry=1, **QUICK) as busy:
                     count_up(others, busy, 9)
-                host = getattr(session._member, "_host", session._member)
+                host = session._member
                 while len(host.handoff.arrivals) < 4:
                     time.sleep(0.01)
             if group is not None:
@@ -146,7 +146,7 @@ def filling_the_gpu(group=None, **options):
         with gm.Session(model, gm.MemoryMailbox(), **options) as session:
             count_up(model, session, 2)
             if group is None or not group.rank():
-                host = getattr(session._member, "_host", session._member)
+                host = session._member
                 while not host.handoff.arrivals:
                     time.sleep(0.01)
             if group is not None:

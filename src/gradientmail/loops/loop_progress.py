@@ -133,7 +133,7 @@ class LoopProgress:
         self._steps += 1
         self._samples += share * self._job_samples
         job.update(self._steps, self._samples)
-        node.step(samples if node.store is not None else 0)  # the first rank counts for all
+        node.step(samples if node.is_main else 0)  # the first rank counts for all
         self.refresh(position)
         self._has_just_read = True
 

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
@@ -24,11 +24,9 @@ from gradientmail.job.comparison import NodeSettings, compare_while_training
 from gradientmail.job.node import Terms
 from gradientmail.learner.handoff import Handoff
 from gradientmail.learner.learner import Learner, Outlook
-from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.runtime import open_sessions
 from gradientmail.runtime.loop_thread import LoopThread, is_background_thread
-from gradientmail.runtime.open_sessions import Board
 from gradientmail.session.arguments import (
     average_statistics,
     bound,
@@ -42,7 +40,7 @@ from gradientmail.session.companions import Companions
 from gradientmail.session.departures import DepartureNews, Farewell
 from gradientmail.session.joiner import Joiner
 from gradientmail.session.lifecycle import Machine
-from gradientmail.session.member import NOTHING_SAVED, Request
+from gradientmail.session.member import NOTHING_SAVED, Member, Request
 from gradientmail.session.ranks.membership import suggest_group
 from gradientmail.session.seeds import claim_seed
 from gradientmail.states import CLOSED, StopReason
@@ -67,13 +65,11 @@ EVALUATION_SECONDS = 10.0
 """Seconds that a closed session waits for the store to take an evaluation."""
 
 
-class Host:
+class Host(Member):
     """The ``Member`` that runs a node, and owns its threads. Used on the training thread."""
 
     least_samples = 1
-    companions: Companions
     _optimizers: OptimizerWatch | None = None
-    board: Board | None = None
 
     def __init__(self, request: Request, leader: "Leader | None" = None) -> None:
         """Start nothing yet. With a ``leader``, the model spans all ranks of its group."""
@@ -82,7 +78,6 @@ class Host:
         self._announce = Announcer(request.callbacks)
         self._news = DepartureNews(self._announce)
         self.identity = frozenset({id(request.model)})
-        self.store: Mailbox | None = None
         self._is_running = False
         self.thread_id = threading.get_ident()
         self._has_joined = False
@@ -187,6 +182,11 @@ class Host:
     # Training
 
     @property
+    def is_main(self) -> bool:
+        """True, since this process runs the node."""
+        return True
+
+    @property
     def learner(self) -> Learner:
         """The part of the node that runs on the training thread."""
         return self._life.learner
@@ -201,7 +201,7 @@ class Host:
         """The function that counts an optimizer step's samples, and syncs what is due."""
         return self.learner.step
 
-    @cached_property
+    @property
     def note(self) -> Callable[[Mapping[str, object]], None]:
         """The function that adds metrics to the next step."""
         return self.learner.snapshots.note

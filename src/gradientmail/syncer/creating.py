@@ -61,7 +61,7 @@ class Counting:
     shares_steps: bool = True
     """Whether ``total_samples`` is one machine's job, whose steps the nodes share."""
     is_estimate: bool = False
-    """Whether ``total_samples`` is only this node's estimate, so that an existing run overrides it."""
+    """Whether ``total_samples`` is only this node's estimate, which an existing run overrides."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -471,7 +471,7 @@ def closes_in_a_meeting(folder):
     """As a signal handler would."""
     session = joined(folder)
     if dist.get_rank() == 0:
-        session._member._host.learner.act = session.close
+        session._member.learner.act = session.close
     with pytest.raises((RuntimeError, gm.SessionClosed)) as raised, session:
         step_on(session)
     return str(raised.value)

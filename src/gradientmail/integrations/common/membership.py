@@ -304,7 +304,7 @@ class Membership:
         """
         if self._data in self._stopped_data and not self.repeats_early_stop:
             self.repeats_early_stop = True
-            if member_of(session).store is not None:  # the first rank speaks for all
+            if member_of(session).is_main:  # the first rank speaks for all
                 logger.warning(
                     "early stopping has already ended this job, so this node only loads the run's "
                     "model. To train further, raise the patience; %s",
@@ -466,7 +466,7 @@ def tell_of_rest(session: Session) -> None:
     if (
         session.progress is not None
         and not session.stopping
-        and member_of(session).store is not None
+        and member_of(session).is_main
     ):
         logger.warning(
             "this trainer has reached its own limit of steps or epochs at %d%% of the run, so its "
