@@ -87,7 +87,7 @@ part_deepspeed() {
 # It cannot import the tests of sharded models.
 part_oldest_torch() {
     use_versions -r .ci/oldest-torch.txt
-    pytest -n 0 tests/backend tests/commands/test_doctor_{device,cuda}.py tests/loops \
+    pytest -n 0 tests/backend tests/commands/test_doctor_{device,cuda}.py tests/session/loop \
         --ignore tests/backend/numpy/test_kernels.py -k "not mlx and not TestNumpyBackend"
 }
 
@@ -105,7 +105,7 @@ part_python_3_13() {
     fi
     export UV_PYTHON=3.13
     use_pinned
-    pytest @tests/quick.txt -n 0 tests/runtime tests/promises tests/testing/test_virtual_time.py \
+    pytest @tests/quick.txt -n 0 tests/utils tests/promises tests/testing/test_virtual_time.py \
         tests/commands/test_{command,signals}.py tests/mailbox/filesystem/test_store.py \
         tests/session/test_{interrupted_step,notebooks,stop_on}.py
 }

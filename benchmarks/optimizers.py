@@ -20,10 +20,10 @@ import torch
 from torch.amp import GradScaler
 
 import gradientmail as gm
-from gradientmail.syncer.settings import Settings
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.testing.world import SimulatedNode, Training, train_together
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import SimulatedNode, Training, train_together
 
 sys.path.append(str(Path(__file__).parents[1] / "examples"))
 import pretrain

@@ -25,10 +25,10 @@ from ordinary_model import Trainer, held_out_loss
 
 import gradientmail as gm
 from gradientmail.events import RoundCommitted
-from gradientmail.syncer.settings import QUICK_POLL, Settings
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.testing.world import SimulatedNode, Training
+from gradientmail.node.syncer.settings import QUICK_POLL, Settings
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import SimulatedNode, Training
 
 BATCH = 32
 STEP_SECONDS = 0.02

@@ -36,7 +36,7 @@ from pretrained_trainer import Trainer, shuffled_rows
 
 import gradientmail as gm
 from gradientmail.commands.base import run_option
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 type Figures = dict[str, float]
 

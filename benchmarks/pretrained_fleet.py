@@ -10,10 +10,10 @@ from pretrained_tasks import Task
 from pretrained_trainer import Trainer, shuffled_rows
 
 import gradientmail as gm
-from gradientmail.loops.rates import scale_rates
-from gradientmail.syncer.settings import Settings
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.world import SimulatedNode, Training
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.session.loop.rates import scale_rates
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.world import SimulatedNode, Training
 
 KILLED_AT = 0.3
 """With a preemption, the first node is killed once the run has made this share of its steps."""

@@ -21,10 +21,10 @@ import torch
 from quality_stack import Stack
 
 import gradientmail as gm
-from gradientmail.syncer.settings import Settings
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.testing.world import SimulatedNode, Training
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import SimulatedNode, Training
 
 sys.path.append(str(Path(__file__).parents[1] / "examples"))
 import byte_lm

@@ -16,7 +16,7 @@ from tests.sizes import select
 
 from gradientmail.backend.compiler import COMPILER
 
-pytest.register_assert_rewrite("tests.job.contract")
+pytest.register_assert_rewrite("tests.session.job.contract")
 
 # A shell without job control has what it starts in the background ignore Ctrl-C, and its children.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -143,23 +143,23 @@ def count(record_property: Callable[[str, object], None]) -> Callable[[str, int]
 @pytest.fixture
 def patient_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine may need over 0.8 s to leave. Tests of hanging stores set their own limit."""
-    monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 60.0)
+    monkeypatch.setattr("gradientmail.session.main_worker.ABANDON_SECONDS", 60.0)
 
 
 @pytest.fixture
 def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
     """The closer keeps its role while it lives, however slow the machine is."""
-    monkeypatch.setattr("gradientmail.timing.waits.takeover", lambda _: 100.0)
+    monkeypatch.setattr("gradientmail.node.timing.waits.takeover", lambda _: 100.0)
 
 
 @pytest.fixture
 def threads_joined(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leaving waits for the session's threads, however slow the machine is."""
-    from gradientmail.runtime.loop_thread import LoopThread  # NumPy must load after the settings
+    from gradientmail.utils.loop_thread import LoopThread  # NumPy must load after the settings
 
     stop = LoopThread.stop
     monkeypatch.setattr(LoopThread, "stop", lambda thread, seconds: stop(thread, 200 * seconds))
-    monkeypatch.setattr("gradientmail.runtime.loop_thread.LAST_CALLS_SECONDS", 60.0)
+    monkeypatch.setattr("gradientmail.utils.loop_thread.LAST_CALLS_SECONDS", 60.0)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

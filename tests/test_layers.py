@@ -36,8 +36,9 @@ FOLDERS = {
     "testing": {"hypothesis", "pytest"},
     "commands": {"rich"},
     "training_files": {"datasets", "pyarrow"},
-    "launch": {"lightning", "mlx", "mlx_lm", "pytorch_lightning", "sitecustomize"},
-    "loops": {"torch"},
+    "integrations/launch": {"sitecustomize"},
+    "integrations/mlx_lm.py": {"mlx", "mlx_lm"},
+    "session/loop": {"torch"},
     "session/ranks": {"torch"},
     "integrations": {
         "accelerate",
@@ -54,11 +55,6 @@ FOLDERS = {
 VAGUE = {"manager", "handler", "helper", "helpers", "util", "utils"}
 
 FILES = sorted(PACKAGE.rglob("*.py"))
-
-
-def part_of(path: Path) -> str:
-    """The first name below the package: ``mailbox`` for ``mailbox/s3.py``."""
-    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
 
 
 @cache
@@ -97,7 +93,7 @@ def faults_of_import(path: Path, name: str) -> Iterator[str]:
         yield f"imports {top}, which is not a dependency"
     if name in ("os.environ", "os.environb", "os.getenv"):
         yield f"imports {name}: no module reads the environment"
-    if part_of(path) == "learner" and top in ("asyncio", "threading", "socket"):
+    if path.is_relative_to(PACKAGE / "node/learner") and top in ("asyncio", "threading", "socket"):
         yield f"imports {top}: the training half does no I/O and knows no event loop"
 
 
@@ -121,7 +117,7 @@ def test_other_packages_are_imported_only_in_their_places() -> None:
         ("backend/__init__.py", "import_module('torch')", "only backend/torch/chunks.py"),
         ("run.py", "import requests", "not a dependency"),
         ("run.py", "from os import environ", "environment"),
-        ("learner/learner.py", "import asyncio", "no event loop"),
+        ("node/learner/learner.py", "import asyncio", "no event loop"),
     ],
 )
 def test_the_rules_find_what_they_forbid(here: str, code: str, fault: str) -> None:
@@ -143,7 +139,7 @@ def attributes(*names: str) -> Callable[[Path], list[str]]:
 def test_the_environment_is_read_only_for_credentials() -> None:
     """They come from there, since an argument would show in ``ps``. ``launch`` passes it on."""
     readers = in_all_files(attributes("environ", "environb", "getenv"))
-    assert {reader for reader in readers if not reader.startswith("launch/")} == {
+    assert {reader for reader in readers if not reader.startswith("integrations/launch/")} == {
         "commands/base.py: environ",
         "mailbox/cloud/azure.py: environ",
         "mailbox/redacting.py: environ",
@@ -159,7 +155,7 @@ def test_the_interpreter_is_left_alone() -> None:
         "testing/",
         "integrations/common/callers.py",
         "integrations/transformers/internals.py",
-        "launch/startup/",
+        "integrations/launch/startup/",
     )
     assert [use for use in found if not use.startswith(allowed)] == []
 
@@ -196,7 +192,7 @@ def loaded_by(code: str) -> set[str]:
 def test_import_loads_no_store_adapter_or_sharding() -> None:
     assert {name.rpartition(".")[2] for name in loaded_by("")} == {
         "errors",
-        "runtime",
+        "utils",
         "lazy_names",
     }
 

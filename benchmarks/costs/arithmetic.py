@@ -16,7 +16,7 @@ from measure import show, wall_seconds
 from gradientmail import backend as backends
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.backend import compiler
-from gradientmail.runtime.pool import Pool
+from gradientmail.utils.pool import Pool
 
 SHAPE = (2048, 4096)
 COUNT = 2**23

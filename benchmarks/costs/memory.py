@@ -26,7 +26,7 @@ import torch
 
 import gradientmail as gm
 from gradientmail.exchange.sealing import Payload
-from gradientmail.syncer.memory.scratch.mapped_files import is_mapped
+from gradientmail.node.syncer.memory.scratch.mapped_files import is_mapped
 
 GIB = 2**30
 WIDTH = 1024

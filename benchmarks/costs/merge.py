@@ -21,18 +21,18 @@ from measure import show
 import gradientmail as gm
 from gradientmail import backend as backends
 from gradientmail.backend.compiler import COMPILER
-from gradientmail.clock import inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Beat, SnapshotRecord
 from gradientmail.exchange.sealing import PayloadBuffer
-from gradientmail.run import arrays_over, read_run
-from gradientmail.runtime.buffers import HOST
-from gradientmail.runtime.loop_thread import LoopThread
-from gradientmail.session.lifecycle import Machine
-from gradientmail.session.merger import Merger
-from gradientmail.syncer.settings import Settings
+from gradientmail.node.dedicated_aggregator import Merger
+from gradientmail.node.run import arrays_over, read_run
+from gradientmail.node.running_node import Machine
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.utils.buffers import HOST
+from gradientmail.utils.clock import inline
+from gradientmail.utils.loop_thread import LoopThread
 
 FRAGMENTS = 2
 ROUNDS = 8

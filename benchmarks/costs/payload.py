@@ -19,8 +19,8 @@ from gradientmail.backend import Backend, MlxBackend, NumpyBackend, TorchBackend
 from gradientmail.exchange import compression
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.mailbox.filesystem.staging import flush
-from gradientmail.runtime.buffers import HOST
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.buffers import HOST
+from gradientmail.utils.schema import TensorSpec
 
 BACKENDS: dict[str, type[Backend]] = {
     "torch": TorchBackend,

@@ -25,7 +25,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 import gradientmail as gm
 from gradientmail.backend.torch.model import TorchParameters
-from gradientmail.session.ranks.membership import connect
+from gradientmail.session.ranks.process_group import connect
 
 STEP_SECONDS = 0.02
 TENSORS = 16

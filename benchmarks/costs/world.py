@@ -17,11 +17,11 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.syncer.settings import Settings
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.vector import Vector
-from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.testing.world import SimulatedNode, Training
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.vector import Vector
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import SimulatedNode, Training
 
 FRAGMENTS = 4
 NUDGE_EVERY = 16

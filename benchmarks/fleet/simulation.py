@@ -16,17 +16,17 @@ from fleet.shapes import as_deep_model, largest_share
 from gradientmail import DiLoCo, GradientMailError
 from gradientmail.algorithm.auto import may_cut
 from gradientmail.commands.runs.bill import Prices
-from gradientmail.costs import EGRESS, GB
 from gradientmail.events import Callback
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import USUAL_PART_BYTES
-from gradientmail.session.lifecycle import Machine
-from gradientmail.session.merger import BEAT_SECONDS, Merger
-from gradientmail.syncer.settings import QUICK_POLL, Settings
-from gradientmail.testing.simulated import Connection, SimulatedMailbox, SimulatedStore
-from gradientmail.testing.virtual_time import VirtualClock, run_virtual
-from gradientmail.testing.world import SimulatedNode, Training
+from gradientmail.node.costs import EGRESS, GB
+from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, Merger
+from gradientmail.node.running_node import Machine
+from gradientmail.node.syncer.settings import QUICK_POLL, Settings
+from gradientmail.testing.simulation.store import Connection, SimulatedMailbox, SimulatedStore
+from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
+from gradientmail.testing.simulation.world import SimulatedNode, Training
 
 MBIT = 125e3
 """The bytes in a megabit."""

@@ -20,7 +20,7 @@ from gradientmail.errors import (
     SchemaMismatch,
     SessionClosed,
 )
-from gradientmail.runtime.lazy_names import import_name
+from gradientmail.utils.lazy_names import import_name
 
 if TYPE_CHECKING:
     from gradientmail import events
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from gradientmail.mailbox.memory import MemoryMailbox
     from gradientmail.mailbox.s3.store import S3Mailbox
     from gradientmail.mailbox.urls import open_mailbox
-    from gradientmail.runtime.workers import spawn_context
     from gradientmail.session.align import align
     from gradientmail.session.session import Session
+    from gradientmail.utils.child_processes import spawn_context
 
 __all__ = [
     "ByBytes",
@@ -86,7 +86,7 @@ _MODULES = {
     "WeightedMean": "gradientmail.algorithm.merge_rules",
     "align": "gradientmail.session.align",
     "open_mailbox": "gradientmail.mailbox.urls",
-    "spawn_context": "gradientmail.runtime.workers",
+    "spawn_context": "gradientmail.utils.child_processes",
 }
 """The module of each name that is imported on first use."""
 

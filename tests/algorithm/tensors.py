@@ -15,7 +15,7 @@ from gradientmail.algorithm.merge_rules import rule_of_round
 from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend.base import Array, Backend
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.schema import BITS, TensorSpec
 
 _HERE = Path(__file__).parents[1] / "golden"
 GOLDEN = _HERE if _HERE.is_dir() else _HERE.parents[2] / "shared" / "fixtures"

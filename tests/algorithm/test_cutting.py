@@ -8,8 +8,8 @@ import pytest
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_schema
 from gradientmail.algorithm.cutting import fragment_specs
-from gradientmail.schema import TensorSpec
-from gradientmail.slices import SliceSpec, read_slices, stored_schema, whole_schema
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import SliceSpec, read_slices, stored_schema, whole_schema
 
 
 def schema_of(shapes):

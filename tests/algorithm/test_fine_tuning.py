@@ -7,14 +7,14 @@ import math
 import numpy as np
 import pytest
 import torch
+from tests.node.syncer.worlds import World
 from tests.session.models import QUICK, Events
-from tests.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.algorithm.rate_factor import CHANGE, LARGEST
 from gradientmail.commands import main
-from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.testing.world import train_together
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import train_together
 
 
 def network(init=None):

@@ -18,8 +18,8 @@ from gradientmail.algorithm.merge import contribution_weight
 from gradientmail.algorithm.precision import delta_specs, encode_tensors
 from gradientmail.algorithm.tensor_deltas import NOISE
 from gradientmail.backend.base import Backend, Combination
-from gradientmail.runtime.pool import PIECE
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.pool import PIECE
+from gradientmail.utils.schema import TensorSpec
 
 pytestmark = pytest.mark.each_value
 

@@ -18,8 +18,8 @@ from gradientmail.algorithm.outer import (
 )
 from gradientmail.algorithm.precision import LARGEST, outer_specs, update_specs
 from gradientmail.backend.base import Backend, Combination
-from gradientmail.runtime.pool import PIECE
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.pool import PIECE
+from gradientmail.utils.schema import TensorSpec
 
 pytestmark = pytest.mark.each_value
 

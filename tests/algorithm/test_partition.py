@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gradientmail.algorithm.diloco import ByBytes, Strided
 from gradientmail.algorithm.partition import FragmentNames, partition
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.schema import TensorSpec
 
 STRATEGIES = (ByBytes(), Strided())
 

@@ -15,7 +15,7 @@ from gradientmail.algorithm.precision import (
     update_specs,
 )
 from gradientmail.backend.base import Backend
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.schema import TensorSpec
 
 SPECS = (
     TensorSpec("bias", "F32", ()),

@@ -15,7 +15,7 @@ from tests.session.models import QUICK, parameters, together
 
 import gradientmail as gm
 from gradientmail.algorithm.partition import partition
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.schema import TensorSpec
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 

@@ -23,7 +23,7 @@ from gradientmail.algorithm.precision import (
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend import MlxBackend
 from gradientmail.backend.base import Backend
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.schema import TensorSpec
 
 RUNS = {name: RecordedRun(name) for name in ("f32-default", "bf16-f4-zstd")}
 every_run = pytest.mark.parametrize("name", RUNS)

@@ -10,8 +10,8 @@ from gradientmail import DiLoCo, Rda, Spectral
 from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.backend import NumpyBackend, TorchBackend
-from gradientmail.schema import TensorSpec
-from gradientmail.testing.vector import VectorBackend
+from gradientmail.testing.simulation.vector import VectorBackend
+from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import memory
 
 norm = np.linalg.norm

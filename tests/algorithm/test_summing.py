@@ -7,16 +7,16 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from tests.node.syncer.worlds import World
 from tests.session.models import QUICK
-from tests.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.algorithm.summing import gain_of, momentum_for
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.testing.world import train_together
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import train_together
 from gradientmail.verification import verify
 
 SUM = gm.DiLoCo.auto(merge=gm.Sum(), rate_factor="sqrt", sync_every=6, sync_warmup=0, fragments=2)

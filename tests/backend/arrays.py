@@ -13,7 +13,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.backend.mlx import MlxBackend
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.schema import BITS, TensorSpec
 
 BACKENDS: list[Backend] = [TorchBackend(), NumpyBackend(), MlxBackend()]
 """The backends that the tests of the algorithm run over."""

@@ -14,7 +14,7 @@ from mlx.utils import tree_flatten
 
 import gradientmail as gm
 from gradientmail.backend.mlx import MlxBackend, MlxParameters
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.schema import BITS, TensorSpec
 
 BACKEND = MlxBackend()
 

@@ -145,9 +145,9 @@ UNCLOSED = """
 import logging, sys
 import mlx.core as mx, mlx.nn as nn
 import gradientmail as gm
-import gradientmail.session.host
+import gradientmail.session.main_worker
 logging.basicConfig(format="%(message)s")  # warnings only
-gradientmail.session.host.ABANDON_SECONDS = 60.0  # the machine may be busy
+gradientmail.session.main_worker.ABANDON_SECONDS = 60.0  # the machine may be busy
 model = nn.Linear(1500, 1500)
 session = gm.Session(
     model, algorithm=gm.DiLoCo(2, 2), mailbox=gm.FilesystemMailbox(sys.argv[1]),

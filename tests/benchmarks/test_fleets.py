@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import gradientmail as gm
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 @pytest.fixture

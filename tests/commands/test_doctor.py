@@ -14,13 +14,13 @@ from tests.commands.histories import history
 import gradientmail as gm
 from gradientmail.commands.runs.bill import Prices, Workload, monthly_dollars, requests_of
 from gradientmail.commands.stores import checks
-from gradientmail.commands.stores.examining import Extent, examine
+from gradientmail.commands.stores.examination import Extent, examine
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.testing.faults import FaultyMailbox, fail_randomly
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 SMALL = Extent(large_bytes=2**17, keys=60, samples=3, seconds=60.0)
 QUICK = "--large 1 --keys 20 --samples 2"

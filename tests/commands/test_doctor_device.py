@@ -8,19 +8,19 @@ from tests.backend.devices import OnGpu, simulated
 from tests.session.models import no_threads_left
 
 from gradientmail.backend.torch.model import TorchParameters
-from gradientmail.commands.devices import examining, lockstep, tensors
+from gradientmail.commands.devices import examination, lockstep, tensors
 
 CASES = ["float32", "bfloat16", "float16", "4-bit", "slices, buffers"]
 
 
 def only(monkeypatch, *names):
     """Let the command run only these checks, after the one that reaches the device."""
-    checks_for = examining.checks_for
+    checks_for = examination.checks_for
 
     def chosen(kind):
         return {name: checks_for(kind)[name] for name in ("device", *names)}
 
-    monkeypatch.setattr(examining, "checks_for", chosen)
+    monkeypatch.setattr(examination, "checks_for", chosen)
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def test_a_device_with_other_results_fails_the_matching_check(
 def test_a_device_that_hangs_is_given_up(cli, monkeypatch):
     released = threading.Event()
     monkeypatch.setattr(tensors, "find_nan", lambda _: released.wait())
-    monkeypatch.setattr(examining, "END_SECONDS", 0.0)
+    monkeypatch.setattr(examination, "END_SECONDS", 0.0)
     try:
         ended = cli("doctor --device cpu --seconds 0.2")
     finally:

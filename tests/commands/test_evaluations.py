@@ -9,15 +9,15 @@ import pytest
 from tests.commands.histories import evaluate, history, plant
 from tests.commands.test_report import data_of, drawn
 from tests.evaluations import evaluations_in
+from tests.node.syncer.history import records
+from tests.node.syncer.worlds import World
 from tests.session.models import QUICK
-from tests.syncer.history import records
-from tests.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, summarize
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 MARKUP = "<img src=x onerror=labels=0>&"
 

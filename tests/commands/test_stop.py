@@ -6,16 +6,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 from tests.commands.histories import history
+from tests.node.syncer.worlds import World, drift
 from tests.session.models import QUICK
-from tests.syncer.worlds import World, drift
 
 import gradientmail as gm
 from gradientmail.commands.base import find_run
 from gradientmail.commands.stop import TOO_NEAR, stop
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.testing.simulated import Connection
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.store import Connection
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def requests():

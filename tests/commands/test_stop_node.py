@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 from tests.commands.histories import history
-from tests.syncer.closing.test_guard import OPTIONS, live, wanderer
-from tests.syncer.history import records
-from tests.syncer.worlds import World, happened
-from tests.timing.test_period import Fleet, link
+from tests.node.syncer.aggregation.test_guard import OPTIONS, live, wanderer
+from tests.node.syncer.history import records
+from tests.node.syncer.worlds import World, happened
+from tests.node.timing.test_period import Fleet, link
 
 import gradientmail as gm
 from gradientmail.commands.base import find_run
@@ -22,7 +22,7 @@ from gradientmail.exchange.curves import mean_loss
 from gradientmail.exchange.evaluations import EvaluationLog
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 RUNS = {
     "plain": gm.DiLoCo(8, 2),

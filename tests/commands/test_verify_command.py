@@ -10,15 +10,15 @@ import numpy as np
 import pytest
 from tests.commands.histories import plant
 from tests.exchange.wire import GOLDEN, RUNS
-from tests.syncer.worlds import World
+from tests.node.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.verify import REMEDIES, check
 from gradientmail.errors import MissingExtra
 from gradientmail.exchange import layout
-from gradientmail.testing.simulated import Connection
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.store import Connection
+from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.verification import INVARIANTS, Report
 
 

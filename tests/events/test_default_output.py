@@ -13,9 +13,9 @@ from tests.session.ranks.launch import until
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
-from gradientmail.diagnostics import progress
 from gradientmail.events import reporting
-from gradientmail.syncer import joining
+from gradientmail.node.diagnostics import progress
+from gradientmail.node.syncer import run_discovery
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 
@@ -42,7 +42,7 @@ def train(session):
 
 @pytest.mark.usefixtures("untouched")
 def test_a_healthy_node_prints_only_a_few_lines(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 1000.0)
+    monkeypatch.setattr(run_discovery, "FIRST_REPORT_SECONDS", 1000.0)
     monkeypatch.setattr(progress, "FIRST_SECONDS", 1000.0)
     with node(tmp_path, "b", callbacks=()), node(tmp_path) as session:
         train(session)
@@ -186,7 +186,7 @@ def test_a_slow_first_upload_and_a_slow_close_show_how_far_they_are(monkeypatch)
     def left():
         return [event.rounds_left for event in seen.of(events.Closing)]
 
-    monkeypatch.setattr(joining, "FIRST_REPORT_SECONDS", 0.02)
+    monkeypatch.setattr(run_discovery, "FIRST_REPORT_SECONDS", 0.02)
     algorithm = gm.DiLoCo(100, 2, flush_on_close=True)
     seen = Events()
     with gm.Session(net(), Slow(), algorithm=algorithm, callbacks=[seen], **QUICK) as session:

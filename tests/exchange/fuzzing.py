@@ -21,7 +21,7 @@ if __name__ == "__main__":
     import atheris  # type: ignore[import-not-found]
 
     sys.path.insert(0, str(Path(__file__).parents[2]))
-    with atheris.instrument_imports(include=["gradientmail.exchange", "gradientmail.run"]):
+    with atheris.instrument_imports(include=["gradientmail.exchange", "gradientmail.node.run"]):
         pass
 
 from tests.exchange.wire import GOLDEN, RUNS, own_bytes, random_data
@@ -38,8 +38,8 @@ from gradientmail.exchange.records import (
     RoundRecord,
     SnapshotRecord,
 )
-from gradientmail.run import read_run
-from gradientmail.schema import TensorSpec
+from gradientmail.node.run import read_run
+from gradientmail.utils.schema import TensorSpec
 
 type Target = Callable[[bytes], object]
 

@@ -17,8 +17,8 @@ from gradientmail.errors import MissingExtra, PayloadCorrupt
 from gradientmail.exchange import compression
 from gradientmail.exchange.compression import compress, decompress
 from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.runtime.buffers import BufferPool
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.buffers import BufferPool
+from gradientmail.utils.schema import BITS, TensorSpec
 
 SPECS = [TensorSpec("w", "F32", (40, 5)), TensorSpec("h", "BF16", (33,))]
 LAYOUT = PayloadLayout(SPECS)

@@ -14,7 +14,7 @@ from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Estimates, Manifest, Ref, RoundRecord
 from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import payloads_in
 
 SHA256 = "a" * 64

@@ -4,8 +4,8 @@ import asyncio
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def test_writers_at_once_lose_nothing_and_leave_one_summary():

@@ -8,7 +8,7 @@ from tests.exchange.wire import GOLDEN, RUNS, recorded, take
 from gradientmail.exchange import compression, layout
 from gradientmail.exchange.payload import PayloadLayout, Slot, sha256_hex
 from gradientmail.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
-from gradientmail.schema import TensorSpec, schema_digest
+from gradientmail.utils.schema import TensorSpec, schema_digest
 
 every_run = pytest.mark.parametrize("run", RUNS)
 

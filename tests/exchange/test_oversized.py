@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from tests.exchange.wire import take
 
-from gradientmail.clock import inline
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
@@ -19,8 +18,9 @@ from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.schema import TensorSpec
 from gradientmail.testing.faults import CountingMailbox
+from gradientmail.utils.clock import inline
+from gradientmail.utils.schema import TensorSpec
 
 HUGE = 2**42
 """4 TiB, sparse: reading it would take all memory."""

@@ -16,8 +16,8 @@ from tests.exchange.wire import foreign_bytes, library_bytes, own_bytes, random_
 
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange.payload import PayloadLayout, Slot, sha256_hex
-from gradientmail.runtime.buffers import BufferPool
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.buffers import BufferPool
+from gradientmail.utils.schema import TensorSpec
 
 SPECS = [
     TensorSpec("b", "F32", (2, 3)),

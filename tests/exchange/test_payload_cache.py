@@ -17,7 +17,6 @@ import gradientmail as gm
 from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.clock import inline
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.events import Event, TaskFailed
 from gradientmail.exchange import layout
@@ -25,8 +24,9 @@ from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Ref
 from gradientmail.exchange.sealing import Payload
-from gradientmail.runtime.daemon_calls import PendingCall, all_ended
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.clock import inline
+from gradientmail.utils.daemon_calls import PendingCall, all_ended
+from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification import verify
 
 LAYOUT = PayloadLayout([TensorSpec("w", "F32", (8,)), TensorSpec("a", "BF16", (4,))])

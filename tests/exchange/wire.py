@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.schema import BITS, TensorSpec
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 RUNS = sorted(path.parent.name for path in GOLDEN.glob("*/rounds"))

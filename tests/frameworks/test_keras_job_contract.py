@@ -4,7 +4,7 @@ import keras
 import pytest
 from keras.callbacks import LambdaCallback
 from tests.frameworks.kit import X, Y, same
-from tests.job.contract import EXAMPLES, RUN, JobContract, Script
+from tests.session.job.contract import EXAMPLES, RUN, JobContract, Script
 
 import gradientmail as gm
 from gradientmail.integrations.keras import GradientMailCallback

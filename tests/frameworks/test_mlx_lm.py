@@ -23,7 +23,7 @@ from tests.launch.adopting import adopting
 from tokenizers import Tokenizer, models, pre_tokenizers
 
 import gradientmail as gm
-from gradientmail.launch.mlx_lm import train_as_node
+from gradientmail.integrations.mlx_lm import train_as_node
 
 EXAMPLES = 600
 SPECIAL = ["<unk>", "</s>", "say"]

@@ -13,11 +13,11 @@ from mlx_lm.models import llama
 from mlx_lm.tuner import TrainingArgs, train
 from mlx_lm.tuner.callbacks import TrainingCallback
 from tests.frameworks.test_mlx_lm import SHAPE
-from tests.job.contract import EXAMPLES, RUN, JobContract
 from tests.launch.adopting import adopting
+from tests.session.job.contract import EXAMPLES, RUN, JobContract
 
-from gradientmail.launch import trainings
-from gradientmail.launch.mlx_lm import train_as_node
+from gradientmail.integrations.launch import trainings
+from gradientmail.integrations.mlx_lm import train_as_node
 
 ROWS = [([2, 3 + row, 2, 1], 0) for row in range(EXAMPLES)]
 

@@ -37,7 +37,7 @@ def folder(tmp_path, monkeypatch):
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
     """After an exception, a busy machine may need over 0.8 s to leave the run."""
-    monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 60.0)
+    monkeypatch.setattr("gradientmail.session.main_worker.ABANDON_SECONDS", 60.0)
 
 
 @pytest.fixture

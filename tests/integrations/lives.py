@@ -180,8 +180,8 @@ def live(script, life):
     """Be the command of one ``gradientmail run``, and return the exit status."""
     import gradientmail as gm
     from gradientmail.events.reporting import STORY
-    from gradientmail.launch import VARIABLE
-    from gradientmail.launch.folder import LaunchFolder
+    from gradientmail.integrations.launch import VARIABLE
+    from gradientmail.integrations.launch.folder import LaunchFolder
 
     os.chdir(life.folder)
     os.environ[VARIABLE] = tempfile.mkdtemp(dir=Path(life.mailbox).parent)
@@ -211,7 +211,7 @@ def live(script, life):
 def serve(trainer):
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # the trainers print too
-    __import__(f"gradientmail.launch.{trainer}")
+    __import__(f"gradientmail.integrations.launch.{trainer}")
     __import__("torch._dynamo")  # the first optimizer would import it in each process
     __import__("gradientmail.backend.torch")
     __import__("gradientmail.backend.numpy")

@@ -4,7 +4,7 @@ import os
 
 import torch.distributed as dist
 from accelerate import Accelerator
-from tests.loops.scripts import Script, commit, run_at, values
+from tests.session.loop.scripts import Script, commit, run_at, values
 from tests.session.ranks.launch import on_ranks
 from torch.optim.lr_scheduler import LambdaLR
 

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.job.progress import JobProgress
+from gradientmail.session.job.progress import JobProgress
 
 CHAT = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]
 

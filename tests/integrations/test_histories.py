@@ -20,7 +20,7 @@ from tests.sizes import full_size
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.launch.supervisor import STARTUP
+from gradientmail.integrations.launch.supervisor import STARTUP
 
 STATUSES = {signal.SIGKILL: -9, signal.SIGTERM: 143, signal.SIGHUP: 129}
 

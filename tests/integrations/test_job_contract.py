@@ -6,7 +6,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from tests.integrations.kit import rows
 from tests.integrations.modules import QUIET, Module
 from tests.integrations.test_transformers import trainer_with
-from tests.job.contract import EXAMPLES, RUN, JobContract
+from tests.session.job.contract import EXAMPLES, RUN, JobContract
 from torch.optim.lr_scheduler import LinearLR
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback

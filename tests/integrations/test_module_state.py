@@ -234,7 +234,7 @@ def test_lightning_restores_shards_without_reading_the_whole_checkpoint(tmp_path
 
 def restart_on_a_gpu(folder):
     """There is no GPU, so the trainer's arguments name one only while the callback resumes."""
-    from gradientmail.integrations.transformers.resuming import TransformersResuming
+    from gradientmail.integrations.transformers.restorer import TransformersResuming
 
     become_rank(folder)
     restore = TransformersResuming.restore

@@ -20,7 +20,7 @@ import gradientmail as gm
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.integrations import lightning as for_lightning
 from gradientmail.integrations import transformers as for_transformers
-from gradientmail.job.comparison import find_differences
+from gradientmail.session.job.comparison import find_differences
 
 OPTIONS = {
     "algorithm": gm.DiLoCo.auto(sync_every=2, fragments=1, overlap_steps=0),

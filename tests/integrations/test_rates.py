@@ -20,7 +20,7 @@ from tests.integrations.test_run import launch  # noqa: F401
 
 import gradientmail as gm
 from gradientmail.integrations.transformers import GradientMailCallback
-from gradientmail.loops.rates import scale_rates
+from gradientmail.session.loop.rates import scale_rates
 
 DOUBLED = replace(EVERY_STEP, rate_factor=2, outer_momentum=0, outer_lr=1, guard=False)
 

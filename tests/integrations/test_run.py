@@ -15,12 +15,12 @@ import pytorch_lightning
 import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
-from tests.data.test_loaders import Stream
 from tests.docs.pages import snippets
 from tests.integrations import kit
 from tests.integrations.modules import QUIET, Module, Steps
 from tests.integrations.test_data import Noting
 from tests.launch.adopting import adopting
+from tests.session.data.test_loaders import Stream
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
@@ -28,7 +28,7 @@ import gradientmail as gm
 from gradientmail.integrations import lightning as for_lightning
 from gradientmail.integrations import pytorch_lightning as for_pytorch_lightning
 from gradientmail.integrations import transformers as for_transformers
-from gradientmail.launch.transformers import add_callback
+from gradientmail.integrations.launch.transformers import add_callback
 
 ROWS = kit.rows(16)
 

@@ -4,8 +4,8 @@ import logging
 
 from gradientmail.commands import main
 from gradientmail.events import reporting
-from gradientmail.launch import VARIABLE
-from gradientmail.launch.folder import LaunchFolder
+from gradientmail.integrations.launch import VARIABLE
+from gradientmail.integrations.launch.folder import LaunchFolder
 
 
 def adopting(mailbox, request):
@@ -26,5 +26,5 @@ def adopting(mailbox, request):
     monkeypatch.setattr("gradientmail.events.spelling._in_use", {})
     monkeypatch.setattr(reporting._terminal, "level", None)
     request.addfinalizer(lambda: reporting.logger.setLevel(logging.NOTSET))
-    monkeypatch.setattr("gradientmail.launch.supervisor.supervise", adopt_this_process)
+    monkeypatch.setattr("gradientmail.integrations.launch.supervisor.supervise", adopt_this_process)
     return launch

@@ -11,7 +11,7 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.backend import NumpyBackend
 from gradientmail.events.reporting import logger
-from gradientmail.launch import trainings
+from gradientmail.integrations.launch import trainings
 from gradientmail.session.session import member_of
 
 

@@ -9,7 +9,7 @@ from tests.launch.test_run import RUN, started
 def test_a_handled_hangup_ends_nothing_and_sigterm_still_does(tmp_path):
     trainer = """if True:
         import signal
-        from gradientmail.launch import trainings
+        from gradientmail.integrations.launch import trainings
         signal.signal(signal.SIGHUP, lambda *_: None)
         stop_on = trainings.stop_signals()
         signal.pthread_sigmask(signal.SIG_BLOCK, stop_on)

@@ -94,7 +94,7 @@ def test_steps_without_a_trainer_are_told_while_the_command_runs(has_trainer):
     """The command waits for its input to end, which the test closes only after the line."""
     code = f"""if True:
         import sys, time, torch
-        from gradientmail.launch import trainings
+        from gradientmail.integrations.launch import trainings
         if {has_trainer}:
             trainings.begin()
         optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
@@ -115,7 +115,7 @@ def test_steps_without_a_trainer_are_told_while_the_command_runs(has_trainer):
 
 
 def test_a_command_whose_steps_cannot_be_seen_is_told_once_after_a_while(monkeypatch, capfd):
-    monkeypatch.setattr("gradientmail.launch.supervisor.LOADING_SECONDS", 0.0)
+    monkeypatch.setattr("gradientmail.integrations.launch.supervisor.LOADING_SECONDS", 0.0)
     run_python("import time; time.sleep(0.4)")
     assert capfd.readouterr().err.count("no trainer has joined the run yet") == 1
 
@@ -145,7 +145,7 @@ def test_a_python_without_the_package_stops_when_it_imports_a_trainer(module, mo
 def test_sigterm_reaches_a_trainer_before_its_launcher():
     trainer = """if True:
         import os, signal, time
-        from gradientmail.launch import trainings
+        from gradientmail.integrations.launch import trainings
         launcher = os.getppid()
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         trainings.begin()
@@ -175,7 +175,7 @@ def test_sigterm_ends_a_process_that_is_still_loading():
 def test_ctrl_c_reaches_a_trainer_that_has_outlived_its_launcher():
     trainer = """if True:
         import contextlib, os, signal, time
-        from gradientmail.launch import trainings
+        from gradientmail.integrations.launch import trainings
         signal.alarm(100)
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
         trainings.begin()

@@ -13,8 +13,8 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.testing.faults import CountingMailbox, FaultyMailbox, fail_nth
 from gradientmail.testing.mailbox_contract import MailboxContract
 from gradientmail.testing.mailbox_races import OpenMailbox
-from gradientmail.testing.simulated import Connection, SimulatedMailbox
-from gradientmail.testing.virtual_time import VirtualClock, run_virtual
+from gradientmail.testing.simulation.store import Connection, SimulatedMailbox
+from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 
 SEED = 5
 

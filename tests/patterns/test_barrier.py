@@ -16,15 +16,15 @@ from tests.patterns.waiting import keys, no_threads_left, started, until
 
 import gradientmail as gm
 from gradientmail import events
-from gradientmail.clock import Clock
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.patterns.barrier import Barrier, Meeting
-from gradientmail.runtime.loop_thread import LoopThread
 from gradientmail.testing.faults import FaultyMailbox, fail_nth
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.virtual_time import VirtualClock, run_virtual
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
+from gradientmail.utils.clock import Clock
+from gradientmail.utils.loop_thread import LoopThread
 
 
 @pytest.fixture(autouse=True)

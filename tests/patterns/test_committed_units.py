@@ -36,7 +36,7 @@ def rest(box, count, name="b"):
 
 
 def test_a_crash_frees_the_read_units_whose_steps_no_commits_hold(monkeypatch):
-    monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 60.0)
+    monkeypatch.setattr("gradientmail.session.main_worker.ABANDON_SECONDS", 60.0)
     node = Node(box := gm.MemoryMailbox())
     with suppress(MemoryError), node.session, queue_of(box, "a") as units:
         for steps in (10, 12, 2):  # the last commits hold steps 15 and 20
@@ -134,7 +134,7 @@ def test_a_long_wait_loses_no_steps_and_draws_no_warning(caplog, monkeypatch):
         until(lambda: "queue/done/u1" in keys(box))
         gm.align(committed := {key: np.zeros(4, "f4") for key in "xy"}, box)
         assert [array[0] for array in committed.values()] == pytest.approx([7, 7], abs=0.3)
-        monkeypatch.setattr("gradientmail.diagnostics.attendance.PAUSE_SECONDS", 0)
+        monkeypatch.setattr("gradientmail.node.diagnostics.attendance.PAUSE_SECONDS", 0)
         until(lambda: slow.train(1) or slow.session.rounds_seen > 24)
         assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
         assert list(held) == []

@@ -24,8 +24,8 @@ from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.patterns.claims import claim_unit
 from gradientmail.patterns.shared_queue import SharedQueue, shared_queue
 from gradientmail.testing.faults import FaultyMailbox, fail_nth
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.virtual_time import VirtualClock, run_virtual
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 
 
 @pytest.fixture(autouse=True)

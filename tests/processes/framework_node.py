@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 import gradientmail as gm
 from gradientmail.events import Event, RoundCommitted, TaskFailed
-from gradientmail.timing import waits
+from gradientmail.node.timing import waits
 
 LEAVE_AFTER = 7
 BACK_AFTER = 10

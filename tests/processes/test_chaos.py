@@ -18,7 +18,7 @@ from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.commands.verify import check
 from gradientmail.exchange.layout import parse_round_key
 from gradientmail.exchange.records import Manifest
-from gradientmail.run import read_run
+from gradientmail.node.run import read_run
 from gradientmail.verification import Violation, verify
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.mailbox.base import Caution
-from gradientmail.syncer import node
+from gradientmail.node.syncer import syncer
 
 
 @pytest.mark.parametrize(("delay", "patience", "told"), [(0.2, 10, 1), (3600, 0.01, 0)])
@@ -19,7 +19,7 @@ def test_a_session_that_closes_at_once_waits_only_briefly_for_cautions(
             await asyncio.sleep(delay)
             return [Caution("versioning", "it keeps versions", "turn that off")]
 
-    monkeypatch.setattr(node, "CAUTIONS_SECONDS", patience)
+    monkeypatch.setattr(syncer, "CAUTIONS_SECONDS", patience)
     heard = []
     gm.Session({"w": np.ones(2, "f")}, Slow(), callbacks=[heard.append]).close()
     assert sum(isinstance(event, gm.events.MailboxCaution) for event in heard) == told

@@ -19,8 +19,8 @@ def test_a_waiting_step_ends_when_another_thread_closes(monkeypatch):
                 await asyncio.Event().wait()
             return await super().put_if_absent(key, data)
 
-    monkeypatch.setattr("gradientmail.timing.waits.leave", lambda *_: 0.01)
-    monkeypatch.setattr("gradientmail.session.host.LEAVE_SECONDS", 0.1)
+    monkeypatch.setattr("gradientmail.node.timing.waits.leave", lambda *_: 0.01)
+    monkeypatch.setattr("gradientmail.session.main_worker.LEAVE_SECONDS", 0.1)
     model = {"w": np.zeros(3, np.float32)}
     algorithm = gm.DiLoCo(1, overlap_steps=0)
     session = gm.Session(model, NeverCommits(), algorithm=algorithm, poll_interval=0.01)

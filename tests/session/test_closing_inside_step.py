@@ -8,7 +8,7 @@ import pytest
 from tests.session.test_notebooks import Interrupts
 
 import gradientmail as gm
-from gradientmail.runtime.buffers import BufferPool, is_inside_take
+from gradientmail.utils.buffers import BufferPool, is_inside_take
 
 
 class Handles(Interrupts):

@@ -8,8 +8,8 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.node.timing import polls
 from gradientmail.session.session import member_of
-from gradientmail.timing import polls
 
 
 def model():
@@ -17,7 +17,7 @@ def model():
 
 
 def test_a_short_run_keeps_all_steps_and_logs_little(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("gradientmail.syncer.joining.FIRST_REPORT_SECONDS", 1000.0)
+    monkeypatch.setattr("gradientmail.node.syncer.run_discovery.FIRST_REPORT_SECONDS", 1000.0)
     caplog.set_level(logging.INFO, "gradientmail")
     own = model()
     with gm.Session(own, tmp_path, learner_id="a") as session:

@@ -23,7 +23,7 @@ from gradientmail.exchange.departures import read_departures
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.session import host
+from gradientmail.session import main_worker
 
 RUN = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=10**6)
 
@@ -168,7 +168,7 @@ def test_a_store_that_takes_no_record_changes_nothing_else(how, monkeypatch):
                 raise gm.MailboxRefused("denied")
             return await act()
 
-    monkeypatch.setattr(host, "ABANDON_SECONDS", 0.8)
+    monkeypatch.setattr(main_worker, "ABANDON_SECONDS", 0.8)
     box = gm.MemoryMailbox()
     with pytest.raises(KeyError, match="mine"), node(Choosy(box), "a"):
         raise KeyError("mine")

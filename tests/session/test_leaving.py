@@ -34,12 +34,12 @@ from tests.session.models import (
 
 import gradientmail as gm
 import gradientmail.session
-import gradientmail.session.host
+import gradientmail.session.main_worker
 from gradientmail import events
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.runtime.daemon_calls import is_main_thread
-from gradientmail.timing import waits
+from gradientmail.node.timing import waits
+from gradientmail.utils.daemon_calls import is_main_thread
 
 
 class Boom(Exception):
@@ -196,8 +196,8 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The model then holds the newest commits that were known, and no local steps."""
-    monkeypatch.setattr(gradientmail.session.host, "BLOCKED_SECONDS", 90.0)
-    monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.main_worker, "BLOCKED_SECONDS", 90.0)
+    monkeypatch.setattr(gradientmail.session.main_worker, "LEAVE_SECONDS", SOON)
     monkeypatch.setattr(waits, "leave", lambda *_: SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
     model = net()
@@ -248,7 +248,7 @@ def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
         slow = True
         train_until(session, ours, 3)
     settle = other._member.learner.settle  # comes after the fetch, and before the last words
-    monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.main_worker, "LEAVE_SECONDS", SOON)
     monkeypatch.setattr(other._member.learner, "settle", lambda: monkeypatch.undo() or settle())
     other.close()
     newest = net()
@@ -382,8 +382,8 @@ def test_an_exception_is_not_held_up_by_a_store_that_hangs(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Waiting for the store, or for as long as a clean exit may, would never end here."""
-    monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
-    monkeypatch.setattr(gradientmail.session.host, "LEAVE_SECONDS", 1000.0)
+    monkeypatch.setattr(gradientmail.session.main_worker, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.main_worker, "LEAVE_SECONDS", 1000.0)
     box = Hanging(gm.MemoryMailbox(), how)
     model = net()
     seen = Events()
@@ -407,7 +407,7 @@ def test_ctrl_c_ends_the_session_though_the_store_hangs(
     where: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In the body, and in ``close`` while it waits for a round that does not commit."""
-    monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.main_worker, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
     model = net()
     seen = Events()
@@ -431,7 +431,7 @@ def test_ctrl_c_ends_the_session_though_the_store_hangs(
 
 
 def test_ctrl_c_while_joining_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gradientmail.session.host, "ABANDON_SECONDS", SOON)
+    monkeypatch.setattr(gradientmail.session.main_worker, "ABANDON_SECONDS", SOON)
     box = Hanging(gm.MemoryMailbox(), "awaits")
     box.hang = True
     with no_threads_left(), pytest.raises(KeyboardInterrupt):  # noqa: PT012
@@ -446,7 +446,7 @@ def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPat
     """
     ticks = itertools.count(0.0, 20.0)
     monkeypatch.setattr(
-        "gradientmail.clock.MonotonicClock.now",
+        "gradientmail.utils.clock.MonotonicClock.now",
         lambda _: next(ticks) if is_main_thread() else time.monotonic(),
     )
     box = gm.MemoryMailbox()
@@ -626,11 +626,11 @@ SCRIPT = textwrap.dedent(
     import torch
     gc.freeze()  # or each child spends a second on collecting PyTorch's modules
     import gradientmail as gm
-    import gradientmail.session.host
+    import gradientmail.session.main_worker
     from tests.session.models import ALGORITHM, QUICK, net
 
     folder, *hows = sys.argv[1:]
-    quickly = gradientmail.session.host.ABANDON_SECONDS
+    quickly = gradientmail.session.main_worker.ABANDON_SECONDS
     children = {}
     for how in hows:
         children[how] = os.fork()
@@ -644,7 +644,7 @@ SCRIPT = textwrap.dedent(
         os.dup2(os.open(f"{folder}/{how}.{name}", os.O_WRONLY | os.O_CREAT), number)
     box = gm.FilesystemMailbox(f"{folder}/{how}")
     # A busy machine may need longer for the last words than who hangs is waited for.
-    gradientmail.session.host.ABANDON_SECONDS = quickly if how == "hangs" else 60.0
+    gradientmail.session.main_worker.ABANDON_SECONDS = quickly if how == "hangs" else 60.0
     if how in ("hangs", "waits"):
         import asyncio
         from gradientmail.mailbox.wrapped import Call, WrappedMailbox
@@ -1001,8 +1001,8 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.one_case
 def test_a_blocked_callback_does_not_hold_up_leaving(fails, monkeypatch):
-    monkeypatch.setattr("gradientmail.session.host.LEAVE_SECONDS", 0.1)
-    monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 0.1)
+    monkeypatch.setattr("gradientmail.session.main_worker.LEAVE_SECONDS", 0.1)
+    monkeypatch.setattr("gradientmail.session.main_worker.ABANDON_SECONDS", 0.1)
     armed = threading.Event()
     inside = threading.Event()
     freed = threading.Event()

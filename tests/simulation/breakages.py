@@ -23,29 +23,30 @@ from gradientmail.exchange.lease_book import LeaseBook
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.learner.aligning import Aligner
-from gradientmail.learner.handoff import Outgoing
-from gradientmail.learner.learner import Learner
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.run import Run
-from gradientmail.session.lifecycle import Lifecycle
-from gradientmail.syncer import best, deltas, last_round
-from gradientmail.syncer import round as round_module
-from gradientmail.syncer.closing import collecting, election, sweeping
-from gradientmail.syncer.closing.collecting import Collector
-from gradientmail.syncer.closing.election import Election
-from gradientmail.syncer.closing.outer_state import OuterStateCache
-from gradientmail.syncer.closing.sweeping import Sweeper
-from gradientmail.syncer.commits.whole import WholeCommits
-from gradientmail.syncer.context import Context
-from gradientmail.syncer.publishing import Publisher
-from gradientmail.syncer.retention import Retention
-from gradientmail.syncer.watch import roster
-from gradientmail.syncer.watch.ending import Ending
-from gradientmail.syncer.watch.roster import Roster
-from gradientmail.testing.plans import Fault, NodePlan, Plan, Strike
-from gradientmail.testing.simulated import Connection
-from gradientmail.timing.controller import capacity_of
+from gradientmail.node.learner.aligner import Aligner
+from gradientmail.node.learner.learner import Learner
+from gradientmail.node.learner.shared_state import Outgoing
+from gradientmail.node.run import Run
+from gradientmail.node.running_node import Lifecycle
+from gradientmail.node.syncer import best, deltas, last_round
+from gradientmail.node.syncer import round as round_module
+from gradientmail.node.syncer.aggregation import collector as collecting
+from gradientmail.node.syncer.aggregation import election, sweeper
+from gradientmail.node.syncer.aggregation.collector import Collector
+from gradientmail.node.syncer.aggregation.election import Election
+from gradientmail.node.syncer.aggregation.outer_state import OuterStateCache
+from gradientmail.node.syncer.aggregation.sweeper import Sweeper
+from gradientmail.node.syncer.commits.whole import WholeCommits
+from gradientmail.node.syncer.context import Context
+from gradientmail.node.syncer.polling import roster
+from gradientmail.node.syncer.polling.roster import Roster
+from gradientmail.node.syncer.polling.run_end import Ending
+from gradientmail.node.syncer.publisher import Publisher
+from gradientmail.node.syncer.retention import Retention
+from gradientmail.node.timing.controller import capacity_of
+from gradientmail.testing.simulation.plans import Fault, NodePlan, Plan, Strike
+from gradientmail.testing.simulation.store import Connection
 from gradientmail.verification.reading import memory
 
 type Patch = Callable[[pytest.MonkeyPatch], None]
@@ -91,7 +92,7 @@ def sweeps_a_round_early(monkeypatch: pytest.MonkeyPatch) -> None:
     def early(run: Run, last: int, read: Any) -> Retention:
         return Retention(run, last + 1, read)
 
-    monkeypatch.setattr(sweeping, "Retention", early)
+    monkeypatch.setattr(sweeper, "Retention", early)
 
 
 def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +139,7 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Run.weight
     monkeypatch.setattr(Run, "weight", lambda *counts: original(*counts) or 1.0)
     monkeypatch.setattr(
-        "gradientmail.timing.controller.capacity_of",
+        "gradientmail.node.timing.controller.capacity_of",
         lambda record: capacity_of(replace(record, steps=record.steps or 1)),
     )
 
@@ -259,7 +260,7 @@ def sweeps_leases_without_a_note(monkeypatch: pytest.MonkeyPatch) -> None:
     async def sweep(mailbox: Mailbox, beats: Sequence[str]) -> None:
         await mailbox.delete(beats)
 
-    monkeypatch.setattr(sweeping, "sweep_beats", sweep)
+    monkeypatch.setattr(sweeper, "sweep_beats", sweep)
 
 
 def never_sweeps_leases(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,11 +13,11 @@ from gradientmail.backend.base import Backend
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.sealing import Payload, Sealed
-from gradientmail.session.joiner import Joiner
-from gradientmail.syncer import deltas, versions
-from gradientmail.syncer.closing import collecting, merging
-from gradientmail.testing.plans import Fault, Formats
-from gradientmail.testing.vector import VectorBackend
+from gradientmail.node.joiner import Joiner
+from gradientmail.node.syncer import deltas, versions
+from gradientmail.node.syncer.aggregation import collector, merge_step
+from gradientmail.testing.simulation.plans import Fault, Formats
+from gradientmail.testing.simulation.vector import VectorBackend
 from gradientmail.verification import arithmetic
 from gradientmail.verification.reading import memory
 
@@ -62,9 +62,9 @@ def doubles_a_scale(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _swaps(monkeypatch: pytest.MonkeyPatch, pairs: Any) -> None:
     """The closer reads the second entry of each pair of ``pairs(names)`` for the first."""
-    original = collecting.Collector._hold
+    original = collector.Collector._hold
 
-    async def hold(self: collecting.Collector, record: Any) -> Any:
+    async def hold(self: collector.Collector, record: Any) -> Any:
         if (verdict := await original(self, record)) is None:
             payload = self.payloads[record.learner]
             names = [spec.name for spec in self.fragment.specs]
@@ -72,7 +72,7 @@ def _swaps(monkeypatch: pytest.MonkeyPatch, pairs: Any) -> None:
             self.payloads[record.learner] = replace(payload, slots={**payload.slots, **slots})
         return verdict
 
-    monkeypatch.setattr(collecting.Collector, "_hold", hold)
+    monkeypatch.setattr(collector.Collector, "_hold", hold)
 
 
 def decodes_with_the_scale_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,13 +121,13 @@ def keeps_nothing_that_rounding_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def steps_from_theta(monkeypatch: pytest.MonkeyPatch) -> None:
     """Instead of the master."""
-    original = merging.Transition
+    original = merge_step.Transition
 
     def transition(old: FragmentState, *rest: Any) -> Any:
         outer = {n: x for n, x in old.outer.items() if not n.startswith("master.")}
         return original(FragmentState(old.theta, outer), *rest)
 
-    monkeypatch.setattr(merging, "Transition", transition)
+    monkeypatch.setattr(merge_step, "Transition", transition)
 
 
 def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -188,7 +188,7 @@ def swaps_two_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the verification's outer step, too."""
-    for module in (merging, arithmetic):
+    for module in (merge_step, arithmetic):
         monkeypatch.setattr(module, "step_of", lambda trained, *_: trained)
 
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 from tests.simulation.breakages import FAST, Breakage, at, plan
 
-from gradientmail.data import dealer
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.testing.simulated import SimulatedMailbox
+from gradientmail.session.data import shard_coordinator
+from gradientmail.testing.simulation.store import SimulatedMailbox
 
 FAULTY = plan(
     FAST, 2, at(5.0, "partition", 1, 2.0), seconds=15.0, deals_data=True, evaluate_every=2
@@ -39,12 +39,12 @@ def fails_its_first_commit(monkeypatch):
 
 
 def skips_a_position(monkeypatch):
-    claim = dealer.claim
+    claim = shard_coordinator.claim
 
     def claim_later(cursor, *arguments):
         return claim(replace(cursor, end=cursor.end + 1), *arguments)
 
-    monkeypatch.setattr(dealer, "claim", claim_later)
+    monkeypatch.setattr(shard_coordinator, "claim", claim_later)
 
 
 UNREADABLE = {

@@ -4,8 +4,8 @@ import math
 from dataclasses import replace
 
 import gradientmail as gm
-from gradientmail.testing.plans import Fault, NodePlan, Plan
-from gradientmail.testing.simulated import Connection
+from gradientmail.testing.simulation.plans import Fault, NodePlan, Plan
+from gradientmail.testing.simulation.store import Connection
 
 LINK = Connection(latency_seconds=0.05)
 BY_LENGTH = Plan(

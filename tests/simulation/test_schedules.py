@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import MissingExtra
 from gradientmail.exchange import layout
-from gradientmail.testing.plans import (
+from gradientmail.testing.schedules import Simulation, main, simulate
+from gradientmail.testing.simulation.plans import (
     ALGORITHMS,
     BASIC_FAULTS,
     CALL_STRIKES,
@@ -31,9 +32,8 @@ from gradientmail.testing.plans import (
     with_random_formats,
     with_several_rounds_a_step,
 )
-from gradientmail.testing.schedules import Simulation, main, simulate
-from gradientmail.testing.simulated import Connection
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.store import Connection
+from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.verification import Violation
 
 SHORT = Plan(
@@ -216,7 +216,8 @@ def test_half_of_the_plans_have_other_formats_and_the_same_faults() -> None:
 def test_a_run_without_options_has_a_merger_and_a_node_that_leaves_after_a_signal(monkeypatch):
     heard = []
     monkeypatch.setattr(
-        "gradientmail.testing.lives.Life._check_event", lambda *args: heard.append(args[-1])
+        "gradientmail.testing.simulation.lives.Life._check_event",
+        lambda *args: heard.append(args[-1]),
     )
     faults = (Fault(2, "merger", 0, 15), Fault(10, "signal", 1))
     assert simulate(replace(SHORT, algorithm=DiLoCo.auto(), faults=faults)).violations == ()
@@ -257,7 +258,7 @@ def test_the_same_seed_gives_the_same_history() -> None:
     """In this process again, and in another one, whose strings hash otherwise."""
     seed = 3
     code = (
-        "from gradientmail.testing.plans import random_plan\n"
+        "from gradientmail.testing.simulation.plans import random_plan\n"
         "from gradientmail.testing.schedules import simulate\n"
         f"print(simulate(random_plan({seed})).history)"
     )

@@ -17,8 +17,8 @@ from gradientmail.testing.faults import (
 )
 from gradientmail.testing.mailbox_contract import MailboxContract
 from gradientmail.testing.mailbox_races import OpenMailbox
-from gradientmail.testing.simulated import SimulatedStore
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.store import SimulatedStore
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 class TestWrappersWithoutFaults(MailboxContract):

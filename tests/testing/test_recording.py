@@ -10,16 +10,16 @@ import pytest
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.precision import encode_tensors, scale_name
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.clock import inline
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Manifest, SnapshotRecord
 from gradientmail.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.run import arrays_over, planned
-from gradientmail.schema import TensorSpec, schema_digest
-from gradientmail.testing.recording import RecordingMailbox
+from gradientmail.node.run import arrays_over, planned
+from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox
+from gradientmail.utils.clock import inline
+from gradientmail.utils.schema import TensorSpec, schema_digest
 from gradientmail.verification.reading import memory
 
 BACKEND = NumpyBackend()

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.testing.simulated import Connection, SimulatedStore
-from gradientmail.testing.virtual_time import run_virtual
+from gradientmail.testing.simulation.store import Connection, SimulatedStore
+from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def now() -> float:

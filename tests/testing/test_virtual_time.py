@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from gradientmail.testing.virtual_time import (
+from gradientmail.testing.simulation.virtual_time import (
     Deadlock,
     TimeLimitReached,
     VirtualClock,

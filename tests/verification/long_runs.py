@@ -5,12 +5,12 @@ import re
 from functools import cache
 from typing import Any
 
-from tests.syncer.worlds import World
+from tests.node.syncer.worlds import World
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule
-from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.testing.world import train_together
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import train_together
 
 SCHEDULE = Schedule(4, 2)
 

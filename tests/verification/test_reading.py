@@ -18,8 +18,8 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.syncer.watch.progress import Progress
-from gradientmail.testing.virtual_time import VirtualClock, run_virtual
+from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 from gradientmail.verification import verify
 from gradientmail.verification.reading import AT_ONCE, FrozenMailbox
 

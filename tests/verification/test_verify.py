@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from tests.exchange.wire import RUNS, recorded
-from tests.syncer.worlds import World
+from tests.node.syncer.worlds import World
 
 from gradientmail.algorithm import merge
 from gradientmail.algorithm.diloco import DiLoCo
@@ -17,9 +17,9 @@ from gradientmail.backend.base import Backend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.exchange.compression import compress, decompress
 from gradientmail.exchange.records import Manifest
-from gradientmail.run import read_run
-from gradientmail.testing.virtual_time import run_virtual
-from gradientmail.testing.world import train_together
+from gradientmail.node.run import read_run
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import train_together
 from gradientmail.verification import INVARIANTS, Report, verify
 from gradientmail.verification.reading import memory
 

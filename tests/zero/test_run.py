@@ -14,8 +14,8 @@ from tests.zero.test_trainers import BATCHES, ZERO, lightning_strategy
 
 import gradientmail as gm
 from gradientmail.events.reporting import STORY, logger
-from gradientmail.launch import VARIABLE
-from gradientmail.launch.folder import LaunchFolder
+from gradientmail.integrations.launch import VARIABLE
+from gradientmail.integrations.launch.folder import LaunchFolder
 
 
 def round_robin():
@@ -36,7 +36,7 @@ def with_transformers():
     from tests.integrations.kit import language_model
     from transformers import Trainer
 
-    from gradientmail.launch.transformers import add_callback_early, offer_checkpoints
+    from gradientmail.integrations.launch.transformers import add_callback_early, offer_checkpoints
 
     trainer = transformers_trainer(round_robin())
     offer_checkpoints()

@@ -10,7 +10,7 @@ from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.algorithm.merge_rules import Rda, Spectral, Sum
 from gradientmail.algorithm.partition import ByBytes
 from gradientmail.algorithm.rate_factor import SQRT
-from gradientmail.schema import Schema
+from gradientmail.utils.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
 """From this many bytes of parameters on, deltas have 4 bits and commits are thin."""

@@ -10,8 +10,8 @@ from collections.abc import Container, Sequence
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.partition import partition
 from gradientmail.algorithm.spectral import BLOCK
-from gradientmail.schema import Schema, TensorSpec
-from gradientmail.slices import SliceSpec, is_slice_name, slice_of
+from gradientmail.utils.schema import Schema, TensorSpec
+from gradientmail.utils.slices import SliceSpec, is_slice_name, slice_of
 
 TOLERANCE = 0.1
 """No more tensors are cut once the largest fragment is at most this share above the mean."""

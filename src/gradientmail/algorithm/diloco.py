@@ -19,7 +19,7 @@ from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum, We
 from gradientmail.algorithm.option_codec import DEFAULT_WARMUPS, USUAL_PERIOD
 from gradientmail.algorithm.partition import ByBytes, Strided
 from gradientmail.algorithm.rate_factor import SQRT
-from gradientmail.runtime.pickles import set_fields
+from gradientmail.utils.pickles import set_fields
 
 OUTER_LR = 0.7
 """The default ``outer_lr``."""

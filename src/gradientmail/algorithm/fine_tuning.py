@@ -14,8 +14,8 @@ from statistics import fmean
 
 from gradientmail.algorithm.spectral import matrix_shape
 from gradientmail.backend.base import Array, Backend
-from gradientmail.schema import TensorSpec
-from gradientmail.slices import byte_offset, whole_of, whole_schema
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import byte_offset, whole_of, whole_schema
 
 FROZEN = 2
 """Frozen weights must outnumber the added ones this many times. A moving average only doubles."""

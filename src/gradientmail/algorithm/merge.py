@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from gradientmail.algorithm.merge_rules import RoundRule, Sum, WeightedMean
 from gradientmail.algorithm.tensor_deltas import Delta, TensorDeltas
 from gradientmail.backend.base import Array, Backend, Combination
-from gradientmail.runtime.buffers import Take
-from gradientmail.runtime.pool import each_tensor
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.buffers import Take
+from gradientmail.utils.pool import each_tensor
+from gradientmail.utils.schema import TensorSpec
 
 
 def contribution_weight(tokens: int, steps: int) -> float:

@@ -19,7 +19,7 @@ from gradientmail.algorithm import option_checks
 from gradientmail.algorithm.spectral import flatten
 from gradientmail.algorithm.tensor_deltas import NOISE, DeltaSum, TensorDeltas
 from gradientmail.backend.base import Combination
-from gradientmail.slices import SliceSpec, whole_of
+from gradientmail.utils.slices import SliceSpec, whole_of
 
 EPSILON = 1e-12
 """The smallest norm that ``φ`` divides by."""

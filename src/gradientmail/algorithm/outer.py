@@ -24,8 +24,8 @@ from gradientmail.algorithm.precision import (
     theta_is_master,
 )
 from gradientmail.backend.base import Array, Backend, Combination
-from gradientmail.runtime.pool import each_tensor
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.pool import each_tensor
+from gradientmail.utils.schema import TensorSpec
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from gradientmail.algorithm import option_checks
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.schema import TensorSpec
 
 type FragmentNames = tuple[tuple[str, ...], ...]
 """The names of each fragment's tensors, sorted."""

@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from gradientmail.backend.base import Array, Backend
-from gradientmail.runtime.buffers import HOST, Take
-from gradientmail.runtime.pool import each_piece, each_tensor
-from gradientmail.schema import BITS, BLOCK, TensorSpec
+from gradientmail.utils.buffers import HOST, Take
+from gradientmail.utils.pool import each_piece, each_tensor
+from gradientmail.utils.schema import BITS, BLOCK, TensorSpec
 
 QUANTIZED = ("F8_E4M3", "F4")
 """The formats that need a scale."""

@@ -9,7 +9,7 @@ from gradientmail.algorithm import option_codec
 from gradientmail.algorithm.diloco import DiLoCo, with_warmups
 from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum
 from gradientmail.algorithm.rules import Rules, rules_of
-from gradientmail.schema import Schema
+from gradientmail.utils.schema import Schema
 
 logger = logging.getLogger("gradientmail")
 

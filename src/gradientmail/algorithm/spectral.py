@@ -25,8 +25,8 @@ from types import ModuleType
 
 from gradientmail.backend.base import Array
 from gradientmail.errors import MissingExtra
-from gradientmail.runtime.fork_safety import lock_over_forks
-from gradientmail.runtime.pool import PIECE, spread
+from gradientmail.utils.fork_safety import lock_over_forks
+from gradientmail.utils.pool import PIECE, spread
 
 BLOCK = 64
 """The rows of a block. OpenBLAS multiplies squares of this size without waking other threads."""

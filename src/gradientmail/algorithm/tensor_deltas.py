@@ -8,10 +8,10 @@ from functools import cached_property, partial
 from gradientmail.algorithm.precision import Encoded, format_of, fp32_array
 from gradientmail.algorithm.summing import coefficients
 from gradientmail.backend.base import Array, Backend
-from gradientmail.runtime.buffers import HOST, Take
-from gradientmail.runtime.pool import each_piece
-from gradientmail.schema import TensorSpec
-from gradientmail.slices import SliceSpec
+from gradientmail.utils.buffers import HOST, Take
+from gradientmail.utils.pool import each_piece
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import SliceSpec
 
 NOISE = 2.0**-23
 """An fp32 sum of ``n`` unit vectors has a rounding error of at most ``(n + 1)·NOISE``."""

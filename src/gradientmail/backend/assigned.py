@@ -7,8 +7,8 @@ from collections.abc import Collection, Mapping
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.chunks import Values, bfloat16, np, quiet
-from gradientmail.schema import TensorSpec
-from gradientmail.slices import locate
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import locate
 
 type Arrays = Mapping[str, Array]
 

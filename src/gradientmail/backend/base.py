@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from gradientmail.runtime.buffers import HOST, BufferPool
-from gradientmail.schema import Schema
+from gradientmail.utils.buffers import HOST, BufferPool
+from gradientmail.utils.schema import Schema
 
 type Array = Any
 """A tensor of the backend's framework (``torch.Tensor``, ``numpy.ndarray``, …)."""

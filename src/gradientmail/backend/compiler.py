@@ -21,7 +21,7 @@ from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
-from gradientmail.runtime import exiting
+from gradientmail.utils import exiting
 
 logger = logging.getLogger("gradientmail")
 

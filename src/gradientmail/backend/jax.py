@@ -27,7 +27,7 @@ from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import Values, np
 from gradientmail.backend.pieces import Piece
 from gradientmail.backend.tree import Cell, Tree
-from gradientmail.slices import locate
+from gradientmail.utils.slices import locate
 
 # Older versions have it in ``jax.core``.
 _trace_state = getattr(core, "get_opaque_trace_state", None) or jax.core.get_opaque_trace_state

@@ -19,8 +19,8 @@ from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import np
 from gradientmail.errors import MissingExtra
-from gradientmail.schema import TensorSpec
-from gradientmail.slices import locate
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import locate
 
 try:
     import mlx.core as mx

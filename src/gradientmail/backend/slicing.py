@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, override
 
 from gradientmail.backend.base import Array, Backend, Parameters, Sums
-from gradientmail.schema import TensorSpec
-from gradientmail.slices import SliceSpec, byte_offset, whole_of, whole_schema
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import SliceSpec, byte_offset, whole_of, whole_schema
 
 type Arrays = Mapping[str, Array]
 

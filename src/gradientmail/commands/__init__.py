@@ -31,8 +31,8 @@ from gradientmail.commands import (
 )
 from gradientmail.commands.base import FAULTY, INTERRUPTED, MISUSED, UNREACHED, UNREAD
 from gradientmail.errors import GradientMailError, MailboxUnavailable
-from gradientmail.runtime.lanes import Lanes
-from gradientmail.runtime.systems import require_posix
+from gradientmail.utils.lanes import Lanes
+from gradientmail.utils.systems import require_posix
 
 COMMANDS = (run, doctor, listing, status, report, export, fork, merge, stop, delete, verify)
 

@@ -19,8 +19,8 @@ from gradientmail.backend.base import Backend
 from gradientmail.errors import MissingExtra, ProtocolError
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.urls import open_to_read
-from gradientmail.run import Run, read_run
-from gradientmail.syncer.joining import find_manifest
+from gradientmail.node.run import Run, read_run
+from gradientmail.node.syncer.run_discovery import find_manifest
 from gradientmail.verification.reading import AT_ONCE
 
 type Subcommands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: SLF001 - no other

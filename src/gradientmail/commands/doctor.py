@@ -35,7 +35,7 @@ from gradientmail.commands.models.safetensors_file import tensors_in
 from gradientmail.commands.runs import bill, estimates, links
 from gradientmail.commands.runs.bill import Prices, Workload
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
-from gradientmail.commands.stores.examining import (
+from gradientmail.commands.stores.examination import (
     INTERRUPTED_SECONDS,
     Examination,
     Extent,
@@ -44,7 +44,6 @@ from gradientmail.commands.stores.examining import (
     finding_of,
     no_answer,
 )
-from gradientmail.costs import THREADS, soft_delete_dollars
 from gradientmail.errors import GradientMailError
 from gradientmail.events import MemoryPlanned
 from gradientmail.mailbox.base import RESERVED, Mailbox
@@ -56,11 +55,12 @@ from gradientmail.mailbox.urls import (
     open_with_key,
     path_of,
 )
-from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
-from gradientmail.syncer.memory.scratch.budget import Budget, Where, default_folder, estimate
-from gradientmail.syncer.memory.scratch.machine import IN_MEMORY, available_memory, file_system
-from gradientmail.syncer.memory.scratch.mapped_files import MappedFiles
-from gradientmail.syncer.settings import scratch_of
+from gradientmail.node.costs import THREADS, soft_delete_dollars
+from gradientmail.node.syncer.memory.scratch.budget import Budget, Where, default_folder, estimate
+from gradientmail.node.syncer.memory.scratch.machine import IN_MEMORY, available_memory, file_system
+from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles
+from gradientmail.node.syncer.settings import scratch_of
+from gradientmail.utils.schema import PARAMETER_DTYPES, Schema, TensorSpec
 
 type LinkRates = tuple[float, float] | None
 
@@ -237,7 +237,7 @@ async def run(arguments: argparse.Namespace) -> int:
 async def _run_on_device(arguments: argparse.Namespace) -> int:
     if arguments.url is not None or arguments.given:
         raise ValueError("--device checks only the device: omit the url and the run's options")
-    from gradientmail.commands.devices.examining import examine_device
+    from gradientmail.commands.devices.examination import examine_device
 
     if not arguments.json:
         print(f"checking the device for up to {arguments.seconds:g} s", file=sys.stderr)

@@ -15,7 +15,6 @@ from typing import Any
 from gradientmail.algorithm.cutting import needs_cut
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge_rules import Spectral
-from gradientmail.clock import MonotonicClock
 from gradientmail.commands.base import (
     FINE,
     URL_HELP,
@@ -30,7 +29,6 @@ from gradientmail.commands.base import (
 )
 from gradientmail.commands.models.commits import CommittedModel
 from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
-from gradientmail.data.departed import cursors_at
 from gradientmail.errors import GradientMailError
 from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
@@ -45,10 +43,12 @@ from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.urls import open_with_key
-from gradientmail.run import Fragment, Run, planned
-from gradientmail.schema import Schema
-from gradientmail.slices import byte_offset, stored_schema, whole_of
-from gradientmail.syncer.joining import find_manifest
+from gradientmail.node.run import Fragment, Run, planned
+from gradientmail.node.syncer.run_discovery import find_manifest
+from gradientmail.session.data.committed_steps import cursors_at
+from gradientmail.utils.clock import MonotonicClock
+from gradientmail.utils.schema import Schema
+from gradientmail.utils.slices import byte_offset, stored_schema, whole_of
 from gradientmail.verification.reading import memory, payloads_in
 
 AT_ONCE = 32

@@ -15,7 +15,7 @@ from gradientmail.commands.base import (
     table,
     warn,
 )
-from gradientmail.commands.runs.finding import find_runs
+from gradientmail.commands.runs.search import find_runs
 from gradientmail.commands.runs.summary import HEADINGS, cells_of
 from gradientmail.mailbox.browsing import open_to_browse, url_below
 from gradientmail.verification.reading import AT_ONCE

@@ -16,8 +16,8 @@ from gradientmail.commands.base import (
 from gradientmail.events import log_events
 from gradientmail.events.reporting import Announcer, logger
 from gradientmail.mailbox.urls import open_with_key
-from gradientmail.session.merger import merge
-from gradientmail.syncer.memory.scratch.machine import cores
+from gradientmail.node.dedicated_aggregator import merge
+from gradientmail.node.syncer.memory.scratch.machine import cores
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:

@@ -18,15 +18,15 @@ from gradientmail.commands.base import (
     option_value,
     run_option,
 )
-from gradientmail.data.loaders import checked_deal
 from gradientmail.events.reporting import STORY
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.description import description_of
 from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
-from gradientmail.run import matching_run, read_run
+from gradientmail.node.run import matching_run, read_run
+from gradientmail.node.syncer.run_discovery import find_manifest
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.session import Session
-from gradientmail.syncer.joining import find_manifest
-from gradientmail.syncer.settings import Settings
 
 SESSION_DEFAULTS = {
     name: keyword.default
@@ -164,7 +164,9 @@ def _rate_factor(text: str) -> object:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Check all that needs no model, then run the command."""
-    from gradientmail.launch.supervisor import supervise  # ``--help`` must work without POSIX
+    from gradientmail.integrations.launch.supervisor import (
+        supervise,  # ``--help`` must work without POSIX
+    )
 
     command = _checked_command(arguments.command)
     callback_arguments = _callback_arguments(arguments)

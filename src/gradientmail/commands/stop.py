@@ -24,7 +24,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.departures import read_departures
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.run import Run
+from gradientmail.node.run import Run
 
 NOTICE_ROUNDS = 4
 """Nodes get at least this many rounds to find a request. They look for one every third round."""

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, dataclass_transform
 
-from gradientmail.runtime.pickles import set_fields
+from gradientmail.utils.pickles import set_fields
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,7 +16,7 @@ from gradientmail.events.base import (
 from gradientmail.events.speedup import Speedup
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.events.units import SAMPLES, shown_speed, speed_unit
-from gradientmail.runtime.pickles import set_fields
+from gradientmail.utils.pickles import set_fields
 
 
 @event_class(INFO)

@@ -24,7 +24,7 @@ from gradientmail.events.loops import StoppedEarly, WaitingForOtherData
 from gradientmail.events.problems import StoreAvailable
 from gradientmail.events.resources import Downloading, Uploading
 from gradientmail.events.terminal import write_line
-from gradientmail.runtime.daemon_calls import is_main_thread
+from gradientmail.utils.daemon_calls import is_main_thread
 
 logger = logging.getLogger("gradientmail")
 

@@ -15,8 +15,8 @@ from typing import Any
 
 from gradientmail.errors import MissingExtra, PayloadCorrupt
 from gradientmail.exchange.payload import PayloadLayout, Slot
-from gradientmail.runtime.buffers import Take
-from gradientmail.schema import BITS
+from gradientmail.utils.buffers import Take
+from gradientmail.utils.schema import BITS
 
 _LEVEL = 1
 _CHUNK = 2**18

@@ -19,8 +19,8 @@ from types import MappingProxyType
 
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import fields
-from gradientmail.runtime.buffers import Take
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.buffers import Take
+from gradientmail.utils.schema import BITS, TensorSpec
 
 _FILE_ORDER = ("F32", "BF16", "F16", "F8_E8M0", "F8_E4M3", "F4")
 """The safetensors library sorts a file's tensors by dtype, in this order."""

@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from weakref import WeakValueDictionary
 
-from gradientmail.clock import Offload
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
 from gradientmail.exchange.exchange import CREATE_ATTEMPTS
@@ -19,7 +18,8 @@ from gradientmail.exchange.records import Ref
 from gradientmail.exchange.sealing import Payload, PayloadBuffer, Sealed
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.download import Download, downloading
-from gradientmail.runtime.buffers import Take, show
+from gradientmail.utils.buffers import Take, show
+from gradientmail.utils.clock import Offload
 
 type _Downloading = Awaitable[Buffer | None]
 

@@ -39,8 +39,8 @@ from gradientmail.exchange.fields import (
 )
 from gradientmail.exchange.layout import BlobKey, is_learner_id, is_sha256
 from gradientmail.exchange.tally import Tally, Timesheet
-from gradientmail.schema import PARAMETER_DTYPES, Schema, TensorSpec
-from gradientmail.slices import read_slices, whole_schema
+from gradientmail.utils.schema import PARAMETER_DTYPES, Schema, TensorSpec
+from gradientmail.utils.slices import read_slices, whole_schema
 
 MANIFEST_LIMIT = 2**25
 """A manifest may have this many bytes: enough for 200,000 tensors with long names."""

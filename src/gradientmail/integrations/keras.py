@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from gradientmail.errors import MissingExtra
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
-from gradientmail.integrations.common.watching import pass_evaluation, show_progress
+from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
 
 try:
     import keras
@@ -29,16 +29,16 @@ except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
 from gradientmail.backend.keras import refuse_replicas
-from gradientmail.data.contents import digest
 from gradientmail.events.reporting import logger
-from gradientmail.integrations.common import length
-from gradientmail.job.checks import warn_if_short
-from gradientmail.job.description import Job
-from gradientmail.job.plan import JobPlan
-from gradientmail.job.settings import flattened
+from gradientmail.integrations.common import planned_session
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.runtime.checks import count_of
+from gradientmail.session.data.contents import digest
+from gradientmail.session.job.checks import warn_if_short
+from gradientmail.session.job.description import Job
+from gradientmail.session.job.plan import JobPlan
+from gradientmail.session.job.settings import flattened
 from gradientmail.session.session import Session
+from gradientmail.utils.checks import count_of
 
 __all__ = ["GradientMailCallback"]
 
@@ -92,7 +92,7 @@ class _Fit:
     """The optimizer steps that this node would take alone; −1 if unknown."""
     steps_done: int = 0
     """The planned steps that lie before ``initial_epoch``."""
-    session: length.TrainerSession | None = None
+    session: planned_session.TrainerSession | None = None
     """The session that receives validation results, the last of them after ``close``."""
     step_samples: int = 0
     """The samples in a full step; 0 before the first batch."""
@@ -138,7 +138,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         self,
         mailbox: Mailbox | str | Path,
         *,
-        total_samples: length.TotalSamples = None,
+        total_samples: planned_session.TotalSamples = None,
         learning_rate: Callable[[float], Any] | None = None,
         batch_size: int | None = None,
         **options: Any,
@@ -148,11 +148,11 @@ class GradientMailCallback(keras.callbacks.Callback):
         self.async_safe = type(self).on_train_batch_end is GradientMailCallback.on_train_batch_end
         inspect.signature(Session).bind(None, mailbox, **options)  # refuses an unknown option
         self._mailbox = mailbox
-        self._options = length.with_total(options, total_samples)
+        self._options = planned_session.with_total(options, total_samples)
         self._learning_rate = learning_rate
         self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
-        self.session: length.TrainerSession | None = None
+        self.session: planned_session.TrainerSession | None = None
         """The open session; None before and after training."""
         self.stop_signal: int | None = None
         """The ``stop_on`` signal that ended the last ``fit`` call, if any."""
@@ -198,7 +198,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         elif self._learning_rate is not None:
             self.model.optimizer.learning_rate = float(self._learning_rate(0.0))
 
-    def _join(self, step_samples: int) -> length.TrainerSession:
+    def _join(self, step_samples: int) -> planned_session.TrainerSession:
         fit = self._fit
         options = self._options
         if options.get("group") is None:  # before a run with other names exists
@@ -214,7 +214,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             done=fit.steps_done,
             epochs=self.params["epochs"],
         )
-        session = length.TrainerSession(
+        session = planned_session.TrainerSession(
             self.model, self._mailbox, options, plan, describe=lambda _: self._job(plan)
         )
         self.session = session
@@ -356,7 +356,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             "the model's train_step counts no samples: pass batch_size= to GradientMailCallback"
         )
 
-    def _set_rate(self, session: length.TrainerSession) -> None:
+    def _set_rate(self, session: planned_session.TrainerSession) -> None:
         if self._learning_rate is None:
             return
         if not session.job.total_samples:

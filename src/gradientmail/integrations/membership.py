@@ -1,6 +1,6 @@
 """Keeps old import paths working for callbacks that were pickled before version 0.8.0."""
 
-from gradientmail.integrations.common.membership import TrainerPlan as Plan
+from gradientmail.integrations.common.trainer_session import TrainerPlan as Plan
 
 __all__ = ["Membership", "Plan"]
 

@@ -9,7 +9,7 @@ from their modules or from here.
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.mailbox.base import Mailbox, check_key
-from gradientmail.runtime.lazy_names import import_name
+from gradientmail.utils.lazy_names import import_name
 
 if TYPE_CHECKING:
     from gradientmail.mailbox.cloud.store import CloudMailbox

@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable
 from random import Random
 
-from gradientmail.clock import Clock, MonotonicClock
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.events import StoreOverdue, StoreUnavailable
 from gradientmail.events.reporting import EventLog
@@ -11,8 +10,9 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.runtime import open_sessions
-from gradientmail.runtime.loop_thread import LoopThread
+from gradientmail.utils import open_sessions
+from gradientmail.utils.clock import Clock, MonotonicClock
+from gradientmail.utils.loop_thread import LoopThread
 
 STOP_SECONDS = 0.8
 """Seconds that ``stop`` waits for cancelled calls to end."""

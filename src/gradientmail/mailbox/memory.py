@@ -5,7 +5,7 @@ from collections.abc import Buffer, Iterable, Sequence
 
 from gradientmail.mailbox.base import check_key, flat
 from gradientmail.mailbox.description import StoreDescription
-from gradientmail.runtime.fork_safety import lock_over_forks
+from gradientmail.utils.fork_safety import lock_over_forks
 
 
 class MemoryMailbox:

@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from gradientmail.clock import Clock
 from gradientmail.events.reporting import is_due
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, Operation, WrappedMailbox
+from gradientmail.utils.clock import Clock
 
 TICK_SECONDS = 15.0
 """Waiting calls are checked at intervals of this many seconds."""

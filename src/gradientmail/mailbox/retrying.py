@@ -6,12 +6,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from random import Random
 
-from gradientmail.clock import Clock, Signal, wait_or_sleep
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox, Unreadable
 from gradientmail.mailbox.download import current_download
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.runtime.daemon_calls import uncancelled
+from gradientmail.utils.clock import Clock, Signal, wait_or_sleep
+from gradientmail.utils.daemon_calls import uncancelled
 
 FIRST_DELAY_SECONDS = 0.5
 LAST_DELAY_SECONDS = 30.0

@@ -16,8 +16,8 @@ from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import POOLED_BYTES, check_size, size_limit
 from gradientmail.mailbox.download import Download, current_download
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut, named_hash
-from gradientmail.runtime.buffers import HOST, Take
-from gradientmail.runtime.lanes import Lanes
+from gradientmail.utils.buffers import HOST, Take
+from gradientmail.utils.lanes import Lanes
 
 
 @dataclass(frozen=True, slots=True)

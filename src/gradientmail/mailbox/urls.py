@@ -19,13 +19,13 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote_to_bytes
 
-from gradientmail.clock import MonotonicClock
 from gradientmail.mailbox.base import Mailbox, check_key
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.runtime.fork_safety import lock_over_forks
+from gradientmail.utils.clock import MonotonicClock
+from gradientmail.utils.fork_safety import lock_over_forks
 
 if TYPE_CHECKING:  # a store that needs a server is imported with its first address
     from gradientmail.mailbox.cloud.bucket import Address

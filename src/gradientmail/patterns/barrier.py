@@ -10,20 +10,20 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from gradientmail.clock import Clock
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger, shown_address
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
-from gradientmail.patterns.spelling import if_storable
-from gradientmail.runtime import open_sessions
-from gradientmail.runtime.checks import MOST_SECONDS, count_of, seconds_of
-from gradientmail.session.arguments import (
+from gradientmail.node.arguments import (
     reopened,
     store_at,
     store_in_use,
 )
+from gradientmail.patterns.spelling import if_storable
+from gradientmail.utils import open_sessions
+from gradientmail.utils.checks import MOST_SECONDS, count_of, seconds_of
+from gradientmail.utils.clock import Clock
 
 POLL_SECONDS = 1.0
 GRACE_SECONDS = 1.0

@@ -5,11 +5,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from gradientmail.clock import Clock
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.patterns.spelling import if_storable
+from gradientmail.utils.clock import Clock
 
 READ_AHEAD = 16
 """To get past the units that others have taken, a node reads up to this many claims at once."""

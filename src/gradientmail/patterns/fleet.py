@@ -10,7 +10,7 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease_book import LeaseBook
 from gradientmail.exchange.records import BEAT_SECONDS, Beat
 from gradientmail.mailbox.blocking import Store
-from gradientmail.runtime.open_sessions import OpenSession, process_tag
+from gradientmail.utils.open_sessions import OpenSession, process_tag
 
 
 class NodeIdentity(NamedTuple):

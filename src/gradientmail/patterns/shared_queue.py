@@ -20,13 +20,13 @@ from typing import Any, NoReturn, Self, override
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import STOP_SECONDS, Store
+from gradientmail.node.arguments import reopened, store_at, store_in_use
 from gradientmail.patterns.fleet import Fleet
 from gradientmail.patterns.ledger import Ledger
-from gradientmail.runtime import exiting, open_sessions
-from gradientmail.runtime.checks import count_of
-from gradientmail.runtime.loop_thread import WAKE_SECONDS
-from gradientmail.runtime.open_sessions import Board, OpenSession, Peers
-from gradientmail.session.arguments import reopened, store_at, store_in_use
+from gradientmail.utils import exiting, open_sessions
+from gradientmail.utils.checks import count_of
+from gradientmail.utils.loop_thread import WAKE_SECONDS
+from gradientmail.utils.open_sessions import Board, OpenSession, Peers
 
 CLOSED = "this shared queue is closed; take items inside its `with` block"
 LOAD_SECONDS = 120.0

@@ -7,21 +7,16 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.statistics import local_statistics, missing_statistics
-from gradientmail.diagnostics.model import model_warnings
 from gradientmail.events import BuffersStayLocal, MailboxCaution, log_events
 from gradientmail.events.reporting import logger, shown_address
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import BLOBS
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.learner.handoff import rounds_held
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
 from gradientmail.mailbox.description import description_of
-from gradientmail.run import matching_run, payload_arrays
-from gradientmail.runtime import open_sessions
-from gradientmail.runtime.systems import require_posix
-from gradientmail.session.arguments import (
+from gradientmail.node.arguments import (
     arithmetic_for,
     bound,
     in_the_runs_names,
@@ -29,11 +24,16 @@ from gradientmail.session.arguments import (
     store_at,
     store_in_use,
 )
-from gradientmail.session.ranks.membership import connect
-from gradientmail.syncer.chains import Chains
-from gradientmail.syncer.joining import download_versions, find_manifest
-from gradientmail.syncer.memory.base import Memory
-from gradientmail.syncer.watch.progress import Progress
+from gradientmail.node.diagnostics.model import model_warnings
+from gradientmail.node.learner.shared_state import rounds_held
+from gradientmail.node.run import matching_run, payload_arrays
+from gradientmail.node.syncer.commit_reader import Chains
+from gradientmail.node.syncer.memory.base import Memory
+from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.run_discovery import download_versions, find_manifest
+from gradientmail.session.ranks.process_group import connect
+from gradientmail.utils import open_sessions
+from gradientmail.utils.systems import require_posix
 
 
 def align(

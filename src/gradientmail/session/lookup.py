@@ -7,7 +7,7 @@ from typing import Any
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import Store
-from gradientmail.session.arguments import reopened, store_at
+from gradientmail.node.arguments import reopened, store_at
 
 
 def read_run[T](

@@ -12,7 +12,7 @@ from functools import partial
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.layout import Marker, Note
-from gradientmail.session.lifecycle import Lifecycle
+from gradientmail.node.running_node import Lifecycle
 
 LOOKAHEAD_STEPS = 2
 """A trainer prefetches, so it trains on a unit's last batch up to this many steps later."""

@@ -13,27 +13,13 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend
-from gradientmail.data.feed import FeedOptions
-from gradientmail.data.loaders import checked_deal
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Callback, RateScaled, log_events
 from gradientmail.events.reporting import checked
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import MAX_ROUND
-from gradientmail.job.checks import check_job
-from gradientmail.job.description import Job
-from gradientmail.job.node import Terms
-from gradientmail.job.plan import JobPlan
-from gradientmail.job.progress import JobProgress
-from gradientmail.learner.length import ALMOST
-from gradientmail.loops.stopping import LoopStopped
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.runtime import open_sessions, stop_signals
-from gradientmail.runtime.loop_thread import is_background_thread
-from gradientmail.runtime.open_sessions import OpenSession
-from gradientmail.runtime.systems import require_posix
-from gradientmail.session import reading
-from gradientmail.session.arguments import (
+from gradientmail.node.arguments import (
     MOST_SAMPLES,
     check_algorithm,
     numbers_of,
@@ -41,19 +27,33 @@ from gradientmail.session.arguments import (
     refusing_run_options,
     values_of,
 )
+from gradientmail.node.learner.length import ALMOST
+from gradientmail.node.states import CLOSED, REFUSALS, SessionState
+from gradientmail.node.syncer.run_creation import Counting
+from gradientmail.session import loader_readers
+from gradientmail.session.data.loader_shard import FeedOptions
+from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.exit_hook import ExitHook
-from gradientmail.session.group_members import FollowingMember, LeadingMember
-from gradientmail.session.host import Host
+from gradientmail.session.job.checks import check_job
+from gradientmail.session.job.description import Job
+from gradientmail.session.job.job_worker import Terms
+from gradientmail.session.job.plan import JobPlan
+from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
-from gradientmail.session.member import NOTHING_SAVED, Member, Request
-from gradientmail.session.ranks.membership import connect
-from gradientmail.states import CLOSED, REFUSALS, SessionState
-from gradientmail.syncer.creating import Counting
+from gradientmail.session.loop.loop_stopped import LoopStopped
+from gradientmail.session.main_worker import Host
+from gradientmail.session.rank_workers import FollowingMember, LeadingMember
+from gradientmail.session.ranks.process_group import connect
+from gradientmail.session.worker import NOTHING_SAVED, Member, Request
+from gradientmail.utils import open_sessions, stop_signals
+from gradientmail.utils.loop_thread import is_background_thread
+from gradientmail.utils.open_sessions import OpenSession
+from gradientmail.utils.systems import require_posix
 
 if TYPE_CHECKING:
-    from gradientmail.loops.epochs import EpochLoop
-    from gradientmail.loops.loaders import ShardedLoader
-    from gradientmail.loops.loop import TrainingLoop
+    from gradientmail.session.loop.epoch_loop import EpochLoop
+    from gradientmail.session.loop.sharded_loader import ShardedLoader
+    from gradientmail.session.loop.training_loop import TrainingLoop
 
 
 _WITHOUT_STEPS = (SessionState.UNJOINED, SessionState.ENDED_BY_LOOP, SessionState.CLOSED)
@@ -211,14 +211,14 @@ class Session:
         )
         signals = stop_signals.checked(stop_on)
         self._model = model  # held so that no other object gets its id
-        self._readings = reading.Readings()
+        self._readings = loader_readers.Readings()
         self._step: Callable[[Any], None]
         if optimizer is None:
             if scheduler is not None or ema is not None:
                 raise TypeError("scheduler= and ema= need optimizer= too")
             self._join(request, group, signals)
             return
-        from gradientmail.loops.loop import SessionCalls, TrainingLoop
+        from gradientmail.session.loop.training_loop import SessionCalls, TrainingLoop
 
         check_algorithm(algorithm)
         calls = SessionCalls(
@@ -228,8 +228,10 @@ class Session:
             may_have_run=self._may_have_run,
             has_block=lambda: self._has_block,
             rate_factor=lambda: self.rate_factor,
-            open_feed=lambda loader, options: reading.open_feed(self._member, loader, options),
-            note_batch=lambda batch, feed: reading.note_batch(self._member, batch, feed),
+            open_feed=lambda loader, options: loader_readers.open_feed(
+                self._member, loader, options
+            ),
+            note_batch=lambda batch, feed: loader_readers.note_batch(self._member, batch, feed),
             leave=self._finish,
         )
         self._loop = TrainingLoop(
@@ -404,7 +406,7 @@ class Session:
         """
         self._check_open()
         loop = self._loop_for("steps")
-        from gradientmail.loops.steps import step_numbers
+        from gradientmail.session.loop.steps import step_numbers
 
         return step_numbers(loop, total, every, samples)
 
@@ -415,7 +417,7 @@ class Session:
 
     def _epochs_for(self, member: str) -> "EpochLoop":
         loop = self._loop_for(member)
-        from gradientmail.loops.epochs import EpochLoop
+        from gradientmail.session.loop.epoch_loop import EpochLoop
 
         self._epoch_loop = self._epoch_loop or EpochLoop(loop)
         return self._epoch_loop

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from gradientmail.backend.base import Backend
-from gradientmail.schema import BITS
 from gradientmail.testing.backend_values import (
     BLOCK,
     LARGEST,
@@ -25,6 +24,7 @@ from gradientmail.testing.backend_values import (
     put_bytes,
     rounded,
 )
+from gradientmail.utils.schema import BITS
 
 DTYPES = ("F32", "F16", "BF16")
 FORMATS = ("F32", "F16", "BF16", "F8_E4M3", "F4")

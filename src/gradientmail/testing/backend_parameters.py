@@ -10,8 +10,6 @@ import pytest
 
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
-from gradientmail.schema import TensorSpec
-from gradientmail.slices import slice_of
 from gradientmail.testing.backend_arithmetic import DTYPES, assert_near, wide
 from gradientmail.testing.backend_values import (
     Floats,
@@ -22,6 +20,8 @@ from gradientmail.testing.backend_values import (
     put_bytes,
     raw,
 )
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import slice_of
 
 type Tensors = Mapping[str, tuple[str, Floats]]
 """Maps each parameter's name to its dtype (F32, F16 or BF16) and values. Names have no dots."""

@@ -11,7 +11,7 @@ from typing import Any
 
 from gradientmail.backend.base import Backend
 from gradientmail.errors import MissingExtra
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.schema import BITS, TensorSpec
 
 try:
     import numpy as np

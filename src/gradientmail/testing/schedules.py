@@ -14,20 +14,27 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from gradientmail.algorithm.schedule import Schedule
-from gradientmail.clock import inline
 from gradientmail.events import Event, TaskFailed
 from gradientmail.exchange.compression import require_zstandard
 from gradientmail.exchange.lease_book import kept_seconds
-from gradientmail.session.lifecycle import Machine
-from gradientmail.session.merger import Merger
+from gradientmail.node.dedicated_aggregator import Merger
+from gradientmail.node.running_node import Machine
 from gradientmail.testing.faults import INJECTED
-from gradientmail.testing.lives import BUFFERS, MOST_A_STEP, Life
-from gradientmail.testing.plans import Fault, NodePlan, Plan, ending_plan, long_plan, random_plan
-from gradientmail.testing.recording import RecordingMailbox
-from gradientmail.testing.simulated import SimulatedStore
-from gradientmail.testing.striking import vandalism
-from gradientmail.testing.vector import VectorBackend
-from gradientmail.testing.virtual_time import VirtualClock, run_virtual
+from gradientmail.testing.simulation.lives import BUFFERS, MOST_A_STEP, Life
+from gradientmail.testing.simulation.plans import (
+    Fault,
+    NodePlan,
+    Plan,
+    ending_plan,
+    long_plan,
+    random_plan,
+)
+from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox
+from gradientmail.testing.simulation.store import SimulatedStore
+from gradientmail.testing.simulation.strikes import vandalism
+from gradientmail.testing.simulation.vector import VectorBackend
+from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
+from gradientmail.utils.clock import inline
 from gradientmail.verification import Violation
 
 LIMIT_SECONDS = 20_000.0

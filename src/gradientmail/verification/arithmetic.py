@@ -30,9 +30,9 @@ from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.run import Fragment, Run, arrays_over, payload_arrays
-from gradientmail.schema import TensorSpec
-from gradientmail.syncer.closing.outer_state import CommittedState
+from gradientmail.node.run import Fragment, Run, arrays_over, payload_arrays
+from gradientmail.node.syncer.aggregation.outer_state import CommittedState
+from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import memory
 
 ROUNDING_TOLERANCE = 2.0**-21

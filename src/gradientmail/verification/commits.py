@@ -9,9 +9,9 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import Participant, Ref, RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.run import Fragment, Run
-from gradientmail.syncer.closing.collecting import judge
-from gradientmail.syncer.closing.outer_state import CommittedState
+from gradientmail.node.run import Fragment, Run
+from gradientmail.node.syncer.aggregation.collector import judge
+from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.verification.arithmetic import COSINE_TOLERANCE, Arithmetic, Merged
 from gradientmail.verification.reading import payloads_in, read_snapshot
 from gradientmail.verification.report import Violation

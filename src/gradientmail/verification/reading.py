@@ -5,7 +5,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Buffer, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from gradientmail.clock import inline
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
@@ -13,6 +12,7 @@ from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import MANIFEST_LIMIT, RoundRecord, SnapshotRecord, expect_key
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
+from gradientmail.utils.clock import inline
 
 AT_ONCE = 64
 """This many small objects are requested at once, to hide the latency of a distant store."""

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 
-from gradientmail.runtime.pickles import set_fields
+from gradientmail.utils.pickles import set_fields
 
 INVARIANTS: Mapping[str, str] = MappingProxyType(
     {

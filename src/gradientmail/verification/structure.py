@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.run import Run
-from gradientmail.syncer.retention import round_of
+from gradientmail.node.run import Run
+from gradientmail.node.syncer.retention import round_of
 from gradientmail.verification.report import Violation
 
 MOST_BEATS = 8

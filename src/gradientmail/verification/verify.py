@@ -12,8 +12,8 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord, expect_key
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.run import Run, read_run
-from gradientmail.syncer.retention import Retention
+from gradientmail.node.run import Run, read_run
+from gradientmail.node.syncer.retention import Retention
 from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
     FrozenMailbox,

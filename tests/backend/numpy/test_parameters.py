@@ -11,7 +11,7 @@ from numpy.lib.stride_tricks import as_strided
 
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.numpy.model import NumpyParameters
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.schema import BITS, TensorSpec
 
 BACKEND = NumpyBackend()
 RNG = np.random.default_rng(1)

@@ -6,7 +6,7 @@ import torch
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.backend.torch.formats import BLOCK
-from gradientmail.runtime.pool import PIECE
+from gradientmail.utils.pool import PIECE
 
 BACKEND = TorchBackend()
 COUNT = PIECE + 45

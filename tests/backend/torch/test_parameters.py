@@ -11,7 +11,7 @@ from torch import nn
 
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.backend.torch.model import TorchParameters
-from gradientmail.schema import BITS, TensorSpec
+from gradientmail.utils.schema import BITS, TensorSpec
 
 BACKEND = TorchBackend()
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.runtime.pool import PIECE, SMALL
+from gradientmail.utils.pool import PIECE, SMALL
 
 BACKEND = TorchBackend()
 

@@ -10,7 +10,7 @@ import pytest
 from tests.mailbox.filesystem.folders import delete, get, keys, names, put, refuse
 
 from gradientmail import FilesystemMailbox, MailboxRefused, MailboxUnavailable
-from gradientmail.runtime.mounts import mount_of
+from gradientmail.utils.mounts import mount_of
 
 
 @pytest.fixture

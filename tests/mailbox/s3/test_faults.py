@@ -9,11 +9,11 @@ from tests.mailbox.s3.boxes import always, delete, first, get, keys, mailbox, pu
 from tests.mailbox.s3.fault_proxy import TRANSIENT, Fault
 
 from gradientmail import MailboxRefused, MailboxUnavailable
-from gradientmail.clock import MonotonicClock
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Throttled, Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.s3 import probe
+from gradientmail.utils.clock import MonotonicClock
 
 APART_SECONDS = probe.APART_SECONDS
 CALLS = (

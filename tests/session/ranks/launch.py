@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from tests.forked import CONTEXT
 
-from gradientmail.session import host
+from gradientmail.session import main_worker
 from gradientmail.session.ranks import link
 
 PATIENCE = 100.0
@@ -24,7 +24,7 @@ PATIENCE = 100.0
 def _main(folder, rank, size, timeout, work, arguments):
     faulthandler.dump_traceback_later(PATIENCE - 5)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    host.ABANDON_SECONDS = 60.0  # a busy machine may need over 0.8 s to delete the lease
+    main_worker.ABANDON_SECONDS = 60.0  # a busy machine may need over 0.8 s to delete the lease
     link.HEAD_START_SECONDS = 0.0
     torch.set_num_threads(1)
     store = dist.FileStore(f"{folder}/store", -1)

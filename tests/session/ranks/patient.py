@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.forked import run_script
 
-from gradientmail.session import host, session
+from gradientmail.session import main_worker, session
 
 step = session.Session.step
 
@@ -24,7 +24,7 @@ def held_step(*arguments, **options):
 
 if __name__ == "__main__":
     os.write(1, f"rank {os.environ['RANK']} is process {os.getpid()}\n".encode())
-    host.ABANDON_SECONDS = 20.0  # torchrun kills its workers after 30 s
+    main_worker.ABANDON_SECONDS = 20.0  # torchrun kills its workers after 30 s
     session.Session.step = held_step
     run_script(*sys.argv[1:])
     sys.exit()  # a worker of --run-path that returns waits for its agent, which may be leaving

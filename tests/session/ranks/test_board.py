@@ -3,7 +3,7 @@
 import gc
 from types import SimpleNamespace
 
-from gradientmail.session.ranks.board import END, StoreBoard
+from gradientmail.session.ranks.broadcast import END, StoreBoard
 
 
 def test_the_end_is_posted_when_garbage_collection_closes_an_unfinished_loop():

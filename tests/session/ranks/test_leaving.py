@@ -27,8 +27,8 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.integrations.common.membership import Membership, TrainerPlan
 from gradientmail.integrations.common.options import CallbackOptions
+from gradientmail.integrations.common.trainer_session import Membership, TrainerPlan
 from gradientmail.session.ranks import link, rendezvous
 
 
@@ -146,7 +146,7 @@ def test_a_new_session_takes_over_the_model_on_every_rank(tmp_path):
 
 def test_the_lease_is_deleted_though_sigterm_comes_while_the_session_leaves(tmp_path, monkeypatch):
     """``torchrun`` sends it to the first rank as soon as another one has failed."""
-    monkeypatch.setattr("gradientmail.session.host.ABANDON_SECONDS", 60.0)
+    monkeypatch.setattr("gradientmail.session.main_worker.ABANDON_SECONDS", 60.0)
     session = Training("plain").session(tmp_path)
     with (
         patch.object(

@@ -13,8 +13,8 @@ from tests.session.ranks.launch import on_ranks, until
 from tests.session.ranks.models import QUICK
 
 import gradientmail as gm
-from gradientmail.runtime.buffers import HOST
-from gradientmail.syncer.memory.scratch import budget
+from gradientmail.node.syncer.memory.scratch import budget
+from gradientmail.utils.buffers import HOST
 
 FRAGMENTS = 6
 FRAGMENT_BYTES = 2**17

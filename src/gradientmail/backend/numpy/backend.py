@@ -21,8 +21,8 @@ from gradientmail.backend.numpy.formats import (
     squares_by_scale,
 )
 from gradientmail.backend.numpy.model import NumpyParameters
-from gradientmail.runtime.pool import PIECE, SMALL, each_piece
-from gradientmail.schema import BLOCK
+from gradientmail.utils.pool import PIECE, SMALL, each_piece
+from gradientmail.utils.schema import BLOCK
 
 _DTYPES = {"F32": "f4", "F16": "f2", "F8_E4M3": "u1", "F8_E8M0": "u1", "F4": "u1"}
 ROW = 64

@@ -10,7 +10,7 @@ from functools import cache, wraps
 from typing import Any
 
 from gradientmail.errors import MissingExtra
-from gradientmail.runtime.pool import PIECE, each_piece
+from gradientmail.utils.pool import PIECE, each_piece
 
 try:
     import numpy as np

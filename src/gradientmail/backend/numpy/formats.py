@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import cache, partial
 
 from gradientmail.backend.numpy.chunks import Values, in_pieces, np, quiet, staging
-from gradientmail.runtime.pool import PIECE, each_piece
-from gradientmail.schema import BLOCK
+from gradientmail.utils.pool import PIECE, each_piece
+from gradientmail.utils.schema import BLOCK
 
 type Read = Callable[[int, int], Values]
 """Returns a tensor's elements from ``start`` to ``stop`` in F32, which the caller may overwrite."""

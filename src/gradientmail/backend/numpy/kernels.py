@@ -16,7 +16,7 @@ from numba import types
 
 from gradientmail.backend.numpy.chunks import Values, np
 from gradientmail.backend.numpy.formats import NOT_FINITE_SCALE, e2m1_pairs, e8m0_values
-from gradientmail.schema import BLOCK
+from gradientmail.utils.schema import BLOCK
 
 if numba.config.DISABLE_JIT:  # pyrefly: ignore[missing-attribute]
     raise ImportError("NUMBA_DISABLE_JIT is set")  # as plain Python, the loops would take hours

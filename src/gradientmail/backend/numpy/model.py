@@ -11,8 +11,8 @@ from typing import Any, Literal
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.chunks import Values, np, quiet
-from gradientmail.schema import TensorSpec
-from gradientmail.slices import locate
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import locate
 
 _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
 """Maps NumPy's dtype names to formats. Going by name works for any byte order, and does not need

@@ -13,7 +13,7 @@ from gradientmail.backend.torch.formats import DECODERS, ENCODERS, convert
 from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.sums import piece_dot
 from gradientmail.backend.torch.zero import engines_in
-from gradientmail.runtime.buffers import HOST, BufferPool
+from gradientmail.utils.buffers import HOST, BufferPool
 
 _DTYPES = {
     "F32": torch.float32,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from gradientmail.backend.base import fp32_factors
 from gradientmail.errors import MissingExtra
-from gradientmail.runtime.pool import PIECE
+from gradientmail.utils.pool import PIECE
 
 try:
     import torch

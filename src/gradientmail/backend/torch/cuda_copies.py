@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any
 
 from gradientmail.events.reporting import logger
-from gradientmail.runtime.buffers import BufferPool
+from gradientmail.utils.buffers import BufferPool
 
 
 class DeviceCopies:

@@ -16,7 +16,7 @@ from gradientmail.backend.torch.masters import move_masters
 from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.shards import is_partitioned, whole_shape
 from gradientmail.backend.torch.zero import check_engine
-from gradientmail.slices import locate
+from gradientmail.utils.slices import locate
 
 type Arrays = Mapping[str, Array]
 

@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 
 from gradientmail.backend.torch.chunks import Tensor, constant, pieces, torch
-from gradientmail.runtime.pool import PIECE
-from gradientmail.schema import BLOCK
+from gradientmail.utils.pool import PIECE
+from gradientmail.utils.schema import BLOCK
 
 type Pieces = Callable[[], Iterable[Tensor]]
 """Each call iterates over an F32 array from its start, in flat pieces."""

@@ -15,8 +15,8 @@ from gradientmail.backend.torch.cuda_copies import DeviceCopies
 from gradientmail.backend.torch.names import Place
 from gradientmail.backend.torch.refusals import tensor_spec
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of, stored
-from gradientmail.schema import is_spectral
-from gradientmail.slices import locate
+from gradientmail.utils.schema import is_spectral
+from gradientmail.utils.slices import locate
 
 TWO_PASSES_FROM = 2**16
 """``carry_over`` updates a CPU tensor separately if it has at least this many elements. That takes

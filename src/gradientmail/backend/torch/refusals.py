@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.shards import is_sharded, local, whole_shape
-from gradientmail.schema import TensorSpec
+from gradientmail.utils.schema import TensorSpec
 
 type Kind = Literal["parameter", "buffer"]
 

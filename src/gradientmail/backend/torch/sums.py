@@ -3,7 +3,7 @@
 import math
 
 from gradientmail.backend.torch.chunks import Tensor, chunks, torch
-from gradientmail.runtime.pool import SMALL
+from gradientmail.utils.pool import SMALL
 
 ROW = 256
 """A dot product is summed in fp32 in rows of this many products. The total's relative error is

@@ -9,7 +9,7 @@ from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.names import modules, places
 from gradientmail.backend.torch.refusals import storage_of
 from gradientmail.backend.torch.shards import is_partitioned, is_sharded
-from gradientmail.schema import is_spectral
+from gradientmail.utils.schema import is_spectral
 
 
 def fingerprints_of(model: object, exchanged: Collection[Tensor]) -> dict[str, str]:

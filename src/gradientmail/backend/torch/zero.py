@@ -9,7 +9,7 @@ from typing import Any
 
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.shards import is_partitioned
-from gradientmail.runtime.private_names import require
+from gradientmail.utils.private_names import require
 
 ROUND_ROBIN = "round_robin_gradients"
 TESTED = "0.20"

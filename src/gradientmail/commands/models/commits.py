@@ -5,17 +5,17 @@ import struct
 from collections.abc import AsyncGenerator, Callable
 from functools import cache
 
-from gradientmail.clock import inline
 from gradientmail.commands.base import any_backend
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
-from gradientmail.run import Fragment, Run
-from gradientmail.schema import TensorSpec, is_spectral
-from gradientmail.slices import byte_offset, whole_of
-from gradientmail.syncer.chains import Chains, Missing
-from gradientmail.syncer.watch.progress import Progress
+from gradientmail.node.run import Fragment, Run
+from gradientmail.node.syncer.commit_reader import Chains, Missing
+from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.utils.clock import inline
+from gradientmail.utils.schema import TensorSpec, is_spectral
+from gradientmail.utils.slices import byte_offset, whole_of
 from gradientmail.verification.reading import payloads_in
 
 

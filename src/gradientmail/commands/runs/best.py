@@ -6,8 +6,8 @@ from gradientmail.commands.runs.records import newest_round, shown_value
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Best, RoundRecord
-from gradientmail.run import Run
-from gradientmail.syncer.best import best_after, recent_offers
+from gradientmail.node.run import Run
+from gradientmail.node.syncer.best import best_after, recent_offers
 
 BEST_HELP = "use the model with the lowest validation loss, as shown by status"
 

@@ -1,6 +1,6 @@
 """Estimates the requests of a run and their cost, with formulas fitted to measured counts.
 
-``tests/syncer/test_requests.py`` compares the estimates with the requests of simulated nodes. The
+``tests/node/syncer/test_requests.py`` compares the estimates with the requests of simulated nodes. The
 formulas assume a healthy run: nodes step evenly, and the same node closes every round. Rates are
 totals over all nodes.
 """
@@ -14,16 +14,16 @@ from typing import Any
 
 from gradientmail.algorithm.auto import for_schema, for_size
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
-from gradientmail.costs import GB, Costs, Sizes
 from gradientmail.exchange.curves import period_steps
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut
-from gradientmail.run import Run, costs_of, planned
-from gradientmail.schema import BITS, Schema, TensorSpec
-from gradientmail.slices import whole_schema
-from gradientmail.syncer.settings import REMOTE_POLL
-from gradientmail.timing import period
-from gradientmail.timing.polls import LEASE_POLLS, LEASE_ROUNDS, CommitTimes, quiet_pause
+from gradientmail.node.costs import GB, Costs, Sizes
+from gradientmail.node.run import Run, costs_of, planned
+from gradientmail.node.syncer.settings import REMOTE_POLL
+from gradientmail.node.timing import period
+from gradientmail.node.timing.polls import LEASE_POLLS, LEASE_ROUNDS, CommitTimes, quiet_pause
+from gradientmail.utils.schema import BITS, Schema, TensorSpec
+from gradientmail.utils.slices import whole_schema
 
 MONTH_HOURS = 730
 MONTH_SECONDS = MONTH_HOURS * 3600.0

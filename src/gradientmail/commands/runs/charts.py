@@ -23,7 +23,6 @@ from gradientmail.commands.runs.records import (
     newest_with_metrics,
     shown_value,
 )
-from gradientmail.costs import EGRESS, GB
 from gradientmail.events.base import counted, shown_bytes, shown_seconds
 from gradientmail.events.units import in_speed_unit, in_unit, speed_unit
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
@@ -31,6 +30,7 @@ from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.speedups import speedup_of
 from gradientmail.mailbox.urls import is_on_a_disk
+from gradientmail.node.costs import EGRESS, GB
 
 MOST_METRICS = 8
 """Up to this many regular metrics get a chart, and as many rare ones."""

@@ -7,9 +7,9 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.runs import bill, links
 from gradientmail.commands.runs.bill import Prices, Workload
 from gradientmail.commands.runs.conditions import conditions_in
-from gradientmail.costs import EGRESS
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted, shown_bytes
+from gradientmail.node.costs import EGRESS
 
 STAGED_FRAGMENTS = 3
 """A GPU holds up to two incoming fragments, and the copy of an outgoing one."""

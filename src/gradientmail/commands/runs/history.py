@@ -15,7 +15,7 @@ from gradientmail.exchange.departures import Departure
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss, newest
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.run import Run
+from gradientmail.node.run import Run
 from gradientmail.verification.reading import read_concurrently, sound_round
 
 MOST_RECORDS = 5000

@@ -8,7 +8,7 @@ from gradientmail.commands.runs.records import read_records, step_metrics
 from gradientmail.exchange.curves import LOSS, mean_loss
 from gradientmail.exchange.evaluations import Evaluation, held_out_losses, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.run import Run
+from gradientmail.node.run import Run
 
 MOST_KEPT = 20
 """Only the newest kept rounds are listed, this many at most."""

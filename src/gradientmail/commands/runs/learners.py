@@ -14,7 +14,7 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import BEAT_SECONDS, Beat, Participant, RoundRecord
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
-from gradientmail.run import is_outlier
+from gradientmail.node.run import is_outlier
 from gradientmail.verification.reading import read_concurrently
 
 SILENT_BEATS = 3

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from gradientmail.algorithm.auto import THIN
 from gradientmail.commands.runs.bill import Workload
 from gradientmail.events.base import shown_seconds
-from gradientmail.timing import period
+from gradientmail.node.timing import period
 
 MEGABIT_BYTES = 125e3
 

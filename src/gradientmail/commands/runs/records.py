@@ -10,8 +10,8 @@ from gradientmail.exchange.curves import LOSS
 from gradientmail.exchange.evaluations import Evaluation, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.run import Run
-from gradientmail.syncer.watch.progress import Progress
+from gradientmail.node.run import Run
+from gradientmail.node.syncer.polling.commit_log import Progress
 from gradientmail.verification.reading import sound_round
 
 RECENT = 24

@@ -18,7 +18,6 @@ from gradientmail.commands.runs.records import (
     read_records,
     step_metrics,
 )
-from gradientmail.data.recognizing import read_differences
 from gradientmail.events import DataDiffers, SettingsDiffer
 from gradientmail.events.speedup import Speedup
 from gradientmail.events.units import SAMPLES
@@ -28,8 +27,9 @@ from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Beat, Best, RoundRecord
 from gradientmail.exchange.speedups import speedup_of
-from gradientmail.job.comparison import find_differences
-from gradientmail.run import Run
+from gradientmail.node.run import Run
+from gradientmail.session.data.recognizer import read_differences
+from gradientmail.session.job.comparison import find_differences
 from gradientmail.verification.reading import sound_round
 
 OLDER = 14

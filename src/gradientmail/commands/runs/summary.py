@@ -17,8 +17,8 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.departures import UNPLANNED
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.run import Run, read_run
-from gradientmail.syncer.joining import find_manifest
+from gradientmail.node.run import Run, read_run
+from gradientmail.node.syncer.run_discovery import find_manifest
 
 SIZED_ROUNDS = 64
 """The size of a run's commits is estimated from the records of at most this many rounds."""

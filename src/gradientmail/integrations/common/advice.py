@@ -1,9 +1,9 @@
 """Warns if nodes read the same batches, or if a trainer's schedule lags behind the run."""
 
-from gradientmail.data.contents import digest
-from gradientmail.data.feed import Feed
 from gradientmail.events.reporting import logger
-from gradientmail.session.reading import note_batch
+from gradientmail.session.data.contents import digest
+from gradientmail.session.data.loader_shard import Feed
+from gradientmail.session.loader_readers import note_batch
 from gradientmail.session.session import Session, member_of
 
 BATCHES = 4

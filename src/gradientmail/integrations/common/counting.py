@@ -5,7 +5,7 @@ from typing import Any, Literal
 
 from torch import Tensor
 
-from gradientmail.loops.batch_size import samples_in
+from gradientmail.session.loop.batch_size import samples_in
 
 type Counter = Callable[[Any], int | Tensor]
 type Count = Literal["auto", "samples"] | Callable[[Any], Any]

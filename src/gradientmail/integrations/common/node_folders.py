@@ -19,8 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions
+from gradientmail.integrations.common.trainer_session import Membership
 from gradientmail.session.lookup import run_id_in
 
 CLAIM = "_gradientmail-"

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any, Self
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.data.loaders import checked_deal
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
 from gradientmail.integrations.common.counting import Count, counter_for
-from gradientmail.integrations.common.length import TotalSamples, with_total
+from gradientmail.integrations.common.planned_session import TotalSamples, with_total
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.session import Session
 
 FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay"}

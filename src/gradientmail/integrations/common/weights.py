@@ -11,7 +11,7 @@ from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.torch.names import places
 from gradientmail.backend.torch.samples import elements_of
 from gradientmail.backend.torch.shards import stored, whole_shape
-from gradientmail.data.probing import spread
+from gradientmail.session.data.probe import spread
 
 
 class WeightSample:

@@ -11,31 +11,31 @@ from typing import Any
 
 import torch
 
-from gradientmail.integrations.common.membership import (
-    Membership,
-    TrainerPlan,
-    has_ended_stage,
-    was_trained,
-)
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.origin import CheckpointOrigin
-from gradientmail.integrations.common.restoring import (
+from gradientmail.integrations.common.partial_restore import (
     COMPLETED,
     NOT_ON_ALL_RANKS,
     SHARDED,
     map_safely,
     read_safely,
 )
+from gradientmail.integrations.common.trainer_session import (
+    Membership,
+    TrainerPlan,
+    has_ended_stage,
+    was_trained,
+)
 from gradientmail.integrations.common.weights import WeightSample
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.integrations.lightning_trainer.resuming import (
+from gradientmail.integrations.lightning_trainer.restorer import (
     Checkpoint,
     LightningResuming,
     callback_settings,
 )
-from gradientmail.job.description import Job
+from gradientmail.session.job.description import Job
 
 ORIGIN = "gradientmail"
 """The entry of a checkpoint that holds its ``CheckpointOrigin``."""

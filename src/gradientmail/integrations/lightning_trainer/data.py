@@ -6,12 +6,12 @@ import operator
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from gradientmail.data.feed import Feed, FeedOptions
-from gradientmail.data.parts import length_of
-from gradientmail.data.samplers import has_state, indexed_loader
-from gradientmail.data.streams import StreamFeed
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.session.reading import open_feed
+from gradientmail.session.data.loader_shard import Feed, FeedOptions
+from gradientmail.session.data.parts import length_of
+from gradientmail.session.data.samplers import has_state, indexed_loader
+from gradientmail.session.data.streams import StreamFeed
+from gradientmail.session.loader_readers import open_feed
 from gradientmail.session.session import Session, member_of
 
 

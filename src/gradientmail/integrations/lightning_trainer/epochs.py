@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.job.progress import JobProgress
+from gradientmail.session.job.progress import JobProgress
 
 
 class LightningEpochs:

@@ -7,11 +7,10 @@ from typing import Any
 
 from torch import Tensor
 
-from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions
+from gradientmail.integrations.common.trainer_session import Membership
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer import run as lightning_run
-from gradientmail.integrations.lightning_trainer.averaging import RunAverage, run_averages
 from gradientmail.integrations.lightning_trainer.checkpoints import LightningCheckpoints
 from gradientmail.integrations.lightning_trainer.data import (
     Loaders,
@@ -19,8 +18,9 @@ from gradientmail.integrations.lightning_trainer.data import (
     release_streams,
 )
 from gradientmail.integrations.lightning_trainer.epochs import LightningEpochs
-from gradientmail.loops.schedules import RunSchedule, rate_of
-from gradientmail.runtime import stop_signals, workers
+from gradientmail.integrations.lightning_trainer.run_average import RunAverage, run_averages
+from gradientmail.session.loop.run_schedule import RunSchedule, rate_of
+from gradientmail.utils import child_processes, stop_signals
 
 
 class Preparation:
@@ -31,7 +31,9 @@ class Preparation:
     ) -> None:
         self.arguments = arguments
         # The loaders' workers start before ``on_train_start``.
-        workers.shield(arguments, stop_signals.checked(arguments.session.get("stop_on", ())))
+        child_processes.shield(
+            arguments, stop_signals.checked(arguments.session.get("stop_on", ()))
+        )
         self.checkpoints = LightningCheckpoints(trainer, module, arguments)
         self.wrapping = WrappingStreams(trainer, callback)
         if not arguments.deal:
@@ -39,7 +41,7 @@ class Preparation:
 
     def close(self) -> None:
         """Undo the changes to the trainer."""
-        workers.release(self.arguments)
+        child_processes.release(self.arguments)
         self.wrapping.withdraw()
         self.checkpoints.close()
 

@@ -9,13 +9,13 @@ from typing import Any
 
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.integrations.common.counting import Count
-from gradientmail.integrations.common.length import TotalSamples
-from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions, upgraded
+from gradientmail.integrations.common.planned_session import TotalSamples
+from gradientmail.integrations.common.trainer_session import Membership
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.data import Stream
 from gradientmail.integrations.lightning_trainer.fit import Fit, Preparation
-from gradientmail.integrations.lightning_trainer.resuming import STATE_KEY
+from gradientmail.integrations.lightning_trainer.restorer import STATE_KEY
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 

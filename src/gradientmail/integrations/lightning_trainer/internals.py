@@ -10,7 +10,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any, Literal
 
-from gradientmail.runtime.private_names import require
+from gradientmail.utils.private_names import require
 
 type ResumeAt = Literal["batch", "epoch"] | None
 

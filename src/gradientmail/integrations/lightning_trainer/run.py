@@ -9,11 +9,11 @@ from numbers import Integral
 from typing import Any
 
 from gradientmail.events.reporting import logger
-from gradientmail.integrations.common.membership import TrainerPlan
+from gradientmail.integrations.common.trainer_session import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.job.description import Settings
-from gradientmail.job.progress import JobProgress
-from gradientmail.loops.schedules import RunSchedule, can_follow
+from gradientmail.session.job.description import Settings
+from gradientmail.session.job.progress import JobProgress
+from gradientmail.session.loop.run_schedule import RunSchedule, can_follow
 
 
 def validate_now(trainer: Any, undo: ExitStack) -> None:

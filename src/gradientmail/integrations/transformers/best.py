@@ -10,7 +10,7 @@ from gradientmail.errors import GradientMailError
 from gradientmail.events.reporting import inform, logger
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.exchange.records import Best
-from gradientmail.integrations.common.membership import Membership
+from gradientmail.integrations.common.trainer_session import Membership
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,

@@ -15,14 +15,14 @@ from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCall
 
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.integrations.common.counting import Count
-from gradientmail.integrations.common.length import TotalSamples
-from gradientmail.integrations.common.membership import Membership
 from gradientmail.integrations.common.options import CallbackOptions, upgraded
+from gradientmail.integrations.common.planned_session import TotalSamples
+from gradientmail.integrations.common.trainer_session import Membership
 from gradientmail.integrations.common.wrapping import Method
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.checkpoints import TransformersCheckpoints, misleading
 from gradientmail.integrations.transformers.saved import Saved
-from gradientmail.integrations.transformers.training import TrainCall
+from gradientmail.integrations.transformers.train_call import TrainCall
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
 

@@ -18,18 +18,22 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import get_last_checkpoint
 
 from gradientmail.events.reporting import logger
-from gradientmail.integrations.common.membership import Membership, has_ended_stage, was_trained
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.origin import CheckpointOrigin
-from gradientmail.integrations.common.restoring import (
+from gradientmail.integrations.common.partial_restore import (
     COMPLETED,
     NOT_ON_ALL_RANKS,
     intact,
     map_safely,
 )
+from gradientmail.integrations.common.trainer_session import (
+    Membership,
+    has_ended_stage,
+    was_trained,
+)
 from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.resuming import TransformersResuming
+from gradientmail.integrations.transformers.restorer import TransformersResuming
 from gradientmail.integrations.transformers.saved import (
     BEST,
     ORIGIN_FILE,

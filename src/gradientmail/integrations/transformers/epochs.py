@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from gradientmail.job.progress import JobProgress
+from gradientmail.session.job.progress import JobProgress
 
 
 class TransformersEpochs:

@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from gradientmail.job.progress import JobProgress
+from gradientmail.session.job.progress import JobProgress
 
 FLAGS = {"logging": "should_log", "eval": "should_evaluate", "save": "should_save"}
 """For each kind of interval, the ``TrainerControl`` flag that triggers its action."""

@@ -12,7 +12,7 @@ from typing import Any
 import transformers
 
 from gradientmail.events.reporting import logger
-from gradientmail.runtime.private_names import find_missing, require
+from gradientmail.utils.private_names import find_missing, require
 
 TESTED = "4.51 to 5.27"
 GET_BATCH_SAMPLES = "get_batch_samples"

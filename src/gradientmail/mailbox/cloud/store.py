@@ -22,8 +22,8 @@ from gradientmail.mailbox.description import StoreDescription
 from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
 from gradientmail.mailbox.parts import PART_BYTES, WHOLE_BYTES, divide_up, named_hash
 from gradientmail.mailbox.transfers import read_object, side_by_side
-from gradientmail.runtime.fork_safety import unshare_epolls
-from gradientmail.runtime.lanes import Lanes
+from gradientmail.utils.fork_safety import unshare_epolls
+from gradientmail.utils.lanes import Lanes
 
 APART_SECONDS = 1.1
 """Seconds to wait if a key's second write fails: Google allows one a second."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.filesystem.os_errors import SHARE_RUN
-from gradientmail.runtime.mounts import mount_of
+from gradientmail.utils.mounts import mount_of
 
 RUN_FOLDERS = (
     "rounds",

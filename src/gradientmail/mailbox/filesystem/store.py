@@ -48,7 +48,7 @@ from gradientmail.mailbox.filesystem.permissions import Sharing, make_folder, ma
 from gradientmail.mailbox.filesystem.placing import discard, look_again
 from gradientmail.mailbox.filesystem.presence import Presence
 from gradientmail.mailbox.filesystem.staging import Staging, flush_folder
-from gradientmail.runtime.buffers import HOST
+from gradientmail.utils.buffers import HOST
 
 URL = re.compile(r"(s3[an]?|gs|az|abfss?|hf|https?|ssh|file|memory):/|.*://", re.IGNORECASE)
 """Matches a URL, also one that has lost a slash in a ``pathlib.Path``."""

@@ -29,7 +29,7 @@ from gradientmail.mailbox.s3.cautions import bucket_cautions
 from gradientmail.mailbox.s3.client import Addressing, Checksums, Options, require_boto3
 from gradientmail.mailbox.s3.probe import broken_condition, tidy
 from gradientmail.mailbox.transfers import read_object, side_by_side
-from gradientmail.runtime.lanes import Lanes
+from gradientmail.utils.lanes import Lanes
 
 BATCH = 1000
 """S3 deletes at most this many keys in one request."""

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.ssh.address import SshAddress
-from gradientmail.runtime.fork_safety import lock_over_forks
+from gradientmail.utils.fork_safety import lock_over_forks
 
 OPTIONS = (
     "BatchMode=yes",  # asks nothing, so an unknown host key is refused

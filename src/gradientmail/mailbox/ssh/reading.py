@@ -13,7 +13,7 @@ from gradientmail.mailbox.ssh.connection import SshConnection
 from gradientmail.mailbox.ssh.folder import RemoteFolder
 from gradientmail.mailbox.ssh.sftp import Attributes, SftpStatus
 from gradientmail.mailbox.ssh.striping import Striper
-from gradientmail.runtime.buffers import Take
+from gradientmail.utils.buffers import Take
 
 FOLDERS_AT_ONCE = 64
 """A listing keeps at most this many folders open. A server usually allows 1,024 open files."""

@@ -23,8 +23,8 @@ from gradientmail.mailbox.ssh.program import host_name
 from gradientmail.mailbox.ssh.reading import list_folders, list_keys, read_object
 from gradientmail.mailbox.ssh.striping import Striper
 from gradientmail.mailbox.ssh.writing import Writer
-from gradientmail.runtime.buffers import HOST
-from gradientmail.runtime.lanes import Lanes
+from gradientmail.utils.buffers import HOST
+from gradientmail.utils.lanes import Lanes
 
 CALLS_AT_ONCE = 64
 NO_FSYNC = Caution(

@@ -12,7 +12,7 @@ from contextlib import suppress
 from gradientmail.mailbox.ssh.connection import BATCH_REQUESTS, BATCHES_AHEAD, SshConnection
 from gradientmail.mailbox.ssh.pool import ConnectionPool, Purpose
 from gradientmail.mailbox.ssh.sftp import CHUNK_BYTES, SftpRequest
-from gradientmail.runtime.lanes import Lanes
+from gradientmail.utils.lanes import Lanes
 
 STRIPE_BYTES = BATCH_REQUESTS * CHUNK_BYTES
 

@@ -1,6 +1,6 @@
 """Makes the ranks of a ``torch.distributed`` process group act as one node.
 
-The first rank, the *leader*, runs the node as a single process would. Its parameters (``whole.py``)
+The first rank, the *leader*, runs the node as a single process would. Its parameters (``whole_parameters.py``)
 stand for the whole model. Each read or write of them becomes an *order*, a method call that every
 rank carries out on its own part (``part.py``). The other ranks, the *followers*, do not use the
 mailbox. The node reads or writes the model only in a *meeting*: a collective operation, during
@@ -17,5 +17,5 @@ which all ranks are inside the same call of the session.
     board.py       gives all ranks the units of a shared queue
     rendezvous.py  how the ranks find each other
 
-Only ``membership.py`` can be imported without PyTorch.
+Only ``process_group.py`` can be imported without PyTorch.
 """

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from gradientmail.errors import SessionClosed
-from gradientmail.learner.learner import Outlook
+from gradientmail.node.learner.learner import Outlook
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Order, Part
 from gradientmail.session.ranks.rank import JointCall, MeetingEnd, MeetingStart, Rank, Skip

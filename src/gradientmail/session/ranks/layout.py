@@ -7,8 +7,8 @@ from itertools import combinations
 from typing import NamedTuple
 
 from gradientmail.backend.pieces import Piece
-from gradientmail.schema import Schema
-from gradientmail.slices import locate
+from gradientmail.utils.schema import Schema
+from gradientmail.utils.slices import locate
 
 LEADER = 0
 """The leader's index among the ranks of its node."""

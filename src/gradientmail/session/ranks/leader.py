@@ -6,11 +6,11 @@ from contextlib import suppress
 
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.errors import SessionClosed
-from gradientmail.learner.learner import Learner, Outlook
+from gradientmail.node.learner.learner import Learner, Outlook
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Part
 from gradientmail.session.ranks.rank import JointCall, MeetingEnd, MeetingStart, Rank, Skip
-from gradientmail.session.ranks.whole import WholeParameters
+from gradientmail.session.ranks.whole_parameters import WholeParameters
 
 MEETING_SECONDS = 0.1
 """Meetings are scheduled at most this many seconds apart, rounded up to whole steps.

@@ -39,11 +39,11 @@ import torch.distributed as dist
 
 from gradientmail.errors import SessionClosed
 from gradientmail.events.reporting import in_words
-from gradientmail.runtime import exiting
-from gradientmail.runtime.lanes import Lanes
-from gradientmail.session.causes import Cause, cause_of_error
+from gradientmail.node.causes import Cause, cause_of_error
 from gradientmail.session.ranks.layout import LEADER
 from gradientmail.session.ranks.rendezvous import Members, turns
+from gradientmail.utils import exiting
+from gradientmail.utils.lanes import Lanes
 
 FRAME_BYTES = 4096
 """A message travels in a frame of this many bytes. A larger one is sent in a separate transfer."""

@@ -12,12 +12,12 @@ from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.shards import resharding
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import Announcer
-from gradientmail.learner.metrics import add_metrics
-from gradientmail.schema import BITS
-from gradientmail.session.arguments import bound
+from gradientmail.node.arguments import bound
+from gradientmail.node.learner.metrics import add_metrics
 from gradientmail.session.ranks.layout import Hop, Layout, RankPieces
 from gradientmail.session.ranks.link import Link, Transfer
-from gradientmail.slices import locate
+from gradientmail.utils.schema import BITS
+from gradientmail.utils.slices import locate
 
 ALIGNMENT = 64
 """Pieces in one buffer begin at multiples of this many bytes."""

@@ -4,8 +4,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-from gradientmail.learner.learner import Outlook
-from gradientmail.session.ranks.board import StoreBoard
+from gradientmail.node.learner.learner import Outlook
+from gradientmail.session.ranks.broadcast import StoreBoard
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Part
 

@@ -18,7 +18,7 @@ from uuid import uuid4
 import torch.distributed as dist
 
 from gradientmail.exchange.layout import default_learner_id
-from gradientmail.runtime.open_sessions import process_tag
+from gradientmail.utils.open_sessions import process_tag
 
 logger = logging.getLogger("gradientmail")
 
@@ -87,7 +87,7 @@ def _learner_id(store: dist.Store, ranks: list[int]) -> str:
     """The name that these ranks had before ``torchrun`` restarted them, or a new one."""
     while dist.is_torchelastic_launched() and isinstance(store, dist.PrefixStore):
         store = store.underlying_store  # each attempt may have a prefix of its own
-    key = f"gradientmail/learner/{socket.gethostname()}/{ranks}"
+    key = f"gradientmail/node/learner/{socket.gethostname()}/{ranks}"
     return store.compare_set(key, "", default_learner_id()).decode()
 
 

@@ -1,0 +1,81 @@
+"""A callback's session, and its argument ``total_samples``. This module imports no framework."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, Literal
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.node.arguments import check_algorithm
+from gradientmail.session.job.checks import check_job
+from gradientmail.session.job.description import Job
+from gradientmail.session.job.plan import JobPlan
+from gradientmail.session.job.progress import JobProgress
+from gradientmail.session.session import Session
+
+type TotalSamples = Literal["trainer"] | int | None
+
+
+class TrainerSession(Session):
+    """A session that a callback opens for its trainer's plan."""
+
+    def __init__(
+        self,
+        model: object,
+        mailbox: Any,
+        options: Mapping[str, Any],
+        plan: JobPlan,
+        *,
+        names: Mapping[int, str] | None = None,
+        describe: "Callable[[TrainerSession], Job] | None" = None,
+    ) -> None:
+        """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
+
+        ``names`` is as in ``Request``. ``describe`` is called once the model holds the run's
+        weights, so that a finished run can refuse a different job.
+        """
+        self._names = names or {}
+        self._plan = plan
+        super().__init__(model, mailbox, **options)
+        try:
+            self.job = JobProgress(self._member, self._terms, plan)
+            self.recorded_job = check_job(self.job, describe(self) if describe else None)
+        except BaseException as error:  # the caller gets no session to close
+            self.__exit__(type(error), error, None)
+            raise
+
+    def count_step(self, counted: int, loss: object) -> None:
+        """In a node of one process, count a step whose batches hold this many samples."""
+        samples = self.job.size_of_step(counted)
+        self.step(samples=self.job.convert(samples), loss=loss)
+        self.job.add_step(samples)
+
+    def stop_early(self) -> None:
+        """Record that the trainer ends before its limit, unless the session has asked it to."""
+        if not self.stopping:
+            self.job.node.stop_early()
+
+    def note_weights(self, *, are_commit: bool) -> None:
+        """Record whether a closed session's next evaluations are of the last commit."""
+        self._holds_commit = are_commit
+
+
+def with_total(options: Mapping[str, Any], total_samples: TotalSamples) -> dict[str, Any]:
+    """Check ``total_samples``, and return the ``Session`` options with it set, if a number."""
+    if total_samples is None:
+        return dict(options)
+    check_algorithm(options.get("algorithm"))
+    algorithm = options.get("algorithm") or DiLoCo.auto()
+    automatic = algorithm.automatic
+    if algorithm.total_samples is not None:
+        raise ValueError("total_samples is given twice: leave it out of algorithm=")
+    if not isinstance(total_samples, str):
+        automatic = automatic and tuple(name for name in automatic if name != "total_samples")
+        algorithm = replace(algorithm, total_samples=total_samples, automatic=automatic)
+    elif total_samples != "trainer":
+        raise ValueError(f'total_samples must be "trainer" or a number, not {total_samples!r}')
+    elif "total_samples" not in (automatic or ()):
+        raise ValueError(
+            'total_samples="trainer" leaves the length to the run, so the run\'s other options '
+            "must go into algorithm=gm.DiLoCo.auto(...), not into a plain DiLoCo"
+        )
+    return {**options, "algorithm": algorithm}

@@ -1,0 +1,476 @@
+"""The framework-independent part of a callback: joining, counting, state, metrics, leaving."""
+
+import math
+import signal
+import sys
+import threading
+import weakref
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from multiprocessing import parent_process
+from multiprocessing.util import Finalize
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from gradientmail.events import Event, NothingShared, RunUnfinished
+from gradientmail.events.metrics import ROUND, metrics_of
+from gradientmail.events.reporting import Announcer, inform, logger
+from gradientmail.events.spelling import as_user_writes
+from gradientmail.integrations.common.advice import Advice
+from gradientmail.integrations.common.callers import is_handling_signal
+from gradientmail.integrations.common.counting import counter_for
+from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning
+from gradientmail.integrations.common.origin import CheckpointOrigin
+from gradientmail.integrations.common.planned_session import TrainerSession
+from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
+from gradientmail.integrations.common.weights import WeightSample, base_weights
+from gradientmail.session.data.loader_shard import Feed
+from gradientmail.session.job.checks import warn_if_short
+from gradientmail.session.job.description import ROUNDING, Job
+from gradientmail.session.job.early_stops import data_of_early_stops, record_early_stop
+from gradientmail.session.job.plan import JobPlan
+from gradientmail.session.job.progress import JobProgress
+from gradientmail.session.lookup import run_id_in
+from gradientmail.session.loop.rates import scale_rates
+from gradientmail.session.session import Session, member_of
+from gradientmail.utils import child_processes, stop_signals
+
+_joined = threading.local()
+"""``last`` is a weak reference to the ``Membership`` that joined most recently on this thread."""
+_models = weakref.WeakKeyDictionary[nn.Module, bool]()
+"""The models that this process has trained, and whether their last ``fit`` ended a stage."""
+_interrupted = weakref.WeakKeyDictionary[nn.Module, tuple[object, dict[str, Any]]]()
+"""For each model interrupted by Ctrl-C: its mailbox and node name, and its session's state."""
+
+
+class TrainerPlan(NamedTuple):
+    """The steps and batch sizes that a trainer would use on one machine."""
+
+    steps: float
+    """The optimizer's steps; −1 or infinity if they are unknown."""
+    batch_size: int
+    """The examples in a batch of one rank."""
+    accumulation: int
+    done: int = 0
+    """The steps in the checkpoint that it resumes from."""
+    epochs: float = 1
+    """The passes over the data. A stream may have none, or more than it has steps."""
+
+
+class Membership:
+    """Manages the session of one ``fit`` call. All ranks of the trainer make the same calls."""
+
+    def __init__(
+        self,
+        arguments: CallbackOptions,
+        model: nn.Module,
+        plan: TrainerPlan,
+        *,
+        ranks: int,
+        sharing: int = 1,
+        beside: Mapping[str, object] | None = None,
+        job: Job | None = None,
+        script_weights: WeightSample | None = None,
+        is_fine_tuning: bool = False,
+    ) -> None:
+        """Join the run. If the trainer has several ``ranks``, they are one node.
+
+        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
+        among ``beside`` give names to parameters that are trained, but are not in ``model``.
+        ``script_weights`` are those that ``job`` describes, if the model no longer holds them.
+        ``is_fine_tuning`` says that the trainer's method is fine-tuning, whatever the weights.
+        """
+        rank = dist.get_rank() if ranks > 1 else 0
+        self.arguments = arguments
+        self._options = as_fine_tuning(arguments.session) if is_fine_tuning else arguments.session
+        self._plan = plan
+        self._ranks = ranks
+        self._readers = ranks // sharing
+        """The number of ranks that get different batches."""
+        self._is_reader = rank % sharing == 0
+        """Whether this rank counts its batches: of those that share them, only the first does."""
+        self._model: nn.Module | None = model
+        self._metrics: dict[str, float] = {}
+        self._samples: int | Tensor = 0
+        self._step_samples = 0
+        """The approximate samples of all ranks in the last step; 0 before the first."""
+        self._own_steps = 0
+        self._own_samples = 0
+        """The samples of this rank since it joined."""
+        self._gathered_at: float | None = None
+        """The session's progress when the ranks last added up their samples."""
+        self._commit: WeightSample | None = None
+        """A sample of the model's weights right after ``close``."""
+        self.closed_at: int | None = None
+        """The round of the last commit that ``close`` loaded."""
+        self._data = ""
+        """The name of the cursor that shards the first batch; empty if it is not sharded."""
+        self.repeats_early_stop = False
+        """Whether the first step has found that early stopping ended this job before."""
+        self._has_told_of_rest = False
+        """Whether the session has already warned that the run is unfinished."""
+        self.is_completed = False
+        """Whether this is a stage (``is_stage``) that finished its steps before the run ended."""
+        self.last_progress = 0.0
+        """The run's progress when the session closed."""
+        self.shows_progress = False
+        """Whether to print the run's progress periodically."""
+        self.stop_signal: int | None = None
+        """The ``stop_on`` signal that ends training. It is the same on all ranks."""
+
+        step_samples = plan.batch_size * plan.accumulation * self._readers
+        epochs = math.ceil(plan.epochs) if 0 < plan.epochs <= plan.steps < math.inf else 1
+        job_plan = JobPlan(
+            count=arguments.unit,
+            steps=plan.steps,
+            step_samples=step_samples,
+            done=plan.done,
+            epochs=epochs,
+        )
+        if job is not None:
+            job = replace(job, batching=[plan.batch_size, plan.accumulation, self._readers])
+        is_restart = arguments.resume and not has_ended_stage(model)
+        before = script_weights or WeightSample(model)
+        self._end_predecessor()
+        session = TrainerSession(
+            model,
+            arguments.mailbox,
+            self._session_options(rank),
+            job_plan,
+            names=_parameter_names(beside or {}),
+            describe=partial(_after_joining, job, model, before) if job else None,
+        )
+        self.session: TrainerSession | None = session
+        """The open session; None after training."""
+        self._evaluated: TrainerSession | None = session
+        """The session that receives evaluation results, the last of them after ``close``."""
+        self.joined_at = session.rounds_seen
+        self._length = session.job.length
+        self._unit = session.job.count
+        self.position: JobProgress | None = session.job if session.job.total_samples else None
+        """The run's position in the trainer's plan; None if the run has no length."""
+        built_in = "auto" if self._unit == "auto" else "samples"
+        self._counter = counter_for(arguments.count if callable(arguments.count) else built_in)
+        self._advice = Advice(session) if rank == 0 else None
+        child_processes.release(arguments)  # the session has taken over
+        _joined.last = weakref.ref(self)
+        self._stopped_data = (
+            data_of_early_stops(session.job, session.recorded_job) if is_restart else []
+        )
+        _models[model] = False
+        if parent_process() is not None and threading.current_thread() is threading.main_thread():
+            # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
+            Finalize(self, _leave_at_exit, (weakref.ref(self),), exitpriority=0)
+
+    def _session_options(self, rank: int) -> dict[str, Any]:
+        callbacks = self._options["callbacks"]
+        if rank == 0:
+            callbacks = [partial(self._pass_on, Announcer(callbacks))]
+        options = self._options | {"callbacks": (*callbacks, self._note)}
+        if self._ranks > 1:
+            options.setdefault("group", dist.group.WORLD)
+        return options
+
+    def find_run(self) -> str | None:
+        """Return the run's id. Only the first rank may call it."""
+        store = None if self.session is None else member_of(self.session).store
+        return run_id_in(self.arguments.mailbox if store is None else store)
+
+    @property
+    def is_stage(self) -> bool:
+        """Whether the trainer plans only a part of the run's length, judging by this rank."""
+        step_samples = self._own_samples * self._readers / max(self._own_steps, 1)
+        is_short = 0 < self._plan.steps * step_samples < (1 - ROUNDING) * self._length
+        return is_short and not self.arguments.is_planned
+
+    def stamped(self, origin: CheckpointOrigin) -> CheckpointOrigin:
+        """Return ``origin`` with the round that the model holds now."""
+        held = self.closed_at if self.session is None else self.session.rounds_seen
+        is_commit = self.closed_at is not None
+        return replace(origin, round=held, is_commit=is_commit, is_completed=self.is_completed)
+
+    def is_current(self, origin: CheckpointOrigin | None) -> bool:
+        """Whether the run has had no commit since the checkpoint with this ``origin``."""
+        session = self.session
+        return session is not None and origin is not None and origin.round == session.rounds_seen
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the open session's run is finished, or early stopping has ended this job."""
+        if self.session is None:
+            return False
+        return self.session.job.node.outlook.is_finished or self.repeats_early_stop
+
+    def is_result(self, origin: CheckpointOrigin) -> bool:
+        """Whether the run is finished, and the checkpoint of ``origin`` holds its last commit."""
+        return self.is_finished and origin.is_commit and self.is_current(origin)
+
+    def scale_rates(self, optimizer: Any, undo: ExitStack) -> None:
+        """If the run has a ``rate_factor``, apply it to ``optimizer`` until ``undo`` closes."""
+        session = self.session
+        if session is not None and session.algorithm.rate_factor is not None:
+            scale_rates(optimizer, lambda: session.rate_factor, undo)
+
+    def _end_predecessor(self) -> None:
+        """End a session that an interrupted trainer left open with this mailbox and node name.
+
+        The new session would replace it anyway, and the old one would log that as an error.
+        """
+        last: Membership | None = getattr(_joined, "last", lambda: None)()
+        if last is not None and last.arguments.place == self.arguments.place:
+            last.abandon()
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load a saved state. If it is unusable, warn and keep the run's weights."""
+        try:
+            if self.session is not None:
+                self.session.load_state_dict(state)
+        except ValueError as error:
+            logger.warning(
+                "training continues from the run's parameters, without the checkpoint's session "
+                "state (%s)",
+                error,
+            )
+
+    def restore_interrupted(self, *, has_choice: bool) -> bool:
+        """Restore the unpublished steps of a ``fit`` that Ctrl-C interrupted; False if none.
+
+        They are dropped if the script has chosen a checkpoint (``has_choice``).
+        """
+        if self._model is None or self._model not in _interrupted:
+            return False
+        place, state = _interrupted.pop(self._model)
+        if has_choice or not self.arguments.resume or place != self.arguments.place:
+            return False
+        inform("continuing from the interrupted training; resume=False drops its unpublished steps")
+        self.restore(state)
+        return True
+
+    def state(self) -> dict[str, Any]:
+        """The state for a checkpoint. It is empty except on rank 0 of an open session.
+
+        It is also empty if several ranks save in a signal handler, as Lightning does on Slurm. The
+        signal reaches each rank at another point, so they cannot call the session together.
+        """
+        if self.session is None or (self._ranks > 1 and is_handling_signal()):
+            return {}
+        return self.session.state_dict()
+
+    def count(self, batch: object, feed: Feed | None = None) -> None:
+        """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
+        if self._unit == "trainer":  # on every rank, so that all know the node's count
+            self._samples += self._plan.batch_size
+        elif self._is_reader:
+            self._samples = self._samples + self._counter(batch)
+        if not self._own_steps and feed is not None and feed.is_dealt:
+            self._data = feed.name
+        if self._advice is not None:
+            self._advice.see_batch(batch, feed)
+
+    def see_rate(self, rate: float) -> None:
+        """Record the learning rate of a schedule that started at 0 and ignores the run."""
+        if self._advice is not None:
+            self._advice.see_rate(rate, self._plan.steps * self._step_samples)
+
+    def step(self, loss: object) -> None:
+        """End an optimizer step over the batches counted since the last one."""
+        counted = self._samples
+        self._samples = 0
+        session = self.session
+        if session is None or self._skips_step(session):
+            return
+        # Count a step even if its batches had no labels. It still moves the parameters, and all
+        # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
+        least = self._plan.batch_size * self._plan.accumulation if self._unit == "trainer" else 1
+        samples = max(int(counted), least)
+        session.step(samples=session.job.convert(samples if self._is_reader else 0), loss=loss)
+        self._own_steps += 1
+        self._own_samples += samples
+        self._step_samples = samples * self._readers
+        self._update_position(session)
+        if self._own_steps == 1 and self._advice is not None and not self.arguments.is_planned:
+            warn_if_short(session.job, self._step_samples, self._unit_of(counted))
+        self.stop_signal = self.stop_signal or session.stop_signal
+
+    def _skips_step(self, session: Session) -> bool:
+        """Whether to discard the step, because early stopping has already ended this job.
+
+        A loader's data is known only from its first batch on.
+        """
+        if self._data in self._stopped_data and not self.repeats_early_stop:
+            self.repeats_early_stop = True
+            if member_of(session).is_main:  # the first rank speaks for all
+                logger.warning(
+                    "early stopping has already ended this job, so this node only loads the run's "
+                    "model. To train further, raise the patience; %s",
+                    as_user_writes("resume=False also continues, with a new optimizer"),
+                )
+        return self.repeats_early_stop
+
+    def _update_position(self, session: Session) -> None:
+        if self.position is None:
+            return
+        if self._ranks == 1 or self._unit == "trainer":
+            self.position.update(self._own_steps, self._own_samples * self._readers)
+        elif session.progress != self._gathered_at:  # the ranks have just met in ``step`` anyway
+            self._gathered_at = session.progress
+            group = self._options.get("group")
+            counts = [0] * dist.get_world_size(group)
+            dist.all_gather_object(counts, self._own_samples if self._is_reader else 0, group)
+            self.position.update(self._own_steps, sum(counts))
+
+    def _unit_of(self, counted: int | Tensor) -> str:
+        """Name what the counter has counted, for a message."""
+        if callable(self.arguments.count):
+            return "the results of count="
+        return "tokens" if isinstance(counted, Tensor) else "samples"
+
+    def check_evaluated_weights(self) -> None:
+        """Record whether the model holds the last commit. Call at an evaluation's first batch."""
+        if self._evaluated is not None and self._commit is not None:
+            self._evaluated.note_weights(are_commit=self._commit.is_unchanged())
+
+    def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
+        """Store an evaluation's results in the run, unless ``abandon`` was called."""
+        pass_evaluation(self._evaluated, metrics)
+
+    @property
+    def awaits_signal(self) -> bool:
+        """Whether ``check_signal`` may still find a ``stop_on`` signal."""
+        return bool(self.session and self._options.get("stop_on") and not self.stop_signal)
+
+    def check_signal(self, device: torch.device) -> None:
+        """Update ``stop_signal`` on all ranks between steps, with an all-reduce of its own."""
+        if not self.awaits_signal:
+            return
+        own = stop_signals.caught(self._options["stop_on"])
+        self.stop_signal = self.maximum(own, device) or None
+        if self.stop_signal and not own:
+            signal.raise_signal(self.stop_signal)  # so that this rank's session hurries too
+
+    def maximum(self, value: int, device: torch.device) -> int:
+        """Return the maximum of ``value`` over all ranks. A collective call."""
+        if self._ranks == 1:
+            return value
+        largest = torch.tensor(value, device=device)
+        dist.all_reduce(largest, dist.ReduceOp.MAX)
+        return int(largest)
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the run's end, an earlier early stop or a signal ends the training."""
+        return self.session is not None and (self.session.stopping or self.repeats_early_stop)
+
+    def close(self, *, stopped_early: bool, has_converged: bool) -> None:
+        """Leave the run, with the newest commit in the model.
+
+        A trainer has ``stopped_early`` if a callback has asked it to end before its limit. It
+        ``has_converged`` if the criterion of its early stopping is met, rather than a time limit.
+        """
+        session = self.session
+        if session is None or self._model is None:
+            return
+        self.session = None
+        stopped_early |= self.repeats_early_stop
+        is_at_own_limit = not (stopped_early or session.stopping)
+        if stopped_early:
+            session.stop_early()
+        session.close()
+        if stopped_early and has_converged and self._own_steps and not session.stopping:
+            record_early_stop(session.job, session.recorded_job, self._data)
+        self.is_completed = is_at_own_limit and self.is_stage and not session.stopping
+        self.last_progress = session.progress or 0.0
+        ends_stage = stopped_early or not self.arguments.is_planned
+        _models[self._model] = ends_stage and not session.stopping
+        if is_at_own_limit and not self._has_told_of_rest:
+            tell_of_rest(session)
+        self._commit = WeightSample(self._model)
+        self.closed_at = session.rounds_seen
+        self._metrics[ROUND] = session.rounds_seen
+        self.stop_signal = session.stop_signal
+
+    def keep_steps(self) -> None:
+        """After Ctrl-C, keep the steps that are not merged yet, for ``restore_interrupted``."""
+        if self.arguments.resume and self._ranks == 1 and self.session and self._model is not None:
+            with suppress(Exception, KeyboardInterrupt):  # the node must still be able to leave
+                _interrupted[self._model] = self.arguments.place, self.session.state_dict()
+
+    def abandon(self, error: BaseException | None = None) -> None:
+        """Leave the run at once; the model stays as it is. The other ranks report ``error``."""
+        session = self.session
+        if isinstance(error, KeyboardInterrupt):
+            self.keep_steps()
+        self.session = None
+        self.position = None
+        self._evaluated = None
+        self._model = None
+        self._commit = None
+        if session is not None:
+            session.__exit__(BaseException, error if isinstance(error, Exception) else None, None)
+
+    def metrics(self) -> dict[str, float]:
+        """The round that the model holds, and the newest value of every other metric."""
+        metrics = self._metrics.copy()
+        if self.session is not None:
+            metrics[ROUND] = self.session.rounds_seen
+        return metrics
+
+    def _pass_on(self, announce: Announcer, event: Event) -> None:
+        """Forward an event to the user's callbacks, unless an early stop explains it."""
+        if not (self.repeats_early_stop and isinstance(event, NothingShared)):
+            announce(event)
+
+    def _note(self, event: Event) -> None:
+        self._metrics.update(metrics_of(event))
+        self._has_told_of_rest |= isinstance(event, RunUnfinished)
+        if self.shows_progress:
+            show_progress(event)
+
+
+def was_trained(model: nn.Module) -> bool:
+    """Whether an earlier ``fit`` call of this process has trained ``model`` in a run."""
+    return model in _models
+
+
+def has_ended_stage(model: nn.Module) -> bool:
+    """Whether the next ``fit`` of ``model`` is a new training stage rather than a restart.
+
+    It is if the last call stopped early, or made all its steps without planning the whole run.
+    """
+    return _models.get(model, False)
+
+
+def _after_joining(job: Job, model: nn.Module, before: WeightSample, session: Session) -> Job:
+    """Return ``job``, ignoring trained weights if the script loaded the run's own result."""
+    if session.rounds_seen >= 0 and before.is_unchanged():
+        return replace(job, weights=base_weights(model, is_fresh=False))
+    return job
+
+
+def _parameter_names(modules: Mapping[str, object]) -> dict[int, str]:
+    return {
+        id(parameter): name
+        for prefix, module in modules.items()
+        if isinstance(module, nn.Module)
+        for name, parameter in module.named_parameters(prefix)
+    }
+
+
+def tell_of_rest(session: Session) -> None:
+    """Warn on the first rank if the trainer has ended before the run."""
+    if session.progress is not None and not session.stopping and member_of(session).is_main:
+        logger.warning(
+            "this trainer has reached its own limit of steps or epochs at %d%% of the run, so its "
+            "model is not the run's result. To continue, start it again",
+            100 * session.progress,
+        )
+
+
+def _leave_at_exit(member: weakref.ref[Membership]) -> None:
+    if (alive := member()) is not None:
+        alive.abandon(sys.exception())

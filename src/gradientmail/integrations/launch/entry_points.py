@@ -1,0 +1,23 @@
+"""Every ``Trainer`` of Lightning calls one of these. Only ``gradientmail run`` makes them act."""
+
+import os
+
+from gradientmail.integrations.launch import VARIABLE
+
+
+def lightning_callbacks() -> list[object]:
+    """Return the callbacks to add to a trainer of the package ``lightning``."""
+    if VARIABLE not in os.environ:
+        return []
+    from gradientmail.integrations.launch.lightning import GradientMailLaunch
+
+    return [GradientMailLaunch()]
+
+
+def pytorch_lightning_callbacks() -> list[object]:
+    """Return the callbacks to add to a trainer of the package ``pytorch_lightning``."""
+    if VARIABLE not in os.environ:
+        return []
+    from gradientmail.integrations.launch.pytorch_lightning import GradientMailLaunch
+
+    return [GradientMailLaunch()]

@@ -1,0 +1,61 @@
+"""The private, temporary folder through which ``gradientmail run`` and its command talk.
+
+It holds the callback's arguments, and an empty file ``PID.STAGE`` for each stage that a process has
+reached. A process locks its files for as long as it lives, so a reused id is never taken for it.
+"""
+
+import fcntl
+import os
+import pickle
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal, Self
+
+from gradientmail.integrations.launch import VARIABLE
+
+type Stage = Literal["started", "stepping", "joined", "catches-hangup", "finished", "preempted"]
+"""Python has started; an optimizer has made its first steps; a trainer joins the run; the script
+has its own handler for SIGHUP; the training has ended; a signal has ended it."""
+
+
+@dataclass(frozen=True)
+class LaunchFolder:
+    """The folder of one ``gradientmail run``."""
+
+    path: Path
+
+    @classmethod
+    def inherited(cls) -> Self:
+        """Return the folder of the ``gradientmail run`` that has started this process."""
+        return cls(Path(os.environ[VARIABLE]))
+
+    def write_arguments(self, arguments: dict[str, Any]) -> None:
+        """Store the keyword arguments of ``GradientMailCallback``, and the lines' ``level``."""
+        (self.path / "arguments").write_bytes(pickle.dumps(arguments))
+
+    def read_arguments(self) -> dict[str, Any]:
+        """Return what ``write_arguments`` has stored."""
+        stored = (self.path / "arguments").read_bytes()
+        return pickle.loads(stored)  # noqa: S301 - only this user can write to the folder
+
+    def mark(self, stage: Stage) -> None:
+        """Record that this process has reached ``stage``."""
+        descriptor = os.open(self.path / f"{os.getpid()}.{stage}", os.O_WRONLY | os.O_CREAT)
+        fcntl.lockf(descriptor, fcntl.LOCK_EX)  # closing the file would release the lock
+
+    def has_reached(self, stage: Stage) -> bool:
+        """Whether any process, alive or not, has reached ``stage``."""
+        return any(self.path.glob(f"*.{stage}"))
+
+    def living(self, stage: Stage) -> set[int]:
+        """Return the ids of the other processes that have reached ``stage`` and still live."""
+        return {int(mark.stem) for mark in self.path.glob(f"*.{stage}") if _is_locked(mark)}
+
+
+def _is_locked(mark: Path) -> bool:
+    with mark.open("rb") as file:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):  # POSIX allows either
+            return True
+    return False

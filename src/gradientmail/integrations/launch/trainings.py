@@ -1,0 +1,91 @@
+"""What happens around a training below ``gradientmail run``, whatever the framework."""
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+
+from gradientmail import backend as backends
+from gradientmail.errors import GradientMailError
+from gradientmail.events.reporting import logger, print_from
+from gradientmail.events.spelling import use_flags
+from gradientmail.integrations.launch.folder import LaunchFolder
+from gradientmail.mailbox.redacting import KEY_VARIABLE
+from gradientmail.mailbox.urls import open_with_key
+
+
+def use_terminal() -> None:
+    """From now on, print this process's lines as the command line has asked."""
+    print_from(LaunchFolder.inherited().read_arguments()["level"])
+
+
+def make_callback[T](callback_class: Callable[..., T], stop_on: list[int], **more: object) -> T:
+    """Make a framework's ``GradientMailCallback`` as the command line has asked, and with ``more``.
+
+    The callback keeps the list ``stop_on``, which ``begin`` may still shorten.
+    """
+    use_flags()
+    use_terminal()
+    arguments = LaunchFolder.inherited().read_arguments()
+    del arguments["level"]
+    if arguments.get("backend"):
+        arguments["backend"] = getattr(backends, arguments["backend"])()
+    customer_key = os.environ.get(KEY_VARIABLE)
+    if customer_key:
+        arguments["mailbox"] = open_with_key(arguments["mailbox"], customer_key)
+    return callback_class(**arguments, **more, stop_on=stop_on)
+
+
+def stop_signals() -> list[int]:
+    """The signals that end a node. Only the main thread can catch any."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return [signal.SIGTERM, signal.SIGHUP] if is_main else []
+
+
+def refuse_second() -> None:
+    """Raise ``GradientMailError`` if the command has ended a training already."""
+    if LaunchFolder.inherited().has_reached("finished"):
+        raise GradientMailError(
+            "this command starts a second training job, whose model would be overwritten by the "
+            "result of the first. Start each job with its own gradientmail run and mailbox, or "
+            "give each trainer a GradientMailCallback"
+        )
+
+
+def begin(stop_on: list[int] | None = None) -> None:
+    """Record that a trainer is about to join. Raises ``GradientMailError`` for a later training.
+
+    If the script or its trainer handles SIGHUP by now, that signal is taken out of ``stop_on``.
+    """
+    refuse_second()
+    folder = LaunchFolder.inherited()
+    if stop_on and signal.SIGHUP in stop_on and callable(signal.getsignal(signal.SIGHUP)):
+        stop_on.remove(signal.SIGHUP)
+        folder.mark("catches-hangup")
+    folder.mark("joined")
+
+
+def begin_with_own_callback() -> None:
+    """Record that a trainer joins by a callback that its script has added."""
+    use_terminal()
+    logger.warning(
+        "the trainer has its own GradientMailCallback, so the mailbox and the options of "
+        "gradientmail run have no effect"
+    )
+    LaunchFolder.inherited().mark("joined")
+
+
+def end(stop_signal: int | None) -> None:
+    """Record that the trainer has left the run. After a signal, end the process.
+
+    The script would go on to evaluate and publish a half-trained model. If it has a handler of its
+    own for the signal, that runs first.
+    """
+    folder = LaunchFolder.inherited()
+    if stop_signal:
+        folder.mark("preempted")
+        if callable(signal.getsignal(stop_signal)):
+            signal.raise_signal(stop_signal)
+        sys.exit(128 + stop_signal)
+    folder.mark("finished")

@@ -1,0 +1,221 @@
+"""Makes a call of mlx-lm's ``train`` a node. The import hook calls this module.
+
+``train`` asks for the next batch after each step, so its batches call the session.
+"""
+
+import copy
+import inspect
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import mlx.core as mx
+from mlx.optimizers import Adam, Lion, MultiOptimizer
+from mlx.utils import tree_flatten
+from mlx_lm.tuner.callbacks import TrainingCallback
+from mlx_lm.tuner.dora import DoRALinear
+from mlx_lm.tuner.lora import LoRALinear
+from mlx_lm.tuner.trainer import evaluate
+
+from gradientmail.events.reporting import STORY, logger
+from gradientmail.integrations.common.planned_session import (
+    TotalSamples,
+    TrainerSession,
+    with_total,
+)
+from gradientmail.integrations.common.trainer_reports import pass_evaluation
+from gradientmail.integrations.launch import trainings
+from gradientmail.session.data.contents import digest
+from gradientmail.session.data.generators import RandomScope, global_generators
+from gradientmail.session.data.probe import spread
+from gradientmail.session.job.description import Job
+from gradientmail.session.job.plan import JobPlan
+
+FACTOR = "gradientmail_rate_factor"
+"""A key in the optimizer's state. The compiled step would not see a change of anything else."""
+
+
+def train_as_node(train: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Call ``train`` in a session, then save and validate the run's newest commit."""
+    if mx.distributed.init().size() > 1:
+        raise ValueError("a node of MLX is one process: start the command without mlx.launch")
+    call = inspect.signature(train).bind(*args, **kwargs)
+    call.apply_defaults()
+    stop_on = trainings.stop_signals()
+    trainings.begin(stop_on)
+    training = trainings.make_callback(_Training, stop_on, given=call.arguments)
+    with training.session:
+        train(**call.arguments | {"iterate_batches": training.feed, "training_callback": training})
+        training.end_batch()  # ``train`` asks for none after its last
+    training.save_and_validate()
+    trainings.end(training.session.stop_signal)
+
+
+class _Training(TrainingCallback):
+    """The session of one call of ``train``, which was ``given`` these arguments."""
+
+    def __init__(
+        self,
+        given: dict[str, Any],
+        mailbox: object,
+        total_samples: TotalSamples,
+        count: str,
+        deal: bool | str,
+        resume: bool = True,  # mlx-lm saves only weights, and the run has newer ones
+        **options: Any,
+    ) -> None:
+        self._given = given
+        self._args = args = given["args"]
+        self._deal = deal
+        self._callback = given["training_callback"] or TrainingCallback()
+        # The order of the data follows the script's seed, before the session shifts that.
+        self._order = RandomScope(global_generators() if deal else [])
+        self._batch: Any = None
+        """The batch that is given out, and not yet counted."""
+        self._batches = 0
+        self._samples = 0
+        """The samples in the batches since the last step."""
+        self._loss: float | None = None
+        optimizer = given["optimizer"]
+        is_multiple = isinstance(optimizer, MultiOptimizer)
+        self._optimizers = optimizer.optimizers if is_multiple else [optimizer]
+        self._plan = JobPlan(
+            count="trainer" if total_samples else count,
+            steps=args.iters // args.grad_accumulation_steps,
+            step_samples=args.batch_size * args.grad_accumulation_steps,
+        )
+        self.session = TrainerSession(
+            given["model"],
+            mailbox,
+            with_total(options, total_samples),
+            self._plan,
+            describe=self._job,
+        )
+        for part in self._optimizers:
+            _scale_rate(part)
+        self._follow_run()
+
+    def _job(self, session: TrainerSession) -> Job:
+        """Describe the data, the optimizers and the adapters, so a finished run knows its job."""
+        data = self._given["train_dataset"]
+        examples = [data[index] for index in spread(range(len(data)))]
+        rates = [
+            (type(optimizer).__name__, _rate_at(optimizer, step))
+            for optimizer in self._optimizers
+            for step in spread(range(int(self._plan.steps) or 1))
+        ]
+        settings = {
+            "data": digest([len(data), examples])[:8],
+            "optimizers": str([type(optimizer).__name__ for optimizer in self._optimizers]),
+            "peak_lr": max((rate for _, rate in rates), key=float),
+        }
+        unit = session.job.stored_unit
+        # With another batch size than the creator's, a job scales its schedule.
+        if unit is None or unit.step_samples in (0, self._plan.step_samples):
+            settings["optimizer"] = digest(repr(rates))[:8]
+        for name, module in self._given["model"].named_modules():
+            if isinstance(module, LoRALinear | DoRALinear):
+                settings[f"{name}.scale"] = f"{module.scale:g}"
+        batching = [self._args.batch_size, self._args.grad_accumulation_steps, 1]
+        peak = max(float(rate) for _, rate in rates)
+        compared = {"optimizer": type(self._given["optimizer"]).__name__, "peak_lr": f"{peak:g}"}
+        of_settings = digest([len(data), examples, repr(rates)])
+        return Job(of_settings, settings, batching=batching, compared=compared)
+
+    def feed(self, **options: Any) -> Iterator[Any]:
+        """Stand in for ``iterate_batches``. Only the training's batches ``loop``."""
+        batches = self._given["iterate_batches"](**options)
+        return self._dealt(batches) if options.get("loop") else batches
+
+    def _dealt(self, batches: Iterator[Any]) -> Iterator[Any]:
+        def draw() -> Any:
+            with self._order.entered():  # or each node's validations would change its next epoch
+                return next(batches, None)
+
+        for batch in self.session.batches(iter(draw, None), deal=self._deal):
+            self._batch = batch
+            yield batch
+            self.end_batch()
+
+    def end_batch(self) -> None:
+        """Count the batch that was given out last, and the optimizer's step if it has made one."""
+        if self._batch is None:
+            return
+        if self.session.job.count == "auto":
+            offsets, lengths = self._batch[1].T
+            self._samples += max((lengths - offsets).sum().item(), 1)
+        else:
+            self._samples += self._args.batch_size
+        self._batch = None
+        self._batches += 1
+        if self._batches % self._args.grad_accumulation_steps == 0:
+            self.session.count_step(self._samples, self._loss)
+            self._samples = 0
+            self._loss = None
+            self._follow_run()
+
+    def _follow_run(self) -> None:
+        """Give the next step the run's factor, and its place in the schedule."""
+        job = self.session.job
+        planned = int(self._plan.steps)
+        for optimizer in self._optimizers:
+            optimizer.state[FACTOR] = mx.array(self.session.rate_factor, mx.float32)
+            if job.has_end(planned):
+                reached = job.reached(planned)
+                optimizer.state["step"] = mx.array(min(reached, planned - 1), mx.uint64)
+
+    def on_train_loss_report(self, train_info: dict[str, Any]) -> None:
+        """Keep the loss for the next step."""
+        self._loss = train_info["train_loss"]
+        self._callback.on_train_loss_report(train_info)
+
+    def on_val_loss_report(self, val_info: dict[str, Any]) -> None:
+        """Pass the validation on to the run."""
+        pass_evaluation(self.session, {"val_loss": val_info["val_loss"]})
+        self._callback.on_val_loss_report(val_info)
+
+    def save_and_validate(self) -> None:
+        """Replace the file of ``train``, which has this node's own weights, with the commit."""
+        given = self._given
+        args = self._args
+        model = given["model"]
+        weights = dict(tree_flatten(model.trainable_parameters()))
+        mx.save_safetensors(str(args.adapter_file), weights)
+        if self.session.stop_signal or not given["val_dataset"]:
+            return
+        loss = evaluate(
+            model,
+            given["val_dataset"],
+            args.batch_size,
+            args.val_batches,
+            args.max_seq_length,
+            loss=given["loss"],
+            iterate_batches=given["iterate_batches"],
+        )
+        model.train()
+        pass_evaluation(self.session, {"val_loss": loss})
+        logger.log(STORY, "saved the run's model in %s; val_loss %.3f", args.adapter_file, loss)
+
+
+def _rate_at(optimizer: Any, step: int) -> str:
+    """The rate of the optimizer's schedule at ``step``, in as many digits as machines agree on."""
+    idle = copy.deepcopy(optimizer)
+    idle.state["step"] = mx.array(step, mx.uint64)
+    idle.apply_gradients({}, {})
+    return f"{float(idle.state.get('learning_rate', 0)):.3g}"
+
+
+def _scale_rate(optimizer: Any) -> None:
+    """Let each update apply the state's ``FACTOR``: a higher rate, and a shorter momentum."""
+
+    def scaled(gradient: Any, parameter: Any, state: dict[str, Any]) -> Any:
+        factor = optimizer.state[FACTOR]
+        view = copy.copy(optimizer)  # so that the schedule and the log keep the script's values
+        view.state = dict(optimizer.state)
+        if "learning_rate" in view.state:
+            view.learning_rate = optimizer.learning_rate * factor
+        if isinstance(optimizer, Adam | Lion):
+            first, second = optimizer.betas
+            view.betas = [(first ** mx.maximum(factor, 1) ** 2).astype(gradient.dtype), second]
+        return type(optimizer).apply_single(view, gradient, parameter, state)
+
+    optimizer.apply_single = scaled

@@ -1,0 +1,64 @@
+"""Turns what has ended a session into the reason that its node records in the run."""
+
+import signal
+from typing import NamedTuple
+
+from gradientmail.errors import SessionClosed
+from gradientmail.events.texts import one_line, without_credentials
+from gradientmail.node.states import RUN_IS_OVER, StopReason
+
+SIGNAL_STATUS = 128
+"""By the shell's convention, a program that a signal ends exits with this plus its number."""
+
+
+class Cause(NamedTuple):
+    """The ``reason`` and ``detail`` of a ``Departure``."""
+
+    reason: str
+    detail: str = ""
+
+
+HUNG_UP = Cause("failed", "SIGHUP, which a closed terminal or login sends")
+UNCLOSED = Cause("failed", "the program exited with its session still open")
+_STOPS = {StopReason.STOPPED: "gradientmail stop", StopReason.EARLY: "early stopping"}
+
+
+def cause_of_stop(reason: StopReason, stop_signal: int | None) -> Cause:
+    """Return the cause for a node that leaves without an error."""
+    if reason in RUN_IS_OVER:
+        return Cause("finished")
+    if stop_signal:
+        return _cause_of_signal(stop_signal)
+    return Cause("stopped", _STOPS.get(reason, "its script"))
+
+
+def cause_of_error(error: BaseException | None) -> Cause | None:
+    """Return the cause for a node that ``error`` ends; None if that only asks it to leave."""
+    if error is None or isinstance(error, GeneratorExit | SessionClosed):
+        return None
+    if isinstance(error, KeyboardInterrupt):
+        return _cause_of_signal(signal.SIGINT)
+    if isinstance(error, SystemExit):
+        if error.code in (None, 0):
+            return None
+        if isinstance(error.code, int) and error.code - SIGNAL_STATUS in set(signal.Signals):
+            return _cause_of_signal(error.code - SIGNAL_STATUS)
+    return Cause("failed", _summary(error))
+
+
+def _cause_of_signal(number: int) -> Cause:
+    if number == signal.SIGHUP:
+        return HUNG_UP
+    if number == signal.SIGINT:
+        return Cause("stopped", "Ctrl-C")
+    return Cause("preempted", signal.Signals(number).name)
+
+
+def _summary(error: BaseException) -> str:
+    """Return the error's type and first line, in a form that anyone may read."""
+    try:
+        message = str(error).strip()
+    except Exception:
+        message = ""
+    name = type(error).__name__
+    return one_line(without_credentials(f"{name}: {message}" if message else name))

@@ -1,0 +1,49 @@
+"""Observers: facts in, events out. They only warn and report, and never change a run."""
+
+from gradientmail.events import Callback
+from gradientmail.node.diagnostics.attendance import Attendance, Departure, QuorumWait, Solitude
+from gradientmail.node.diagnostics.costs import Egress
+from gradientmail.node.diagnostics.model import Movement, Outliers
+from gradientmail.node.diagnostics.progress import ProgressReporter
+from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.run import Run
+from gradientmail.node.syncer.facts import Fact, Observe
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.utils.clock import Clock
+
+
+def observer(
+    run: Run,
+    settings: Settings,
+    clock: Clock,
+    announce: Callback,
+    *,
+    mailbox: str = "",
+    cloud: str = "",
+    handoff: Handoff,
+) -> Observe:
+    """A function that passes each fact to all observers, and announces their events."""
+    observers = (
+        Attendance(settings.learner, clock, handoff),
+        Solitude(settings.learner, mailbox),
+        QuorumWait(run.algorithm.quorum_size, settings.poll_interval, clock),
+        Departure(len(run.fragments), handoff),
+        Outliers(handoff),
+        Egress(run, cloud),
+        Movement(len(run.fragments)),
+        ProgressReporter(
+            settings.learner,
+            len(run.fragments),
+            clock,
+            lambda: handoff.exchange_share,
+            run.algorithm.total_samples,
+            run.manifest.unit_name,
+        ),
+    )
+
+    def observe(fact: Fact) -> None:
+        for diagnostic in observers:
+            for event in diagnostic.observe(fact):
+                announce(event)
+
+    return observe

@@ -1,0 +1,87 @@
+"""Reports models that differ from the run's, stand still or move too far."""
+
+from collections.abc import Iterator
+
+from gradientmail.algorithm.precision import QUANTIZED
+from gradientmail.backend.base import Parameters
+from gradientmail.backend.fingerprints import differing
+from gradientmail.events import (
+    BuffersQuantized,
+    BuffersStayLocal,
+    DeltaTooLong,
+    Event,
+    ParametersStandStill,
+    UntrainedPartsDiffer,
+)
+from gradientmail.events.reporting import is_due
+from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.run import Run, is_outlier
+from gradientmail.node.syncer.facts import DeltaSent, Fact, RoundRead
+
+ALIKE = 3
+"""Unchanged deltas are reported after this many in a row, then twice as many."""
+
+
+def model_warnings(parameters: Parameters, run: Run, buffers: str | None) -> Iterator[Event]:
+    """The reasons why a model that loads a commit may not compute what the run has trained."""
+    local = parameters.local_buffers
+    if local:
+        yield BuffersStayLocal(buffers=local, infinite=buffers == "average")
+    rounded = run.averaged - run.exact
+    if rounded and {run.algorithm.delta_dtype, run.algorithm.commit_dtype} & set(QUANTIZED):
+        yield BuffersQuantized(buffers=tuple(sorted(rounded)))
+    parts = differing(parameters.fingerprints(), dict(run.manifest.untrained))
+    if parts:
+        yield UntrainedPartsDiffer(parts=parts, created_by=run.manifest.created_by)
+
+
+class Movement:
+    """Finds deltas that never change, such as those of a model that is not being trained.
+
+    Any change resets the count, so a model is not reported if only some fragments stand still.
+    """
+
+    def __init__(self, fragments: int) -> None:
+        self._fragments = fragments
+        self._hashes: dict[int, str] = {}
+        self._unchanged = 0
+
+    def observe(self, fact: Fact) -> Iterator[Event]:
+        """Yield the warning if ``fact`` makes it due."""
+        if not isinstance(fact, DeltaSent):
+            return
+        record = fact.record
+        fragment = fact.record.round % self._fragments
+        is_same = self._hashes.get(fragment) == record.payload.sha256
+        self._hashes[fragment] = record.payload.sha256
+        if is_same and record.steps and not fact.length:
+            self._unchanged += 1
+        else:
+            self._unchanged = 0
+        if is_due(self._unchanged, max(self._fragments, ALIKE)):
+            yield ParametersStandStill(learner=record.learner, rounds=self._unchanged)
+
+
+class Outliers:
+    """Names each learner once whose deltas the guard finds long.
+
+    While the nodes' settings differ it names none, since the one with long deltas may be right.
+    """
+
+    def __init__(self, handoff: Handoff) -> None:
+        self._handoff = handoff
+        self._named: set[str] = set()
+
+    def observe(self, fact: Fact) -> Iterator[Event]:
+        """Yield the warnings that ``fact`` makes due."""
+        if not isinstance(fact, RoundRead) or self._handoff.settings_differ:
+            return
+        for part in fact.record.participants:
+            if is_outlier(fact.record, part) and part.learner not in self._named:
+                self._named.add(part.learner)
+                yield DeltaTooLong(
+                    round=fact.record.round,
+                    learner=part.learner,
+                    length=part.length or 0.0,
+                    scale=part.scale,
+                )

@@ -1,0 +1,105 @@
+"""Finds parameters that a model's PyTorch optimizer trains, although they are not in the model.
+
+It also passes the first gradients on to the comparison of the nodes' batches, and checks that the
+optimizer does not pull the model towards a copy of the weights.
+
+A session may not know the optimizer. So one global hook sees the steps of all optimizers, and each
+session examines the first that trains its model. The hook stays, since removing it could break
+the iteration of another thread's step.
+"""
+
+import sys
+import weakref
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from gradientmail.events import Event, OptimizerKeepsWeights, ParametersStayLocal
+from gradientmail.node.diagnostics.same_batches import FirstBatches
+
+if TYPE_CHECKING:
+    from gradientmail.node.diagnostics.weight_copies import CopyDetector
+
+_watches: list[weakref.ref["OptimizerWatch"]] = []
+
+
+class OptimizerWatch:
+    """Warns once, for as long as something refers to it."""
+
+    def __init__(
+        self,
+        exchanged: frozenset[int],
+        names: Mapping[int, str],
+        announce: Callable[[Event], None],
+        first_batches: FirstBatches,
+    ) -> None:
+        """``exchanged`` has the ``id`` of each of the model's parameters; ``names``, of others."""
+        self.exchanged = exchanged
+        self.is_waiting = True
+        self._names = names
+        self._announce = announce
+        self._first_batches = first_batches
+        self._optimizer_id: int | None = None
+        self._copies: CopyDetector | None = None
+        if "torch.optim.optimizer" in sys.modules:
+            _install_hook()
+            _watches.append(weakref.ref(self, _watches.remove))
+
+    def examine(self, optimizer: Any, watches: list["OptimizerWatch"]) -> None:
+        """If ``optimizer`` trains this model, name its parameters that no session exchanges."""
+        trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        if self.exchanged.isdisjoint(map(id, trained)):
+            return
+        from gradientmail.node.diagnostics.weight_copies import CopyDetector
+
+        self.is_waiting = False
+        self._optimizer_id = id(optimizer)
+        self._copies = CopyDetector()
+        private = tuple(
+            self._names.get(id(tensor), f"one of the shape {list(tensor.shape)}")
+            for tensor in trained
+            if tensor.requires_grad and not any(id(tensor) in other.exchanged for other in watches)
+        )
+        if private:
+            self._announce(ParametersStayLocal(tensors=private))
+
+    def check_copies(self, optimizer: Any) -> None:
+        """Warn if the step that ``optimizer`` has made shows that it keeps its own weights."""
+        copies = self._copies
+        if id(optimizer) != self._optimizer_id or copies is None or not copies.is_observing:
+            return
+        try:
+            if copies.has_pulled(optimizer):
+                self._announce(OptimizerKeepsWeights(optimizer=type(optimizer).__name__))
+        except Exception:  # its state may hold anything, and training must go on
+            copies.is_observing = False
+
+    def note_gradient(self, optimizer: Any) -> None:
+        """Pass on the norm of the last dense gradient matrix, which varies with the loss."""
+        if id(optimizer) != self._optimizer_id or not self._first_batches.wants_norms:
+            return
+        torch = sys.modules["torch"]
+        trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        for tensor in reversed(trained):
+            gradient = tensor.grad if id(tensor) in self.exchanged else None
+            # The norm of a subclass, such as a sharded tensor, could need the other ranks.
+            is_plain = gradient is not None and type(gradient) is torch.Tensor
+            if is_plain and tensor.ndim > 1 and tensor.grad.layout == torch.strided:
+                self._first_batches.add_norm(tensor.grad.detach().norm())
+                return
+
+
+@cache
+def _install_hook() -> None:
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(_after_step)
+
+
+def _after_step(optimizer: Any, *_: object) -> None:
+    if sys.modules["torch"].compiler.is_compiling():
+        return
+    watches = [watch for reference in _watches.copy() if (watch := reference())]
+    for watch in watches:
+        if watch.is_waiting:
+            watch.examine(optimizer, watches)
+        watch.note_gradient(optimizer)
+        watch.check_copies(optimizer)

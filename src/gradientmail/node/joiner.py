@@ -1,0 +1,456 @@
+"""How a node joins or creates a run. Shared by sessions, the merger and the simulator.
+
+``join`` runs on the training thread, and awaits only ``Machine.call``. In a session that call
+blocks, so the training thread needs no event loop.
+"""
+
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from gradientmail.algorithm.auto import for_job
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.fine_tuning import is_fine_tuning
+from gradientmail.backend.base import Array, Backend, Parameters
+from gradientmail.backend.fingerprints import STATISTIC
+from gradientmail.backend.slicing import taking_slices
+from gradientmail.backend.statistics import local_statistics
+from gradientmail.events import (
+    Event,
+    JobClassified,
+    MailboxCaution,
+    RunCreated,
+    RunResumed,
+)
+from gradientmail.events.reporting import shown_address
+from gradientmail.exchange import layout
+from gradientmail.exchange.nearby import other_runs
+from gradientmail.exchange.records import Manifest, Wanted
+from gradientmail.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.description import description_of
+from gradientmail.node import diagnostics
+from gradientmail.node.arguments import (
+    arithmetic_for,
+    check_finite,
+    check_formats,
+    in_the_runs_names,
+    options_for,
+)
+from gradientmail.node.diagnostics.costs import cost_warnings
+from gradientmail.node.diagnostics.old_run import resumed_state
+from gradientmail.node.learner.checkpoint import Checkpoint, differs
+from gradientmail.node.learner.learner import Learner
+from gradientmail.node.learner.length import Length
+from gradientmail.node.learner.shared_state import Handoff, SnapshotBuffer, rounds_held
+from gradientmail.node.run import (
+    Fragment,
+    Run,
+    arrays_over,
+    costs_of,
+    matching_run,
+    planned,
+    read_run,
+)
+from gradientmail.node.running_node import Lifecycle, Machine
+from gradientmail.node.syncer.commit_reader import Chains
+from gradientmail.node.syncer.connection import NodePresence
+from gradientmail.node.syncer.context import Context
+from gradientmail.node.syncer.facts import Observe
+from gradientmail.node.syncer.first_upload import FirstUpload
+from gradientmail.node.syncer.measurements import Measurements
+from gradientmail.node.syncer.memory.base import Memory
+from gradientmail.node.syncer.memory.scratch.budget import Budget
+from gradientmail.node.syncer.memory.scratch.folder import open_scratch
+from gradientmail.node.syncer.polling.run_poller import Listeners, Watch
+from gradientmail.node.syncer.run_creation import (
+    Counting,
+    Draft,
+    Search,
+    create_run,
+    find_run,
+    seal_initial,
+)
+from gradientmail.node.syncer.run_discovery import download_versions, useful_keys
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.node.syncer.syncer import Node, TrainingNode
+from gradientmail.node.syncer.versions import Versions
+from gradientmail.utils.clock import inline
+from gradientmail.utils.schema import TensorSpec
+
+
+def _do_nothing() -> None:
+    pass
+
+
+class Joiner:
+    """Sets up one node. If that fails or is cancelled, call ``presence.leave`` to clean up."""
+
+    def __init__(
+        self,
+        store: Mailbox,
+        settings: Settings,
+        backend: Backend,
+        handoff: Handoff,
+        machine: Machine,
+        announce: Callable[[Event], None],
+    ) -> None:
+        """``backend`` is that of the model. Nothing is read or written yet."""
+        self._store = store
+        self._description = description_of(store)
+        self._settings = settings
+        self._backend = backend
+        self._pool = backend.pool()
+        self._handoff = handoff
+        self._machine = machine
+        self._clock = machine.clock
+        self._announce = announce
+        self.presence = NodePresence(
+            store,
+            settings,
+            handoff,
+            clock=machine.clock,
+            random=machine.random,
+            hashing=machine.hashing,
+            take=self._pool.take,
+            announce=announce,
+        )
+        self._exchange = self.presence.exchange
+        self._payloads = self.presence.payloads
+        self._memory = Memory(self._pool.take)
+        self._overflow = self._memory
+        self.has_created = False
+        """Whether this node has created the run."""
+        self._at_hand: dict[int, Payload] = {}
+        """By fragment, the payloads that this node need not download.
+
+        The payload cache holds only weak references, so these keep them alive.
+        """
+
+    async def join(
+        self,
+        parameters: Parameters,
+        wanted: DiLoCo | None,
+        *,
+        counting: Counting | None = None,
+        close_other_sessions: Callable[[], object] = _do_nothing,
+        make_learner: Callable[..., Learner] = Learner,
+    ) -> Lifecycle:
+        """Create the run, or load its newest commits into the model. Return the running node.
+
+        An existing run is checked before any write, and before the model's other sessions are
+        closed. So a node that cannot join replaces no running one.
+        """
+
+        def matching(manifest: Manifest) -> Run:
+            passed = wanted
+            if passed is not None and counting is not None and counting.is_estimate:
+                passed = replace(passed, total_samples=read_run(manifest).algorithm.total_samples)
+            return in_the_runs_names(
+                parameters,
+                lambda: matching_run(manifest, parameters.schema, passed, parameters.averaged),
+            )
+
+        existing = await self._on_loop(self._exchange.manifest())
+        if existing is not None:
+            run = matching(existing)
+            await self._prepare(run.fragments, run.algorithm)
+        else:
+            algorithm = options_for(parameters, wanted)
+            fragments = planned(parameters.schema, algorithm, parameters.averaged)
+            await self._prepare(fragments, algorithm)
+            close_other_sessions()
+            manifest = await self._await_creator(parameters, fragments)
+            if manifest is not None:
+                run = matching(manifest)
+            else:
+                draft = self._draft(parameters, fragments, wanted, counting or Counting())
+                run = matching(await self._on_loop(self._create(await draft)))
+                for warning in cost_warnings(self._store, run):
+                    self._announce(warning)
+
+        parameters = taking_slices(parameters, self._backend, run.specs)
+        context = await self._read_run(run, parameters)
+        close_other_sessions()
+        await self._on_loop(self.presence.hold_lease())
+        await self._on_loop(context.watch.ending.poll())
+        if existing is not None:
+            self._tell_if_resumed(parameters, context)
+        for version in self._handoff.anchors:
+            parameters.apply(parameters.stage(version.arrays))
+        starting = inline(TrainingNode, self.presence, context, self._handoff, parameters)
+        node = await self._on_loop(starting)
+        await self._on_loop(node.evaluations.recall())
+        learner = make_learner(
+            parameters,
+            run,
+            self._handoff,
+            name=self._settings.learner,
+            make_buffer=partial(SnapshotBuffer.of, backend=self._backend, take=self._pool.take),
+            carry=self._settings.carry,
+            poll_interval=self._settings.shortest_poll,
+        )
+        checkpoint = Checkpoint(run, learner, self._handoff.anchors, parameters, self._backend)
+        return Lifecycle(node, learner, self._handoff, checkpoint, self._machine)
+
+    async def join_without_model(self, run: Run) -> Node:
+        """Join an existing run only to close its rounds. Return the running node."""
+        await self._prepare(run.fragments, run.algorithm)
+        context = await self._read_run(run, None)
+        await self._on_loop(self.presence.hold_lease())
+        node = await self._on_loop(inline(Node, self.presence, context, self._handoff))
+        self._handoff.anchors.clear()  # no learner would ever replace them
+        return node
+
+    def _on_loop[T](self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        return self._machine.call(work, None)
+
+    # Before the first write
+
+    async def _prepare(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
+        """Check that this node supports the run's dtypes, and choose its scratch folder."""
+        self._check_formats(fragments, algorithm)
+        if not self._machine.has_disk:
+            return
+        threads = self._settings.threads or 1
+        costs = costs_of(fragments, algorithm)
+        opening = open_scratch(
+            Budget.of_run(costs, threads, self._pool.footprint, ranks=self._settings.local_ranks),
+            self._settings.scratch,
+            memory=self._pool.take,
+            gives_way=lambda: self._handoff.is_copying,
+            announce=self._announce,
+        )
+        self._memory, self._overflow = await self._on_loop(opening)
+
+    def _check_formats(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
+        schema = tuple(spec for fragment in fragments for spec in fragment.specs)
+        for backend in {self._backend, self._settings.merge_backend or self._backend}:
+            check_formats(backend, schema, algorithm)
+
+    # While there is no run
+
+    async def _await_creator(
+        self, parameters: Parameters, fragments: Sequence[Fragment]
+    ) -> Manifest | None:
+        """Wait while another node creates the run; return None if this node should create it.
+
+        Meanwhile, help to upload the initial parameters, or prefetch them.
+        """
+        search = Search(max(fragment.theta.nbytes for fragment in fragments))
+        upload = None
+        await self._on_loop(self.presence.hold_lease())
+        while True:
+            finding = find_run(self._exchange, self._clock, self._settings, search, self._announce)
+            found = await self._on_loop(finding)
+            if isinstance(found, Wanted):
+                poll = self._settings.poll_interval
+                upload = FirstUpload(
+                    self._exchange, self._payloads, found.init, self._clock, poll, self._announce
+                )
+                for fragment in fragments:
+                    if await self._contribute(upload, parameters, fragment):
+                        search.seen.add(self._at_hand[fragment.index].ref.key)
+            elif isinstance(found, str):
+                await self._prefetch(found, parameters, fragments)
+            else:
+                break
+        if upload is not None:  # a claim may have come after the creator deleted them
+            await self._on_loop(upload.clear())
+        return found
+
+    async def _contribute(
+        self, upload: FirstUpload, parameters: Parameters, fragment: Fragment
+    ) -> bool:
+        """Help to upload a fragment; return whether the model has the creator's parameters."""
+        sealing = seal_initial(self._payloads, fragment.index, self._copy(parameters, fragment))
+        return await self._hold(fragment, upload.contribute(await self._on_loop(sealing)))
+
+    async def _prefetch(
+        self, key: str, parameters: Parameters, fragments: Sequence[Fragment]
+    ) -> None:
+        """Get an uploaded initial payload, from the local model if that has the same weights."""
+        blob = layout.parse_blob_key(key)
+        if blob is None or blob.index >= len(fragments):
+            return
+        fragment = fragments[blob.index]
+        if not await self._take_from_model(parameters, fragment, [key]):
+            await self._hold(fragment, self._payloads.prefetch(key, blob.sha256, fragment.theta))
+
+    async def _draft(
+        self,
+        parameters: Parameters,
+        fragments: Sequence[Fragment],
+        wanted: DiLoCo | None,
+        counting: Counting,
+    ) -> Draft:
+        """Check and copy the model's parameters, for a new run."""
+        self._at_hand.clear()
+        check_finite(parameters)
+        folder = self._description.folder
+        nearby = other_runs(folder) if folder else ""
+        if nearby:
+            detail = f"this session creates a new run in {folder}, although {nearby}"
+            advice = "pass the address of the existing run, or an empty folder for a new one"
+            self._announce(MailboxCaution(subject="address", detail=detail, advice=advice))
+        buffers: list[memoryview] = []
+        arrays: dict[TensorSpec, Array] = {}
+        for fragment in fragments:
+            buffer = await self._on_loop(self._memory.copy(self._copy(parameters, fragment).buffer))
+            buffers.append(buffer)
+            by_name = arrays_over(self._backend, buffer, fragment.theta)
+            arrays |= {spec: by_name[spec.name] for spec in fragment.specs}
+        wanted = wanted or DiLoCo.auto()
+        kind = wanted.fine_tuning
+        if kind is None and wanted.automatic is not None:
+            kind = is_fine_tuning(self._backend, arrays, parameters.frozen_weights())
+        fitted = for_job(wanted, is_fine_tuning=bool(kind), shares_steps=counting.shares_steps)
+        algorithm = options_for(parameters, fitted)
+        untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
+        untrained |= parameters.fingerprints()
+        return Draft(
+            parameters.schema, algorithm, buffers, parameters.averaged, untrained, counting, kind
+        )
+
+    async def _create(self, draft: Draft) -> Manifest:
+        """Create the run and return its manifest, which is another node's if that won the race."""
+        stored, payloads = await create_run(
+            self._exchange, self._payloads, draft, self._settings, self._clock, self._announce
+        )
+        self._at_hand = dict(enumerate(payloads))
+        # The learner id alone does not identify the creator, since a restarted node reuses it.
+        has_own_parameters = stored.init == tuple(payload.ref for payload in payloads)
+        if has_own_parameters and stored.created_by == self._settings.learner:
+            self.has_created = True
+            made = len(stored.plan)
+            asked = draft.algorithm.fragments
+            event = RunCreated(
+                fragments=made,
+                parameters=sum(spec.count for spec in stored.schema),
+                asked=asked if asked > made else 0,
+                mailbox=shown_address(self._store),
+            )
+            self._announce(event)
+            if draft.is_fine_tuning is not None:
+                merge = type(draft.algorithm.merge).__name__
+                self._announce(JobClassified(fine_tuning=draft.is_fine_tuning, merge=merge))
+        return stored
+
+    # Once there is a run
+
+    async def _read_run(self, run: Run, parameters: Parameters | None) -> Context:
+        """Load the run's latest records and parameters, reusing the model's if they match."""
+        self._check_formats(run.fragments, run.algorithm)
+        arithmetic = arithmetic_for(self._backend, run.schema, run.algorithm)
+        if self._settings.is_billed is None:  # only a store that has answered knows its address
+            is_billed = not (self._description.is_local or self._description.is_private())
+            self._settings = replace(self._settings, is_billed=is_billed)
+        observe = diagnostics.observer(
+            run,
+            self._settings,
+            self._clock,
+            self._announce,
+            mailbox=self._description.folder or shown_address(self._store),
+            cloud=self._description.provider() if self._settings.is_billed else "",
+            handoff=self._handoff,
+        )
+        watch = await self._on_loop(self._read_records(run, observe))
+        for fragment in run.fragments:
+            initial = run.manifest.init[fragment.index]
+            if parameters is not None and not self._payloads.held(initial):
+                keys = useful_keys(run, watch.progress, fragment.index)
+                await self._take_from_model(parameters, fragment, keys)
+        context = await self._on_loop(self._download(run, watch, arithmetic, observe))
+        self._at_hand.clear()  # the anchors keep them alive from here on
+        return context
+
+    async def _read_records(self, run: Run, observe: Observe) -> Watch:
+        """Find the run's latest records. Runs on the background thread."""
+        self._exchange.run_id = run.manifest.run_id
+        listeners = Listeners(self._announce, observe, self.presence.renewer.look_for_own)
+        identity = self.presence.identity
+        paced = self.presence.paced
+        watch = Watch(self._exchange, self._clock, run, self._settings, identity, listeners, paced)
+        await watch.progress.find_end()
+        return watch
+
+    async def _download(
+        self, run: Run, watch: Watch, arithmetic: Backend, observe: Observe
+    ) -> Context:
+        """Download the latest parameters into the handoff. Runs on the background thread."""
+        chains = Chains(
+            run, self._exchange, self._payloads, lambda: arithmetic, self._machine.offload
+        )
+        anchors = await download_versions(
+            chains,
+            watch.progress,
+            self._backend,
+            self._memory,
+            clock=self._clock,
+            announce=self._announce,
+        )
+        held = watch.progress.history.get(rounds_held(anchors)) or watch.progress.latest
+        samples = run.manifest.samples if held is None else held.samples_so_far
+        self._handoff.begin(anchors, Length(run.algorithm.total_samples, samples))
+        self.presence.follow(watch)
+
+        measurements = Measurements(run, watch, self._settings, self._clock.now)
+        payloads = replace(self._payloads, timed=measurements.downlink.timed)
+        offload = measurements.worker.timing(self._machine.offload)
+        newest = [(anchor.number, anchor.payload) for anchor in anchors]
+        return Context(
+            settings=self._settings,
+            run=run,
+            exchange=self._exchange,
+            payloads=payloads,
+            watch=watch,
+            measurements=measurements,
+            versions=Versions(
+                replace(chains, payloads=payloads, offload=offload), newest, self._announce
+            ),
+            backend=self._backend,
+            arithmetic=arithmetic,
+            clock=self._clock,
+            offload=offload,
+            announce=self._announce,
+            observe=observe,
+            failures=self.presence.failures,
+            memory=self._memory,
+            overflow=self._overflow,
+        )
+
+    def _tell_if_resumed(self, parameters: Parameters, context: Context) -> None:
+        run = context.run
+        anchors = self._handoff.anchors
+        model_differs = partial(differs, parameters, self._backend, run, anchors)
+        state = resumed_state(context.watch, context.learner, self._clock.wall(), model_differs)
+        if state:
+            where = shown_address(self._store)
+            self._announce(RunResumed(mailbox=where, round=rounds_held(anchors), state=state))
+
+    # Parameters that need no download
+
+    def _copy(self, parameters: Parameters, fragment: Fragment) -> PayloadBuffer:
+        specs = {spec.name: spec for spec in fragment.specs}
+        parameters = taking_slices(parameters, self._backend, specs)
+        buffer = fragment.theta.blank(self._pool.take)
+        wait_for_copy = parameters.capture(arrays_over(self._backend, buffer, fragment.theta))
+        wait_for_copy()
+        return PayloadBuffer(buffer, fragment.theta)
+
+    async def _take_from_model(
+        self, parameters: Parameters, fragment: Fragment, keys: list[str]
+    ) -> bool:
+        """Copy the model's fragment, and keep it if its hash is among ``keys``; return if so."""
+        recognizing = self._payloads.recognize(self._copy(parameters, fragment), keys)
+        return await self._hold(fragment, recognizing)
+
+    async def _hold(self, fragment: Fragment, getting: Coroutine[Any, Any, Payload | None]) -> bool:
+        """Hold the payload that ``getting`` returns; return whether there is one."""
+        payload = await self._on_loop(getting)
+        if payload is None:
+            return False
+        self._at_hand[fragment.index] = payload
+        await self._on_loop(self._memory.set_aside(payload))
+        return True

@@ -1,0 +1,130 @@
+"""Loads commits into the model, and counts how many of the learner's steps they include."""
+
+from dataclasses import replace
+
+from gradientmail.backend.base import Parameters
+from gradientmail.events import Aligned, ParametersNotFinite
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.node.learner.shared_state import Arrival, Handoff, Origin, Repair
+from gradientmail.node.learner.snapshots import Snapshots
+from gradientmail.node.run import Run
+
+
+class Aligner:
+    """Copies arrivals from the handoff into the model. Used on the training thread."""
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        run: Run,
+        handoff: Handoff,
+        snapshots: Snapshots,
+        *,
+        name: str,
+        carry: float,
+    ) -> None:
+        self._parameters = parameters
+        self._run = run
+        self._handoff = handoff
+        self._counts = handoff.counts
+        self._snapshots = snapshots
+        self._name = name
+        self._carry = carry
+        self.waited = 0.0
+        """How many seconds the current step has waited for a commit."""
+        self._last_repair: tuple[int, tuple[str, ...]] | None = None
+        """At the last repair: the newest round seen, and the tensors that were not finite."""
+
+    def align(self, arrival: Arrival) -> None:
+        """Load a commit into the model. Safe to repeat with the same arrival after Ctrl-C."""
+        handoff = self._handoff
+        counts = self._counts
+        record = arrival.record
+        fragment = record.fragment
+        self._snapshots.note_commit(record)
+        own_part = record.part_of(self._name)
+        taken = (own_part.steps, own_part.tokens) if own_part else (0, 0)
+        merged = arrival.merged + (own_part.merged_steps if own_part else 0)
+        if arrival.version is None:  # unreadable, but the steps that it merged must not count again
+            counts.deduct(fragment, *taken)
+            handoff.rounds_seen = max(handoff.rounds_seen, record.round)
+            return
+
+        # Use the origin only once: in a second call, the model may already hold the commit.
+        origin = arrival.origin
+        arrival.origin = None
+        if origin is not None and origin.anchor is handoff.anchors[fragment]:
+            taken = origin.steps, origin.tokens
+            local_share = self._write_with_carry(arrival, origin)
+        else:
+            local_share = self._run.algorithm.mixing
+            self._parameters.apply(arrival.staged, mixing=local_share)
+        handoff.anchors[fragment] = arrival.version
+
+        replaced = counts.restart(fragment, taken=taken, kept=local_share)
+        # A commit that was retried arrives after newer ones.
+        handoff.rounds_seen = max(handoff.rounds_seen, record.round)
+        counts.commit(fragment, merged, replaced)
+        handoff.length.commit(record.samples_so_far, counts.tokens)
+        samples = [part.tokens for part in record.participants if part.scale]
+        self._snapshots.rate_factor.note_round(fragment, samples, counts.step)
+        event = Aligned(
+            round=record.round,
+            fragment=fragment,
+            version=record.version,
+            steps_replaced=replaced,
+            waited_seconds=self.waited,
+        )
+        handoff.announce(event)
+
+    def _write_with_carry(self, arrival: Arrival, origin: Origin) -> float:
+        """Load a commit plus a fraction of the change since ``origin``; return that fraction."""
+        carry_share = self._share_to_carry(arrival.record, origin.steps)
+        if not carry_share:
+            self._parameters.apply(arrival.staged, mixing=0.0)
+            return 0.0
+        carried = self._parameters.carry_over(arrival.staged, origin.staged, carry_share)
+        return carry_share if carried else 0.0  # else the backend wrote the plain commit
+
+    def _share_to_carry(self, record: RoundRecord, merged: int) -> float:
+        """Return the fraction to keep of the steps after the ``merged`` ones; 1 during a flush."""
+        if self._snapshots.is_flushing:
+            return 1.0
+        made, _ = self._counts.unmerged(record.fragment)
+        return self._run.carry_at(self._carry, record, made=made, merged=merged)
+
+    def keeps_steps(self) -> bool:
+        """Whether applying a commit may leave some local steps in a fragment."""
+        return bool(self._run.algorithm.mixing or (self._carry and self._counts.step))
+
+    def repair(self, repair: Repair) -> None:
+        """Restore every fragment that is not finite from its anchor, and publish the round again.
+
+        All such fragments are restored at once, because the next backward pass would spread a
+        single NaN everywhere. The tensors that ``repair`` names are ignored if its snapshot
+        predates the last repair.
+        """
+        anchors = self._handoff.anchors
+        named = repair.not_finite if self._snapshots.is_recent(repair) else ()
+        not_finite_now = set(self._parameters.not_finite())
+        spoiled = not_finite_now | self._run.tensors_of(named)
+        for fragment, version in enumerate(anchors):
+            if spoiled & self._run.tensors_of(version.arrays):
+                self._parameters.apply(self._parameters.stage(version.arrays))
+                anchors[fragment] = replace(version)  # a new object: see ``Origin.anchor``
+                self._counts.restart(fragment)
+        self._snapshots.take_back(repair)
+        if spoiled:
+            # Report at once: the user must reset NaN optimizer state before the next step.
+            tensors = tuple(sorted(spoiled))
+            this_repair = self._handoff.rounds_seen, tensors
+            event = ParametersNotFinite(
+                tensors=tensors,
+                round=repair.round,
+                beyond=tuple(sorted(spoiled - not_finite_now)),
+                again=this_repair == self._last_repair,
+                local_buffers=self._parameters.local_buffers,
+                averaged=tuple(name for name in tensors if name in self._parameters.averaged),
+            )
+            self._last_repair = this_repair
+            self._handoff.announce_in_step(event)

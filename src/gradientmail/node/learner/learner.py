@@ -1,0 +1,330 @@
+"""The training thread's half of a node: counts steps, and decides when to sync.
+
+Everything here runs on the training thread, without I/O or an event loop. If nothing is due,
+``step`` only updates two counters. Otherwise it has the ``Aligner`` write the commits that have
+arrived, and ``Snapshots`` copy the fragments that are due.
+"""
+
+import contextlib
+import math
+import secrets
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from time import perf_counter, thread_time
+from typing import NamedTuple
+
+from gradientmail.backend.base import Parameters
+from gradientmail.node.learner.aligner import Aligner
+from gradientmail.node.learner.overrun import Overrun
+from gradientmail.node.learner.shared_state import (
+    Handoff,
+    LoopReport,
+    PublishPlan,
+    SnapshotBuffer,
+    Version,
+)
+from gradientmail.node.learner.snapshots import Snapshots
+from gradientmail.node.learner.step_time import LoopLoad, LoopMeter, StepTime
+from gradientmail.node.run import Fragment, Run
+from gradientmail.node.states import INTERRUPTIONS, RUN_IS_OVER, StopReason
+from gradientmail.node.timing.due import NEVER, SnapshotTimer
+
+SEED_BITS = 31
+"""NumPy's global generator takes 32 bits, and scripts add a rank or an epoch to their seed."""
+
+
+class Outlook(NamedTuple):
+    """The state of the run that a training loop may act on."""
+
+    rounds_seen: int = -1
+    live: int = 1
+    stop_reason: StopReason | None = None
+    samples_seen: int = 0
+    signal: int | None = None
+    progress: float | None = None
+    seed: int = 0
+    rate_factor: float = 1.0
+    loops: tuple[LoopReport, ...] = ()
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the training loop should end."""
+        return self.stop_reason is not None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the run has reached its length, or a node has ended it."""
+        return self.stop_reason in RUN_IS_OVER
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a signal or ``gradientmail stop`` asks this node to leave an unfinished run."""
+        return self.stop_reason in INTERRUPTIONS
+
+
+def _work_off[T](entries: deque[T], apply: Callable[[T], None]) -> None:
+    """Apply all queued entries. Each stays queued until then, so that Ctrl-C cannot lose it."""
+    while waiting := tuple(entries):  # a copy, since the loop may remove an entry at any moment
+        entry = waiting[0]
+        del waiting  # or it would keep replaced commits alive
+        apply(entry)
+        with contextlib.suppress(ValueError):  # the loop has replaced it meanwhile
+            entries.remove(entry)
+
+
+class Learner:
+    """The training thread's state. Made and used by that thread alone."""
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        run: Run,
+        handoff: Handoff,
+        *,
+        name: str,
+        make_buffer: Callable[[Fragment], SnapshotBuffer],
+        carry: float = 0.0,
+        poll_interval: float = 0.0,
+        now: Callable[[], float] = perf_counter,
+        cpu_time: Callable[[], float] = thread_time,
+        blocks: bool = True,
+    ) -> None:
+        """The model must already hold the handoff's anchors.
+
+        With ``blocks=False``, ``step`` never waits for a commit, and the caller has to.
+        """
+        self._parameters = parameters
+        self._handoff = handoff
+        self._schedule = run.schedule
+        self.name = name
+        self._now = now
+        self._cpu_time = cpu_time
+        self._blocks = blocks
+        self.seed = secrets.randbits(SEED_BITS)
+        self.counts = handoff.counts
+        self.step_time = StepTime()
+        carry = run.carry(carry)
+        self.snapshots = Snapshots(
+            parameters,
+            run,
+            handoff,
+            make_buffer=make_buffer,
+            timer=SnapshotTimer(run.timing, poll_interval, now),
+            step_time=self.step_time,
+            measure_load=self._measure_load,
+            carries=carry > 0,
+        )
+        self.aligner = Aligner(parameters, run, handoff, self.snapshots, name=name, carry=carry)
+        self._overrun = Overrun(handoff)
+        self._began = now()
+        self._busy = 0.0
+        """The seconds that all calls of ``act`` have taken."""
+        self._loop_meter = LoopMeter()
+        self._checks_steps = type(parameters).check_step is not Parameters.check_step
+        self._act_at: float = 0
+        """The step at which ``step`` next has work to do, unless news comes first."""
+        self._users = 0
+        """The number of calls using the model. A signal handler may start one within another."""
+        self._settled: tuple[Version, ...] = ()
+        self.has_left = False
+
+    @property
+    def rounds_seen(self) -> int:
+        """The newest round whose commit the model holds."""
+        return self._handoff.rounds_seen
+
+    @property
+    def signal(self) -> int | None:
+        """The ``stop_on`` signal that was received, if any."""
+        return self._handoff.signal
+
+    # Every step
+
+    def step(self, samples: int, acts: bool = True) -> None:
+        """Count one optimizer step over ``samples`` samples; load commits and publish when due.
+
+        A node with several ranks passes ``acts=False``, and calls ``act`` when its ranks are in
+        sync.
+        """
+        if self._checks_steps:
+            self._parameters.check_step()
+        counts = self.counts
+        counts.tokens += samples
+        counts.step += 1
+        if (counts.step >= self._act_at or self._handoff.news) and acts:
+            self.act()
+
+    def needs_model(self) -> bool:
+        """Whether ``act`` has work to do.
+
+        If news merely moves the step at which the next round is due, this method handles it itself.
+        """
+        handoff = self._handoff
+        if handoff.news:
+            self._take_notice()
+            if handoff.arrivals or handoff.repairs or handoff.failure is not None:
+                handoff.news = True
+                return True
+            self._overrun.check(self.counts.step)
+            self.plan()
+        return self.counts.step >= self._act_at
+
+    def act(self) -> None:
+        """Load new commits and take due snapshots, as part of the step that was counted last."""
+        if not self.counts.tokens:
+            raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
+        with self.using_model():
+            self._parameters.finish_steps()
+            entered = self._now()
+            if not self.step_time.is_settled:
+                self.step_time.mark(self.counts.step, entered)
+            self.snapshots.post()
+            with self._handoff.copying():
+                self.take_news()
+                while not self.has_left and self.counts.step >= self.snapshots.due_at():
+                    self.step_time.mark(self.counts.step, entered)
+                    self.snapshots.take(final=False)
+            while self._blocks and self.is_ahead() and not (self.has_left or self.signal):
+                began = self._now()
+                self._handoff.wait(1.0)
+                self.note_wait(self._now() - began)
+                with self._handoff.copying():
+                    self.take_news()
+            self._overrun.check(self.counts.step)
+            self.plan()
+        self._busy = self._busy + self._now() - entered
+        self._handoff.exchange_seconds = self._busy
+        self.aligner.waited = 0.0
+
+    def add_samples(self, samples: int) -> None:
+        """Add the samples that other ranks had in the steps counted so far."""
+        self.counts.tokens += samples
+
+    def _measure_load(self) -> LoopLoad:
+        return self._loop_meter.mark(
+            self.counts.step, in_step=self._busy, wall=self._now(), cpu=self._cpu_time()
+        )
+
+    def outlook(self) -> Outlook:
+        """Return the current state of the run, as the training loop sees it."""
+        handoff = self._handoff
+        return Outlook(
+            rounds_seen=handoff.rounds_seen,
+            live=max(handoff.live, 1),
+            stop_reason=handoff.stop_reason(),
+            samples_seen=handoff.length.committed,
+            signal=handoff.signal,
+            progress=handoff.progress(),
+            seed=self.seed,
+            rate_factor=self.snapshots.rate_factor.at(self.counts.step),
+            loops=handoff.loops,
+        )
+
+    def steps_to_count(self) -> float:
+        """The steps until ``act`` is next due, at least 1. News can make it due earlier."""
+        return max(self._act_at - self.counts.step, 1)
+
+    def _take_notice(self) -> None:
+        """Clear the news flag, and make every step act until ``plan`` sets a new due step.
+
+        That way no news is lost if Ctrl-C interrupts before ``plan`` has finished.
+        """
+        self._act_at = 0
+        self._handoff.news = False
+
+    def plan(self) -> None:
+        """Choose the step of the next ``act``, and publish when the next round is due."""
+        handoff = self._handoff
+        step = self.counts.step
+        step_seconds = self.step_time.seconds
+        due = self.snapshots.due_at()
+        round_number = self.snapshots.next_round()
+        trained_at = self.counts.fragments[self._schedule.fragment(round_number)].overwritten_at + 1
+        plan = PublishPlan(step_seconds=step_seconds)
+        old_plan = handoff.plan
+        if math.isfinite(due):
+            plan = PublishPlan(
+                round_number, (due - max(step, trained_at)) * step_seconds, step_seconds
+            )
+        handoff.plan = plan
+        handoff.exchange_share = self._busy / max(self._now() - self._began, 1e-9)
+        if plan.round != old_plan.round:
+            handoff.wake()
+        timed_at = NEVER if self.step_time.is_settled else step + 1
+        self._act_at = min(due, self.snapshots.waits_at(), timed_at, self._overrun.warns_at)
+
+    def take_news(self) -> None:
+        """Apply requested repairs and new commits, or raise the background thread's error."""
+        handoff = self._handoff
+        try:
+            self._take_notice()
+            if handoff.failure is not None:
+                raise handoff.failure
+            _work_off(handoff.repairs, self.aligner.repair)
+            _work_off(handoff.arrivals, self.aligner.align)
+        except BaseException:  # also Ctrl-C, after which a notebook may train on
+            handoff.news = True
+            raise
+
+    # Resuming
+
+    def resume(self, step: int, published_at: int, rows: Sequence[tuple[int, int, int]]) -> None:
+        """Resume from a checkpoint, before the first step. ``rows`` is for ``Counts.resume``.
+
+        Rounds in flight are forgotten: their snapshots may never have been uploaded. The learner
+        publishes the first uncommitted round next. If the mailbox already holds its snapshot for
+        that round, the stored snapshot is used.
+        """
+        self.snapshots.published_at = published_at
+        self._act_at = 0
+        self.counts.resume(step, rows)
+        self._handoff.length.resume(self.counts.tokens)
+
+    # Waiting
+
+    def is_ahead(self) -> bool:
+        """Whether a round published ``overlap_steps`` or more steps ago is still in flight."""
+        return self.counts.step >= self.snapshots.waits_at()
+
+    def note_wait(self, seconds: float) -> None:
+        """Record time spent waiting for a commit, and exclude it from the step time."""
+        self.aligner.waited += seconds
+        self.step_time.leave_out(seconds)
+
+    # Leaving
+
+    def hurry(self, signal: int) -> None:
+        """Handle a stop signal: no longer block in ``step``, and flush when leaving."""
+        self._handoff.signal = self.signal or signal
+
+    def settle(self) -> None:
+        """Load this node's latest committed version of each fragment into the model."""
+        self._settled = self._settled or tuple(self._handoff.anchors)
+        for version in self._settled:
+            self._parameters.apply(self._parameters.stage(version.arrays))
+
+    def release(self) -> None:
+        """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""
+        self.has_left = True
+        if not self._users:
+            self._handoff.anchors.clear()
+            self.snapshots.release()
+            self._settled = ()
+            self._parameters.release_model()
+
+    @contextlib.contextmanager
+    def using_model(self) -> Generator[None]:
+        """Keep the model and the anchors, even if a signal handler closes the session meanwhile.
+
+        The interrupted call may then overwrite the last commits, so they are written again.
+        """
+        users = self._users
+        try:
+            self._users = users + 1
+            yield
+        finally:
+            self._users = users
+            if self.has_left and not users:
+                if self._settled:
+                    self.settle()
+                self.release()

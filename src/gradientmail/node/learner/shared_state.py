@@ -1,0 +1,339 @@
+"""The only state that a node's training thread and background thread share.
+
+The background thread, which runs the event loop, never uses the ``Learner``, and the training
+thread never reads the syncer's state. The training thread posts snapshots and takes arrivals
+(downloaded commits); the background thread does the reverse.
+
+Most fields have one writer. The rest change only by atomic operations. The background thread adds
+to ``repairs``, ``snapshot_buffers`` and ``arrivals``, and the training thread removes from them.
+The background thread also removes unneeded buffers, and arrivals that a newer commit supersedes.
+
+The background thread sets ``news`` after each change, and the training thread clears it before
+reading. So the training thread may read a change twice, but never misses one.
+"""
+
+import contextlib
+import queue
+from collections import deque
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Self
+
+from gradientmail.backend.base import Array, Backend
+from gradientmail.events import Event
+from gradientmail.exchange.records import LoopState, RoundRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.node.learner.counts import Counts
+from gradientmail.node.learner.length import Length
+from gradientmail.node.learner.step_time import LoopLoad
+from gradientmail.node.run import Fragment, arrays_over
+from gradientmail.node.states import StopReason
+from gradientmail.utils.buffers import Take
+from gradientmail.utils.pages import touch
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotBuffer:
+    """A payload buffer for one fragment's parameters, and arrays that view it.
+
+    Its pages are already mapped, so a copy into it causes no page faults.
+    """
+
+    buffer: memoryview
+    arrays: Mapping[str, Array]
+
+    @classmethod
+    def of(cls, fragment: Fragment, backend: Backend, take: Take) -> Self:
+        """Allocate a snapshot buffer, and touch all its pages. Safe on any thread."""
+
+        def warm(nbytes: int) -> memoryview:
+            buffer = take(nbytes)
+            touch(buffer)
+            return buffer
+
+        buffer = fragment.theta.blank(warm)
+        return cls(buffer, arrays_over(backend, buffer, fragment.theta))
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """One committed version of a fragment, held on the host. Its values are never modified."""
+
+    number: int
+    """The number of the fragment's commits so far; 0 for the initial parameters."""
+    payload: Payload
+    arrays: dict[str, Array]
+    """Host arrays that view ``payload``. They are replaced if the payload moves to a file."""
+
+
+def rounds_held(versions: Sequence[Version]) -> int:
+    """Return the last round up to which ``versions``, one per fragment, include every commit."""
+    first_missing = min(
+        version.number * len(versions) + fragment for fragment, version in enumerate(versions)
+    )
+    return first_missing - 1
+
+
+@dataclass(frozen=True, slots=True)
+class Outgoing:
+    """A snapshot to upload: a copy of a fragment's parameters, and the counters at that moment."""
+
+    round: int
+    fragment: int
+    local_step: int
+    steps: int
+    tokens: int
+    rounds_seen: int
+    step_seconds: float
+    final: bool
+    anchor: Version
+    copy: SnapshotBuffer
+    ready: Callable[[], None]
+    """Blocks until ``copy`` is complete. Safe on any thread."""
+    started: float
+    """The value of ``time.perf_counter`` when the copy was made."""
+    metrics: Mapping[str, tuple[Any, int]] = field(default_factory=dict)
+    """Each metric's sum and count since the last snapshot.
+
+    Any thread may convert such a sum with ``float``. Those of several ranks appear with ``ready``.
+    """
+    rate_factor: float = 1.0
+    """What the loop has multiplied its learning rate by, as a mean over the ``steps``."""
+    loop: LoopState | None = None
+    counter: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The parameters and counters at the point where a learner's unmerged steps begin."""
+
+    anchor: Version
+    """This object is valid only while ``anchor`` is the last commit loaded into the model."""
+    staged: Mapping[str, Array]
+    """The parameters at the snapshot that was merged, or those of ``anchor`` if none was."""
+    steps: int
+    """The number of steps from ``anchor`` to ``staged``. A commit has merged these steps."""
+    tokens: int
+
+
+@dataclass(slots=True, eq=False)
+class Arrival:
+    """A downloaded commit that waits to be loaded: its record, version and staged arrays."""
+
+    record: RoundRecord
+    version: Version | None
+    """The commit's parameters. None if they cannot be read: the round counts as seen, and the
+    fragment stays unchanged."""
+    staged: Mapping[str, Array]
+    origin: Origin | None = None
+    """Where the learner's unmerged steps began; None if ``carry`` does not apply to this commit."""
+    merged: int = 0
+    """The learner's merged steps in earlier commits of the fragment, which this one supersedes."""
+
+
+class Repair(NamedTuple):
+    """A request to retake a snapshot whose delta was not finite or could not be computed."""
+
+    round: int
+    local_step: int
+    not_finite: tuple[str, ...]
+    """The tensors that were not finite. It is empty if the delta could not be computed."""
+
+
+class LoopReport(NamedTuple):
+    """The state of a node's training loop, from the last round that it has contributed to."""
+
+    learner: str
+    state: LoopState
+    is_live: bool
+    is_own: bool
+    run_samples: int
+    """The run's samples after that round, which the model may not hold yet."""
+
+
+class PublishPlan(NamedTuple):
+    """When the learner plans to publish next. Other nodes' snapshots can bring that forward."""
+
+    round: int | None = None
+    """The round to publish; None while the learner waits for a commit."""
+    due_seconds: float = 0.0
+    """Seconds until the round is due, counted from when the learner made this plan."""
+    step_seconds: float = 0.0
+
+
+@dataclass(slots=True)
+class Handoff:
+    """Queues and flags between the two threads of a node."""
+
+    wake: Callable[[], None]
+    """Notifies the background thread that ``outbox``, ``events`` or ``plan`` changed."""
+    tell_here: Callable[[Event], None] | None = None
+    """Runs the event callbacks on the calling thread."""
+
+    # From the learner
+
+    anchors: list[Version] = field(default_factory=list)
+    """For each fragment, the commit last written into the model."""
+    rounds_seen: int = -1
+    """The newest round whose commit the model holds."""
+    counts: Counts = field(default_factory=lambda: Counts(fragments=0))
+    length: Length = field(default_factory=lambda: Length(total=None, committed=0))
+    signal: int | None = None
+    """The ``stop_on`` signal that was received, if any. Any thread may set it."""
+    outbox: deque[Outgoing] = field(default_factory=deque)
+    events: deque[Event] = field(default_factory=deque)
+    plan: PublishPlan = field(default_factory=PublishPlan)
+    exchange_share: float = 0.0
+    """The share of the learner's time that ``step`` spends on the exchange."""
+    exchange_seconds: float = 0.0
+    """That time in seconds."""
+    loop_load: LoopLoad = field(default_factory=LoopLoad)
+    publishing: int = -1
+    """The round of the snapshot that the learner is copying, or of the last one that it copied."""
+    loop: LoopState | None = None
+    """What the next snapshots report of the training loop; None unless it has a length."""
+    is_copying: bool = False
+    """Whether ``step`` is reading or writing a fragment of the model."""
+
+    # From the session's companions, on either thread
+
+    needs_all_steps: bool = False
+    """Whether this node's last steps must be committed, or their data is lost to the run."""
+    shares_data: bool = False
+    """Whether other nodes take over the data that this one does not read."""
+    settings: str = ""
+    """The digest under which this node's settings are stored; empty until they are."""
+    settings_differ: bool = False
+    """Whether some of the nodes that train now have different settings."""
+    is_idle: bool = False
+    """Whether the learner waits for data, and makes no steps."""
+
+    # From the loop
+
+    news: bool = False
+    arrivals: deque[Arrival] = field(default_factory=deque)
+    repairs: deque[Repair] = field(default_factory=deque)
+    snapshot_buffers: dict[int, SnapshotBuffer] = field(default_factory=dict)
+    """The prepared snapshot buffers, by fragment."""
+    records: tuple[RoundRecord, ...] = ()
+    """The run's recent records, the newest last. The model may not hold their commits yet."""
+    loops: tuple[LoopReport, ...] = ()
+    others: tuple[int, int] = (-1, 0)
+    """A round's number, and how many other learners have published a snapshot for that round."""
+    live: int = 1
+    """The number of live learners, including this one."""
+    patience: float = 0.0
+    """How many seconds a leaving learner waits for the next commit."""
+    unreadable: int = -1
+    """While fetching fails, the newest committed round; otherwise −1."""
+    stop_round: int | None = None
+    """The round after which the run stops; None unless a stop was requested."""
+    is_out: bool = False
+    """Whether ``gradientmail stop --node`` has removed this node from the run."""
+    stands_by: bool = False
+    """Whether the learner must not publish, because it was removed or the run is over."""
+    failure: BaseException | None = None
+    """The fatal error of the background thread, which ``step`` raises."""
+
+    _bell: queue.SimpleQueue[None] = field(default_factory=queue.SimpleQueue)
+    """Wakes a waiting learner. It is a queue because Ctrl-C could leave a lock held, which would
+    hang the loop."""
+
+    def begin(self, anchors: list[Version], length: Length) -> None:
+        """Start from one version per fragment. Before this call, only ``failure`` is meaningful."""
+        self.anchors = anchors
+        self.rounds_seen = rounds_held(anchors)
+        self.counts = Counts(len(anchors))
+        self.length = length
+
+    def progress(self) -> float | None:
+        """The share of the run's ``total_samples`` that is done; None if it has no length."""
+        return self.length.progress(self.counts.tokens)
+
+    def has_ended(self) -> bool:
+        """Whether the model holds the run's last round, or this node was taken out."""
+        stop_round = self.stop_round
+        is_stopped = stop_round is not None and self.rounds_seen >= stop_round
+        return self.length.is_reached or is_stopped or self.is_out
+
+    def is_stopping(self) -> bool:
+        """Whether the training loop should end."""
+        return self.stop_reason() is not None
+
+    def stop_reason(self) -> StopReason | None:
+        """Why the training loop should end; None while it should go on."""
+        if self.length.has_all_samples:
+            return StopReason.FINISHED
+        if self.length.is_cut_short:
+            return StopReason.ENDED
+        if self.signal is not None:
+            return StopReason.SIGNAL
+        return StopReason.STOPPED if self.has_ended() else None
+
+    def will_stop(self) -> bool:
+        """Whether the node has failed, or will be stopping at its next steps. Thread-safe."""
+        if self.is_out or self.failure is not None or self.signal is not None:
+            return True
+        if not self.records:
+            return False
+        latest = self.records[-1]
+        stop_round = self.stop_round
+        is_stopped = stop_round is not None and latest.round >= stop_round
+        return is_stopped or self.length.is_reached_by(latest.samples_so_far)
+
+    def release(self) -> None:
+        """Release the queued buffers. Call it after the loop has ended."""
+        for queued in (self.outbox, self.arrivals, self.snapshot_buffers):
+            queued.clear()
+
+    # The loop's side
+
+    def tell(self) -> None:
+        """Set ``news`` and wake a waiting learner."""
+        self.news = True
+        if self._bell.empty():
+            self._bell.put(None)
+
+    def fail(self, error: BaseException) -> None:
+        """Make the next ``step``, or a waiting one, raise ``error``."""
+        if self.failure is None:
+            self.failure = error
+        self.tell()
+
+    # The learner's side
+
+    def wait(self, seconds: float) -> bool:
+        """Wait up to ``seconds`` for news, and return whether there is any. May return early."""
+        if not self.news:
+            with contextlib.suppress(queue.Empty):
+                self._bell.get(timeout=seconds)
+        return self.news
+
+    @contextlib.contextmanager
+    def copying(self) -> Generator[None]:
+        """Defer events and heavy background work during this block, to free cores for the copy."""
+        try:
+            self.is_copying = True
+            yield
+        finally:
+            self.is_copying = False
+            if self.events:
+                self.wake()
+
+    def post(self, outgoing: Outgoing) -> None:
+        """Send a snapshot."""
+        self.outbox.append(outgoing)
+        self.wake()
+
+    def announce(self, event: Event) -> None:
+        """Send an event to the callbacks, which run on the background thread."""
+        self.events.append(event)
+        if not self.is_copying:
+            self.wake()
+
+    def announce_in_step(self, event: Event) -> None:
+        """Call the callbacks inside ``step``, so that they act before the next optimizer step."""
+        if self.tell_here is None:
+            self.announce(event)
+        else:
+            self.tell_here(event)

@@ -1,0 +1,206 @@
+"""A running node, and how it finishes its last rounds. Shared by sessions and the simulator.
+
+The coroutines here await only ``Machine.call`` and the ``wait`` argument of ``finish``. In a
+session both block, so the training thread needs no event loop.
+"""
+
+import asyncio
+import itertools
+import math
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, cast
+
+from gradientmail.events import (
+    Callback,
+    Closing,
+    ClosingWaits,
+    EndNotStored,
+    GaveUp,
+    TaskFailed,
+)
+from gradientmail.node.learner.checkpoint import Checkpoint
+from gradientmail.node.learner.flush import Flush
+from gradientmail.node.learner.learner import Learner
+from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.syncer.run_discovery import report_pauses
+from gradientmail.node.syncer.syncer import TrainingNode
+from gradientmail.utils.clock import Clock, MonotonicClock, Offload, inline
+
+HURRIED_SECONDS = 20.0
+"""After a signal, ``close`` waits this long for its rounds, unless there is a ``stop_timeout``."""
+HURRIED_CALL_SECONDS = 2.0
+"""It then waits this long for the newest commits, and again for the deletion of the lease."""
+WARN_SHARE = 0.2
+"""``close`` warns once it has spent this fraction of its timeout waiting for a commit."""
+THREADED = cast("Offload", asyncio.to_thread)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A node's clock, randomness and executors. Defaults to the caller's loop, in real time."""
+
+    clock: Clock = field(default_factory=MonotonicClock)
+    random: Random = field(default_factory=Random)
+    offload: Offload = THREADED
+    hashing: Offload = THREADED
+    call: Callable[[Coroutine[Any, Any, Any], float | None], Awaitable[Any]] = asyncio.wait_for
+    """Runs a coroutine on the node's loop, with a timeout in seconds."""
+    has_disk: bool = True
+
+
+class Lifecycle:
+    """A running node's learner and background part, as ``Joiner.join`` returns them."""
+
+    def __init__(
+        self,
+        node: TrainingNode,
+        learner: Learner,
+        handoff: Handoff,
+        checkpoint: Checkpoint,
+        machine: Machine,
+    ) -> None:
+        self.node = node
+        self.learner = learner
+        self.handoff = handoff
+        self.checkpoint = checkpoint
+        self.flush = Flush(learner, node.context.run, handoff)
+        self.stops_early = False
+        """Set before ``finish`` if the trainer stops early, before the run's end."""
+        self.ends_run_at: float | None = None
+        """If set, ``finish`` waits for the other nodes, and ends a run that they leave this far."""
+        self._machine = machine
+        self._signalled_at = math.inf
+
+    def hurry(self, signal: int) -> None:
+        """Record a ``stop_on`` signal. The first one starts the ``stop_timeout``."""
+        if self.node.settings.stop_timeout:
+            self._signalled_at = min(self._signalled_at, self._machine.clock.now())
+        self.learner.hurry(signal)
+
+    async def end_run(self) -> None:
+        """Request the run's end, and wait until that is stored. After a long outage, only warn."""
+        call = self._machine.call
+        self.handoff.length.is_cut_short = True
+        task = await call(inline(self.node.end_run), None)
+        began = self._machine.clock.now()
+        while not task.done():
+            if self._machine.clock.now() - began > self.limited(self.handoff.patience):
+                self.handoff.announce(EndNotStored())
+                return
+            await call(asyncio.wait([task], timeout=0.2), None)
+
+    def _hurried_seconds(self) -> tuple[float, float]:
+        """After a signal, the time for the rounds, and for each of the two calls that follow."""
+        stop_timeout = self.node.settings.stop_timeout
+        if stop_timeout is None:
+            return HURRIED_SECONDS, HURRIED_CALL_SECONDS
+        # Two calls, and half of one to spare, take a fifth of the timeout at most.
+        for_call = min(HURRIED_CALL_SECONDS, 0.08 * stop_timeout)
+        return stop_timeout - 2.5 * for_call, for_call
+
+    def limited(self, seconds: float) -> float:
+        """Return the timeout for a call while leaving: ``seconds``, or less after a signal."""
+        _, for_call = self._hurried_seconds()
+        return min(seconds, for_call) if self.learner.signal else seconds
+
+    async def finish(
+        self, wait: Callable[[float], Awaitable[object]], warn: Callback
+    ) -> tuple[int, ...]:
+        """Finish the last rounds and load their commits; return the rounds that timed out.
+
+        ``wait(seconds)`` must return when the handoff has news, or after that time.
+        """
+        learner = self.learner
+        handoff = self.handoff
+        failed = None
+        gave_up = await self._finish_rounds(wait)
+        if gave_up:
+            warn(gave_up)
+        if not gave_up or handoff.unreadable >= 0:
+            failed = await self._load_newest(warn)
+        is_ending = self.stops_early or handoff.length.is_reached or self.node.watch.ending.is_due
+        is_ending |= self.ends_run_at is not None
+        if is_ending and not (gave_up or failed or learner.signal or handoff.is_out):
+            await self._await_last_round(warn)
+            failed = await self._load_newest(warn)
+        learner.settle()
+        if failed is not None:
+            raise failed
+        return gave_up.rounds if gave_up else ()
+
+    async def _load_newest(self, warn: Callback) -> Exception | None:
+        """Write the newest commits into the model. Return the error of one that is unreadable."""
+        failed = None
+        patience = self.limited(self.handoff.patience)
+        try:
+            failed = await self._machine.call(self.node.fetcher.bring_newest(), patience)
+        except TimeoutError:
+            error = f"they did not arrive within {patience:g} s"
+            warn(TaskFailed(task="fetch", error=error, repeated=False))
+        self.learner.take_news()
+        return failed
+
+    async def _await_last_round(self, warn: Callback) -> None:
+        """Wait until the run is over, unless commits stop arriving or a signal is received."""
+        learner = self.learner
+        call = self._machine.call
+        now = self._machine.clock.now
+        ends_run = self.handoff.length.is_cut_short
+        starting = inline(
+            self.node.see_run_out,
+            stops_early=self.stops_early,
+            ends_run=ends_run,
+            ends_run_at=self.ends_run_at,
+        )
+        task = await call(starting, None)
+        seen = learner.rounds_seen
+        last_commit_at = now()
+        while not (task.done() or learner.signal):
+            if now() - last_commit_at > self.handoff.patience:
+                error = f"the run's end was not confirmed within {self.handoff.patience:g} s"
+                warn(TaskFailed(task="end", error=error, repeated=False))
+                return
+            await call(asyncio.wait([task], timeout=0.2), None)
+            learner.take_news()
+            if learner.rounds_seen != seen:
+                seen = learner.rounds_seen
+                last_commit_at = now()
+
+    async def _finish_rounds(self, wait: Callable[[float], Awaitable[object]]) -> GaveUp | None:
+        learner = self.learner
+        handoff = self.handoff
+        now = self._machine.clock.now
+        self.flush.begin_to_leave()
+        last_commit_at = now()
+        seen = learner.rounds_seen
+        has_warned = False
+        began = last_commit_at
+        report_times = itertools.accumulate(report_pauses())
+        report_at = next(report_times)
+        while rounds := self.flush.publish_last():
+            seconds = now() - began
+            if seconds >= report_at:
+                report_at = next(later for later in report_times if later > seconds)
+                handoff.announce(Closing(rounds_left=self.flush.rounds_left(), seconds=seconds))
+            if learner.signal:
+                self._signalled_at = min(self._signalled_at, now())
+            limit, _ = self._hurried_seconds()
+            if now() > self._signalled_at + limit:
+                return GaveUp(rounds=rounds, waited_seconds=limit, signalled=True)
+            if learner.rounds_seen != seen:
+                last_commit_at = now()
+                seen = learner.rounds_seen
+            waited = now() - last_commit_at
+            patience = handoff.patience
+            unreadable = rounds[0] <= handoff.unreadable
+            if waited > patience:
+                return GaveUp(rounds=rounds, waited_seconds=patience, unreadable=unreadable)
+            if waited > WARN_SHARE * patience and not has_warned:
+                has_warned = True
+                event = ClosingWaits(rounds=rounds, at_most_seconds=patience, unreadable=unreadable)
+                handoff.announce(event)
+            await wait(0.05 if learner.signal else 0.5)
+            learner.take_news()
+        return None

@@ -1,0 +1,44 @@
+"""Decides whether a node may reuse a checkpoint's seed, which only one live node may have.
+
+Two nodes with one seed would read the same batches. That happens if both resume from one folder, or
+if a checkpoint is copied to another machine.
+"""
+
+from contextlib import suppress
+
+from gradientmail.errors import GradientMailError
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.node.syncer.polling.run_poller import Watch
+
+
+async def claim_seed(
+    exchange: Exchange, watch: Watch, learner: str, seed: int, saved_by: str
+) -> bool:
+    """Claim ``seed``; return False if another live learner has saved or claimed it.
+
+    Each node writes its claim before it lists the others, so if two claim at once, at least one
+    backs off.
+    """
+    own_key = layout.seed_key(seed, learner)
+    if saved_by in watch.roster.others:
+        return False
+    await exchange.mailbox.put_if_absent(own_key, b"")
+    keys = await exchange.keys(layout.SEEDS)
+    await watch.refresh_leases()  # after the listing, so that it shows the lease of each claimant
+    is_free = True
+    unneeded: list[str] = []
+    for key in keys:
+        claim = layout.parse_seed_key(key)
+        if claim is None or key == own_key:
+            continue
+        claimed_seed, claimant = claim
+        if claimant not in watch.roster.others:
+            unneeded.append(key)
+        elif claimed_seed == seed:
+            is_free = False
+    if not is_free:
+        unneeded.append(own_key)
+    with suppress(GradientMailError, OSError):  # the next node that resumes deletes them
+        await exchange.delete(unneeded)
+    return is_free

@@ -1,0 +1,304 @@
+"""Collects one round's snapshots: checks, fetches and measures each one as it appears.
+
+An accepted snapshot is called a contribution. Its payload is held, as it came, until the merge.
+"""
+
+import asyncio
+import math
+from collections.abc import Mapping
+from functools import partial
+
+from gradientmail.algorithm import guard
+from gradientmail.errors import PayloadCorrupt, ProtocolError
+from gradientmail.events import SnapshotRejected
+from gradientmail.exchange import layout
+from gradientmail.exchange.records import Direction, Participant, SnapshotRecord, Usual, expect_key
+from gradientmail.exchange.sealing import Payload
+from gradientmail.node.run import Fragment, payload_arrays
+from gradientmail.node.syncer.aggregation.guard import FEW, Guard
+from gradientmail.node.syncer.context import Context
+from gradientmail.utils.daemon_calls import all_ended
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import SliceSpec
+
+MOST_COUNTED = 2**53
+"""A run's sample count is capped at this number, so that it always fits into a record."""
+
+
+def judge(
+    record: SnapshotRecord, *, digest: str, base_version: int, run_id: str = ""
+) -> tuple[str, str] | None:
+    """Check a snapshot's record. If it cannot be merged, return reason and detail; else None."""
+    if run_id and record.run not in ("", run_id):
+        return "stale", "it belongs to another run"
+    if record.steps <= 0 or record.tokens <= 0:
+        return "zero_steps", (
+            f"it counts {record.steps} steps and {record.tokens} samples, probably because its "
+            "parameters were not finite"
+        )
+    if record.schema_digest != digest:
+        return "schema", "it was made from a model with a different schema"
+    if record.base_version != base_version:
+        return "stale", (
+            f"it is based on version {record.base_version}, but the fragment is at version "
+            f"{base_version}"
+        )
+    return None
+
+
+class Collector:
+    """The contributions to one round. Used on the background thread, one call at a time."""
+
+    def __init__(self, context: Context, round_number: int) -> None:
+        """An empty collection for ``round_number``."""
+        run = context.run
+        self.round = round_number
+        self.fragment: Fragment = run.fragments[run.schedule.fragment(round_number)]
+        self.base_version = run.schedule.version(round_number) - 1
+        self.accepted: dict[str, SnapshotRecord] = {}
+        self.rejected: dict[str, str] = {}
+        self.payload_keys: set[str] = set()
+        """The payload keys in all readable snapshot records, whether accepted or rejected."""
+        self._judged: dict[str, bytes] = {}
+        """The last record checked, by learner. After a rejection a learner may send a new one."""
+        self.payloads: dict[str, Payload] = {}
+        """The deltas of the accepted snapshots, until they are merged."""
+        self._lengths: dict[str, float] = {}
+        self._verdicts: dict[str, tuple[float, Direction]] = {}
+        """For each outlier delta, the guard's scale factor and the direction to record."""
+        self.usual: Usual | None = None
+        """The fragment's reference delta after this round."""
+        self._context = context
+        self._in_memory, at_once = context.deltas_in_memory(self.fragment)
+        self._downloads = asyncio.Semaphore(at_once)
+
+    @property
+    def reported(self) -> set[str]:
+        """The learners whose snapshots were accepted or rejected."""
+        return self.accepted.keys() | self.rejected.keys()
+
+    @property
+    def all_final(self) -> bool:
+        """Whether there are contributions, and all come from learners that are leaving."""
+        return bool(self.accepted) and all(record.final for record in self.accepted.values())
+
+    def participants(self) -> tuple[Participant, ...]:
+        """The accepted contributions, sorted by learner."""
+        run = self._context.run
+        participants = list[Participant]()
+        for learner, record in sorted(self.accepted.items()):
+            scale, direction = self._verdicts.get(learner, (1.0, None))
+            weight = run.weight(record.tokens, record.steps)
+            length = self._lengths[learner] if run.rules.caps_momentum else None
+            participant = Participant(
+                learner,
+                record.local_step,
+                record.steps,
+                record.tokens,
+                weight,
+                record.metrics,
+                length,
+                scale,
+                direction,
+                record.rate_factor,
+                record.loop,
+                record.counter,
+                record.settings,
+            )
+            participants.append(participant)
+        return tuple(participants)
+
+    def total_samples(self) -> int | None:
+        """The run's total of samples, including this round; None if the last record has none.
+
+        For each contributor, the total grows by the steps since its previous contribution,
+        multiplied by its current samples per step. A contributor that has resumed from a saved
+        state continues the count of the learner that saved it.
+
+        Only merged steps count. So a delta that the guard leaves out adds nothing. A learner that
+        is too slow to be waited for misses most fragments, and adds only this fragment's share.
+        """
+        context = self._context
+        progress = context.watch.progress
+        total = context.run.manifest.samples if progress.latest is None else progress.latest.samples
+        if total is None:
+            return None
+        new_samples = self.new_samples()
+        period = progress.latest.period if progress.latest else None
+        too_slow = set(period.too_slow if period else ())
+        for part in filter(lambda part: part.scale, self.participants()):
+            if part.learner in too_slow:
+                total += part.tokens // len(context.run.fragments)
+            else:
+                total += new_samples[part.learner]
+        return min(total, MOST_COUNTED)
+
+    def new_samples(self) -> dict[str, int]:
+        """The samples that each contributor has trained on since its previous contribution."""
+        history = self._context.watch.progress.history
+        records = (history[number] for number in sorted(history))
+        last = {part.learner: part for record in records for part in record.participants}
+        newest = last | {part.learner: part for part in self.participants()}
+        return {
+            learner: _new_samples(snapshot, last.get(learner), newest.get(snapshot.resumed_from))
+            for learner, snapshot in self.accepted.items()
+        }
+
+    async def take_new(self) -> bool:
+        """Check the snapshots that polling has newly found; return whether there were any."""
+        fresh = [
+            (learner, raw)
+            for learner, raw in sorted(self._context.watch.snapshots.of(self.round).items())
+            if learner not in self.accepted and self._judged.get(learner) != raw
+            if learner not in self._context.watch.roster.out
+        ]
+        await all_ended(self.take(learner, raw) for learner, raw in fresh)
+        return bool(fresh)
+
+    async def take(self, learner: str, raw: bytes) -> None:
+        """Check one snapshot, and either download and keep its delta or reject it."""
+        self._judged[learner] = raw
+        try:
+            record = SnapshotRecord.from_bytes(raw)
+            expect_key(record, layout.snapshot_key(self.round, learner))
+        except ProtocolError as error:
+            self._reject(learner, "corrupt", str(error))
+            return
+        self.payload_keys.add(record.payload.key)
+        digest = self._context.run.digest
+        run_id = self._context.exchange.run_id
+        verdict = judge(record, digest=digest, base_version=self.base_version, run_id=run_id)
+        if verdict is None:
+            async with self._downloads:
+                verdict = await self._hold(record)
+        if verdict is None:
+            self.rejected.pop(learner, None)
+            self.accepted[learner] = record
+            return
+        reason, detail = verdict
+        if record.kept and reason == "missing":  # a former closer may yet upload it
+            del self._judged[learner]
+            self._context.watch.snapshots.forget(self.round, learner)
+        # If another node has committed the round, a missing payload was garbage-collected.
+        elif reason != "missing" or not await self._context.exchange.readable_round(self.round):
+            self._reject(learner, reason, detail)
+
+    async def _hold(self, record: SnapshotRecord) -> tuple[str, str] | None:
+        """Fetch and measure a delta. If it cannot be merged, return reason and detail."""
+        context = self._context
+        try:
+            payload = await context.payloads.fetch(record.payload, self.fragment.delta)
+        except PayloadCorrupt as error:
+            return "corrupt", str(error)
+        if payload is None:
+            return "missing", f"{record.payload.key} does not exist"
+        squares = await context.offload(self._measure, payload)
+        if not all(map(math.isfinite, squares.values())):
+            return "corrupt", f"{record.payload.key} holds values that are not finite"
+        payload.squares = squares
+        self.payloads[record.learner] = payload
+        self._lengths[record.learner] = context.run.length(self.fragment, squares)
+        if len(self.payloads) > self._in_memory:
+            await context.overflow.set_aside(payload)
+        return None
+
+    def _measure(self, payload: Payload) -> Mapping[str, float]:
+        backend = self._context.arithmetic
+        tensors = self._context.run.encoded(payload)
+        return payload.squares or tensors.squares(backend, self.fragment.specs)
+
+    async def settle(self) -> None:
+        """End the collection, and let the guard clip outliers among the deltas."""
+        context = self._context
+        run = context.run
+        if not run.rules.guard:
+            return
+        moves = {
+            learner: guard.Move(
+                self._lengths[learner], snapshot.steps, snapshot.tokens, snapshot.local_step
+            )
+            for learner, snapshot in self.accepted.items()
+        }
+        judging = Guard(run, self.fragment, context.watch.progress.history.values(), moves)
+        if judging.long and self.fragment.has_slices:
+            periods = judging.periods()
+            has_no_yardstick = periods.keys() <= judging.long.keys()
+            judging.confirm(periods, await self._in_common(moves, with_slices=has_no_yardstick))
+        self.usual = judging.next_reference()
+        for learner in judging.long:
+            whole = partial(run.encoded(self.payloads[learner]).whole, take=context.memory.take)
+            tensors = (
+                (whole(context.arithmetic, spec), spec.count) for spec in run.trained(self.fragment)
+            )
+            sketch = await context.offload(
+                guard.sketch, context.arithmetic, tensors, moves[learner].norm
+            )
+            self._verdicts[learner] = judging.judge(learner, sketch)
+
+    async def _in_common(
+        self, moves: Mapping[str, guard.Move], *, with_slices: bool
+    ) -> dict[str, guard.Move]:
+        """Recompute the norms in ``moves`` over the unsliced tensors only.
+
+        With ``with_slices``, also include the slices that most learners train. Learners may train
+        unequal parts of a slice, so a whole period is better evidence where one is available.
+        """
+        context = self._context
+        common = list[TensorSpec]()
+        for spec in context.run.trained(self.fragment):
+            is_whole = not isinstance(spec, SliceSpec)
+            if is_whole or (with_slices and await context.offload(self._most_train, spec)):
+                common.append(spec)
+        if sum(spec.count for spec in common) < FEW:
+            return {}
+        squares = {learner: payload.squares or {} for learner, payload in self.payloads.items()}
+        return {
+            learner: move._replace(norm=math.sqrt(sum(squares[learner][s.name] for s in common)))
+            for learner, move in moves.items()
+        }
+
+    def _most_train(self, spec: TensorSpec) -> bool:
+        """Whether a slice's median delta exceeds mere weight decay. Runs on a worker thread."""
+        context = self._context
+        backend = context.arithmetic
+        by_length = sorted(self.payloads.values(), key=lambda held: (held.squares or {})[spec.name])
+        median = by_length[(len(by_length) - 1) // 2]
+        delta = context.run.encoded(median).whole(backend, spec, context.memory.take)
+        theta = payload_arrays(backend, context.versions.held(self.fragment.index))
+        return not guard.is_mere_decay(backend, delta, theta[spec.name])
+
+    def release(self) -> None:
+        """Release the merged deltas; their records stay."""
+        self.payloads.clear()
+
+    def _reject(self, learner: str, reason: str, detail: str) -> None:
+        self.rejected[learner] = reason
+        self._context.announce(
+            SnapshotRejected(round=self.round, learner=learner, reason=reason, detail=detail)
+        )
+
+
+def _new_samples(
+    snapshot: SnapshotRecord, own: Participant | None, former: Participant | None
+) -> int:
+    """Like ``_new_steps``, in samples. They are exact between two counters of one process."""
+    if snapshot.counter and own and own.counter and snapshot.counter[0] == own.counter[0]:
+        return max(snapshot.counter[1] - own.counter[1], 0)
+    return snapshot.tokens * _new_steps(snapshot, own, former) // snapshot.steps
+
+
+def _new_steps(
+    snapshot: SnapshotRecord, own: Participant | None, former: Participant | None
+) -> int:
+    """Return the steps of ``snapshot`` that no round has counted yet.
+
+    ``own`` is its learner's last contribution, and ``former`` that of ``resumed_from``.
+    """
+    since_resuming = max(snapshot.local_step - snapshot.resumed_at, 0)
+    if own is not None and snapshot.local_step >= own.local_step:
+        return snapshot.local_step - own.local_step
+    if own is not None:  # it has restarted, from scratch or from a state that ``own`` has counted
+        return min(snapshot.steps, since_resuming)
+    if former is not None:
+        return max(snapshot.local_step - former.local_step, since_resuming)
+    return snapshot.steps

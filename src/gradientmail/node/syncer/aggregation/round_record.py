@@ -1,0 +1,115 @@
+"""Builds a round's record: what was merged, what was stored, and the plan for the next rounds."""
+
+import math
+from typing import NamedTuple
+
+from gradientmail.events import Contribution, ParametersOutOfRange, RoundCommitted
+from gradientmail.exchange import layout
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.node.syncer.aggregation.collector import Collector
+from gradientmail.node.syncer.aggregation.quorum import Waited
+from gradientmail.node.syncer.aggregation.round_tally import tally_after
+from gradientmail.node.syncer.best import best_after
+from gradientmail.node.syncer.commits.base import ComputedStep, StoredStep
+from gradientmail.node.syncer.context import Context
+from gradientmail.node.timing.controller import PeriodController
+from gradientmail.node.timing.policy import RoundPlan
+
+MOST_REJECTED = 10_000
+"""A record lists at most this many rejected learners, so that it stays within its size limit."""
+
+
+class CollectedRound(NamedTuple):
+    """A round whose contributions are complete."""
+
+    collector: Collector
+    claim: int
+    waited: Waited
+    plan: RoundPlan
+
+
+def plan_next(context: Context, controller: PeriodController, collector: Collector) -> RoundPlan:
+    """Choose the period, and the learners to wait for, for the rounds after this one."""
+    run = context.run
+    watch = context.watch
+    previous = watch.progress.history.get(collector.round - 1)
+    samples = previous.samples_so_far if previous else run.manifest.samples
+    return controller.plan(
+        previous,
+        accepted=collector.accepted,
+        late=watch.snapshots.take_late(),
+        live=watch.roster.live,
+        own_capacity=context.capacity(),
+        durations=context.measurements.durations(),
+        samples_left=(run.algorithm.total_samples or math.inf) - samples,
+    )
+
+
+def record_of(
+    context: Context, collected: CollectedRound, step: ComputedStep, stored: StoredStep
+) -> RoundRecord:
+    """Build the record that commits a stored outer step. Warns if a tensor was clamped."""
+    collector = collected.collector
+    round_number = collector.round
+    schedule = context.run.schedule
+    previous = context.watch.progress.history.get(round_number - 1)
+    offers = [snapshot.best for _, snapshot in sorted(collector.accepted.items()) if snapshot.best]
+    record = RoundRecord(
+        round=round_number,
+        step=collected.plan.step,
+        fragment=schedule.fragment(round_number),
+        version=schedule.version(round_number),
+        participants=collector.participants(),
+        rejected=tuple(sorted(collector.rejected.items())[:MOST_REJECTED]),
+        cosine=step.cosine,
+        theta=stored.theta.ref,
+        outer=stored.outer.ref,
+        update=stored.update,
+        quorum_seconds=collected.waited.quorum_seconds,
+        grace_seconds=collected.waited.grace_seconds,
+        estimates=context.measurements.estimates(
+            collected.plan.step_seconds, collected.waited.quorum_seconds
+        ),
+        closed_at=context.clock.wall(),
+        samples=collector.total_samples(),
+        tally=tally_after(context, collector),
+        run=context.exchange.run_id,
+        momentum=step.momentum,
+        usual=collector.usual,
+        awaited=collected.plan.awaited,
+        period=collected.plan.period,
+        merger=context.learner if layout.is_merger(context.learner) else "",
+        whole=stored.whole,
+        without_momentum=step.without_momentum,
+        mean=step.mean,
+        bounded=context.run.manifest.bounded,
+        rms=collector.fragment.has_slices,
+        best=best_after(context.run, previous, offers),
+    )
+    if step.clamped:
+        context.announce(ParametersOutOfRange(round=round_number, tensors=step.clamped))
+    return record
+
+
+def committed(record: RoundRecord, sync_seconds: float) -> RoundCommitted:
+    """The event for a record that this node has created."""
+    return RoundCommitted(
+        round=record.round,
+        fragment=record.fragment,
+        version=record.version,
+        contributions=tuple(
+            Contribution(
+                learner=participant.learner,
+                steps=participant.steps,
+                tokens=participant.tokens,
+                weight=participant.weight,
+                scale=participant.scale,
+            )
+            for participant in record.participants
+        ),
+        rejected=record.rejected,
+        cosine=record.cosine,
+        quorum_seconds=record.quorum_seconds,
+        grace_seconds=record.grace_seconds,
+        sync_seconds=sync_seconds,
+    )

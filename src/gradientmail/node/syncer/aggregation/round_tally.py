@@ -1,0 +1,43 @@
+"""Adds a round's measurements to the run's ``Tally``."""
+
+from gradientmail.exchange.tally import Tally, stored_amount
+from gradientmail.node.syncer.aggregation.collector import Collector
+from gradientmail.node.syncer.context import Context
+
+
+def tally_after(context: Context, collector: Collector) -> Tally | None:
+    """Return the tally that includes this round; None once an older version has taken part."""
+    snapshots = collector.accepted
+    previous = context.watch.progress.history.get(collector.round - 1)
+    before = Tally() if previous is None else previous.tally
+    sheets = {name: each.timesheet for name, each in sorted(snapshots.items()) if each.timesheet}
+    if before is None or len(sheets) < len(snapshots):
+        return None
+
+    # If all of these nodes have joined since the last commit, the run had none in between.
+    joined_at = min(sheet.since for sheet in sheets.values())
+    began_at = joined_at if previous is None else max(joined_at, previous.closed_at or 0.0)
+    seconds = max((context.clock.wall() or 0.0) - began_at, 0.0)
+
+    new_samples = collector.new_samples()
+    waited = 0.0
+    for name, sheet in sheets.items():
+        only_waits = snapshots[name].final and not new_samples[name]
+        waited += sheet.speed * (seconds if only_waits else sheet.waited)
+    merged = sum(part.tokens for part in collector.participants() if part.scale)
+
+    paces = {before.fastest: (before.speed, before.pauses)}
+    paces |= {name: (sheet.speed, sheet.pauses) for name, sheet in sheets.items() if sheet.speed}
+    fastest = max(paces, key=lambda name: paces[name])
+    speed, pauses = paces[fastest]
+    return Tally(
+        seconds=stored_amount(before.seconds + seconds),
+        rounds=min(before.rounds, collector.round) + (not collector.all_final),
+        nodes=max(before.nodes, len(snapshots)),
+        made=stored_amount(before.made + sum(new_samples.values())),
+        merged=stored_amount(before.merged + merged / len(context.run.fragments)),
+        waited=stored_amount(before.waited + waited),
+        fastest=fastest,
+        speed=speed,
+        pauses=pauses,
+    )

@@ -1,0 +1,216 @@
+"""A process's connection to a mailbox: its access with retries, its lease, and its tasks.
+
+It exists before the process has found a run, since a creator needs a lease too. So ``leave`` cleans
+up at any stage, even after joining has failed.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from random import Random
+
+from gradientmail.errors import (
+    LearnerReplaced,
+    MailboxUnavailable,
+    ProtocolError,
+)
+from gradientmail.events import (
+    Event,
+    LeaseLost,
+    LeaseRenewed,
+    StoreAvailable,
+    StoreOverdue,
+    StoreUnavailable,
+)
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.lease import Lease
+from gradientmail.exchange.payload_cache import PayloadCache
+from gradientmail.mailbox.base import Mailbox, Throttled
+from gradientmail.mailbox.overdue import OverdueMailbox
+from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.syncer.failures import Failures
+from gradientmail.node.syncer.lease_renewer import LeaseRenewer
+from gradientmail.node.syncer.polling.identity import REPLACED, RunIdentity
+from gradientmail.node.syncer.polling.run_poller import Watch
+from gradientmail.node.syncer.rate_limit import PacedMailbox
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.node.syncer.tasks import Tasks
+from gradientmail.utils.clock import Clock, Flag, Offload
+
+THROTTLED_DELAY_SECONDS = 2.0
+"""A store that throttles requests counts as unavailable once a retry waits longer than this."""
+
+
+class NodePresence:
+    """Holds a learner id in a mailbox. Used on the background thread, one call at a time."""
+
+    def __init__(
+        self,
+        mailbox: Mailbox,
+        settings: Settings,
+        handoff: Handoff,
+        *,
+        clock: Clock,
+        random: Random,
+        hashing: Offload,
+        take: Callable[[int], memoryview],
+        announce: Callable[[Event], None],
+    ) -> None:
+        """Nothing is written yet. ``hashing`` hashes and compresses payloads."""
+        self.mailbox = mailbox
+        self._learner = settings.learner
+        self._handoff = handoff
+        self._clock = clock
+        self.began_at = clock.now()
+        self._announce = announce
+        self.paced = PacedMailbox(self._watched(mailbox), settings, clock, announce)
+        self._retrying = self._retried(self.paced, random)
+        self.exchange = Exchange(self._retrying)
+        self.payloads = PayloadCache(
+            self._retrying, offload=hashing, take=take, compressed=settings.compressed
+        )
+        self.failures = Failures(announce)
+        self.identity = RunIdentity(self.exchange, announce, self._on_replaced)
+        self.token = f"{random.getrandbits(64):016x}"
+        """Distinguishes this process from others with the same learner id."""
+        self._lease = Lease(
+            self._retrying,
+            settings.learner,
+            self.token,
+            self._observe_leases,
+            now=clock.now,
+            wall=clock.wall,
+            every=settings.lease_every,
+            processes=settings.processes,
+            timeout=settings.lease_timeout,
+        )
+        self.renewer = LeaseRenewer(self._lease, clock, settings, self.failures)
+        self._holds_lease = False
+        self._renewal = Tasks(handoff.fail)
+        """Renews the lease. It outlasts ``tasks``."""
+        self.tasks = Tasks(handoff.fail)
+        """If one of these fails, the next ``step`` raises its error."""
+        self.stop_closing = Flag()
+        """Set when the node leaves cleanly, or has lost its id or its run."""
+        self.leaving = Flag()
+        """Set when the node leaves cleanly."""
+        self._watch: Watch | None = None
+        """The node's view of its run; None until it holds the run's parameters."""
+
+    def _watched(self, mailbox: Mailbox) -> OverdueMailbox:
+        """Wrap the mailbox, so that hanging calls are reported."""
+        announce = self._announce
+        return OverdueMailbox(
+            mailbox,
+            clock=self._clock,
+            slow_prefixes=(layout.BLOBS,),
+            on_overdue=lambda call, wait: announce(StoreOverdue(operation=call, seconds=wait)),
+        )
+
+    def _retried(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
+        """Wrap the mailbox, so that failing calls are retried."""
+        announce = self._announce
+        return RetryingMailbox(
+            mailbox,
+            clock=self._clock,
+            random=random,
+            on_unavailable=self._on_unavailable,
+            on_available=lambda call, wait: announce(StoreAvailable(operation=call, seconds=wait)),
+        )
+
+    def _on_unavailable(self, operation: str, error: MailboxUnavailable, delay: float) -> None:
+        if isinstance(error, Throttled) and delay <= THROTTLED_DELAY_SECONDS:
+            return
+        answered = self._retrying.answered
+        event = StoreUnavailable(
+            operation=operation, error=str(error), retry_seconds=delay, answered=answered
+        )
+        self._announce(event)
+
+    def follow(self, watch: Watch) -> None:
+        """Attach the run's watch, which from now on receives every listing of the leases."""
+        self._watch = watch
+
+    async def hold_lease(self) -> None:
+        """Take the lease unless it is held, and renew it. An older session with this id stops."""
+        if not self._holds_lease:
+            self._holds_lease = True  # set first: a cancelled ``acquire`` may leave a heartbeat
+            await self._lease.acquire()
+            self._renewal.start_endless(self.renewer.run(self._after_renewal))
+        if self._watch is not None:
+            await self._watch.refresh_leases()
+
+    async def give_up_lease(self) -> None:
+        """Delete the lease before leaving, while the tasks go on."""
+        await self._renewal.cancel()
+        await self._lease.release()
+        self._holds_lease = False
+
+    async def leave(self, *, patience: float, finish: bool) -> str | None:
+        """Stop all tasks and delete the lease, within ``patience`` seconds.
+
+        If ``finish`` is set, a commit under way and its sweep are completed first. Returns why the
+        lease could not be deleted, or None.
+        """
+        try:
+            async with asyncio.timeout(patience):
+                if finish:
+                    self.stop_closing.set()
+                    self.leaving.set()
+                    await self.tasks.finish(patience / 2)
+                await self.tasks.cancel()
+                if self._holds_lease:
+                    await self._lease.release()
+        except Exception as error:
+            return str(error) or f"the mailbox has not answered for {patience:g} s"
+        finally:
+            await self.abandon()
+        return None
+
+    async def abandon(self) -> None:
+        """Cancel all tasks at once, and write nothing."""
+        self._renewal.cancel_endless()
+        await self.tasks.cancel()
+        await self._renewal.cancel()
+
+    def _observe_leases(self, keys: Sequence[str]) -> None:
+        if self._watch is not None:
+            self._watch.observe_leases(keys)
+
+    async def _after_renewal(self, is_held: bool) -> bool:
+        """Return whether this node still has its run and its id."""
+        learner = self._learner
+        watch = self._watch
+        is_doubted = self._lease.had_vanished or not is_held or self._handoff.failure is not None
+        if watch is not None and is_doubted and not await self.identity.confirm():
+            # Delete this node's objects, which the new run would mistake for its own.
+            rounds = range(watch.next_round, self._handoff.publishing + 1)
+            await self.exchange.delete(
+                layout.snapshot_key(round_number, learner) for round_number in rounds
+            )
+            await self._lease.release()
+            return False
+        if is_held:
+            live = () if watch is None else tuple(sorted(watch.roster.live))
+            self._announce(LeaseRenewed(beat=self._lease.beat, live=live))
+            return True
+        self._announce(LeaseLost(learner=learner))
+        error = LearnerReplaced(
+            f"a newer session has joined this run as {learner!r}, so this one stops publishing. "
+            "Stop this session, or give each session a unique learner_id (sessions in one process "
+            "share the default id)"
+        )
+        self._fall_silent(error)
+        return False
+
+    def _on_replaced(self) -> None:
+        """The mailbox holds another run. The next renewal of the lease cleans up."""
+        self._fall_silent(ProtocolError(REPLACED))
+        self.renewer.check()
+
+    def _fall_silent(self, error: Exception) -> None:
+        """Stop all writes, even if ``close`` is never called, and make ``step`` raise."""
+        self.stop_closing.set()
+        self.tasks.cancel_endless()
+        self._handoff.fail(error)

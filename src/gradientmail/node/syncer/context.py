@@ -1,0 +1,110 @@
+"""The objects that the parts of one node share once it has joined."""
+
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from gradientmail.backend.base import Backend
+from gradientmail.events import Event
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.payload_cache import PayloadCache
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload, Sealed
+from gradientmail.node.run import Fragment, Run
+from gradientmail.node.syncer.facts import Observe
+from gradientmail.node.syncer.failures import Failures
+from gradientmail.node.syncer.measurements import Measurements
+from gradientmail.node.syncer.memory.base import Memory, deltas_in_memory
+from gradientmail.node.syncer.polling.run_poller import Watch
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.node.syncer.versions import Versions
+from gradientmail.node.timing.period import Capacity
+from gradientmail.utils.clock import Clock, Flag, Offload
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """The services that every background task of a node needs, passed as one argument.
+
+    It holds the run's definition (``run``), this node's options (``settings``), access to the
+    mailbox (``exchange``, ``payloads``), the polled view of the run (``watch``), the clock and the
+    worker threads (``offload``). It is created once, when the node joins.
+    """
+
+    settings: Settings
+    run: Run
+    exchange: Exchange
+    payloads: PayloadCache
+    watch: Watch
+    measurements: Measurements
+    versions: Versions
+    backend: Backend
+    """The backend of the model, and of all arrays that go into it or come from it."""
+    arithmetic: Backend
+    """The backend for background arithmetic. The closer uses the one passed to ``Session``."""
+    clock: Clock
+    offload: Offload
+    """Runs tensor computations on a worker thread, off the event loop."""
+    announce: Callable[[Event], None]
+    observe: Observe
+    failures: Failures
+    memory: Memory
+    """Holds the node's versions and outer state, and gives the closer its buffers."""
+    overflow: Memory
+    """Holds the deltas of a large round. It may use files even if ``memory`` does not."""
+
+    @property
+    def learner(self) -> str:
+        """This node's learner id."""
+        return self.settings.learner
+
+    def capacity(self) -> Capacity:
+        """Return this node's measured bandwidth, poll interval and compute time per round."""
+        return Capacity(
+            uplink=self.measurements.uplink.rate or math.inf,
+            downlink=self.measurements.downlink.rate or math.inf,
+            poll=self.watch.shortest_poll,
+            arithmetic=self.measurements.worker.per_round,
+        )
+
+    def deltas_in_memory(self, fragment: Fragment) -> tuple[int, int]:
+        """Return how many of the fragment's deltas fit in RAM, and how many to download at once."""
+        scale = self.settings.byte_scale
+        fp32_bytes = 4 * sum(spec.count for spec in fragment.specs)
+        return deltas_in_memory(scale * fragment.delta.nbytes, scale * fp32_bytes)
+
+    async def record(self, round_number: int) -> RoundRecord | None:
+        """A round's record, from memory if it is recent; None if it is unreadable."""
+        recent = self.watch.progress.history.get(round_number)
+        return recent or await self.exchange.readable_round(round_number)
+
+    async def store(self, sealed: Sealed) -> Payload:
+        """Upload a payload, and measure the upload bandwidth."""
+        return await self.measurements.uplink.timed(
+            self.payloads.store(sealed), sealed.buffer.nbytes
+        )
+
+    async def attempt(
+        self, task: str, work: Callable[[], Awaitable[object]], round_number: int
+    ) -> bool:
+        """Run ``work`` for ``round_number`` once, and return whether it succeeded.
+
+        After a failure, report it and ``back_off``.
+        """
+        try:
+            await work()
+        except Exception as error:
+            self.failures.failed(task, error, round_number)
+        else:
+            self.failures.worked(task)
+            return True
+        await self.back_off(task, round_number)
+        return False
+
+    async def back_off(self, task: str, round_number: int, *flags: Flag) -> None:
+        """Pause after a failure in a round, because a retry transfers whole payloads again.
+
+        The pause grows with each failure in a row. The round's commit or one of ``flags`` ends it.
+        """
+        pause = self.failures.pause(task, self.settings.poll_interval)
+        await self.watch.wait_past(round_number, pause, *flags)

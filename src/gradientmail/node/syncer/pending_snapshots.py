@@ -1,0 +1,80 @@
+"""Finds the origin of a learner's unmerged steps: the parameters at which they began.
+
+With ``carry``, the learner keeps a share of its movement since the origin when a commit arrives.
+"""
+
+from gradientmail.backend.base import Stage
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.node.learner.shared_state import Handoff, Origin, Outgoing
+from gradientmail.node.run import Run
+from gradientmail.node.syncer.polling.commit_log import Progress
+
+
+class Origins:
+    """Holds each uploaded snapshot until its commit arrives. Used on the background thread."""
+
+    def __init__(
+        self, run: Run, handoff: Handoff, progress: Progress, learner: str, carry: float
+    ) -> None:
+        self._fragments = len(run.fragments)
+        self._handoff = handoff
+        self._progress = progress
+        self._learner = learner
+        self.holds_snapshots = run.carry(carry) > 0
+        self._sent: dict[int, Outgoing] = {}
+        """By fragment, this learner's newest snapshot."""
+
+    def hold(self, outgoing: Outgoing) -> None:
+        """Hold a snapshot that a commit may merge."""
+        if self.holds_snapshots:
+            self._sent[outgoing.fragment] = outgoing
+
+    def release_used(self) -> None:
+        """Release the snapshots whose anchor the learner has replaced."""
+        anchors = self._handoff.anchors
+        self._sent = {
+            fragment: snapshot
+            for fragment, snapshot in self._sent.items()
+            if snapshot.anchor is anchors[fragment]
+        }
+
+    def clear(self) -> None:
+        """Release all snapshots."""
+        self._sent.clear()
+
+    def stage(self, record: RoundRecord, stage: Stage) -> Origin | None:
+        """Find the origin for a commit and stage it for the model. Runs on a worker thread.
+
+        Returns None if the unmerged steps are to be dropped. That happens if ``carry`` is 0, or if
+        a commit since the anchor may have merged a snapshot that this node no longer has. Carried
+        steps could then count twice.
+        """
+        if not self.holds_snapshots:
+            return None
+        anchor = self._handoff.anchors[record.fragment]
+        sent = self._sent.get(record.fragment)
+        for commit in (*self._between(anchor.number, record), record):
+            if commit is None:
+                return None
+            own_part = commit.part_of(self._learner)
+            if own_part is None:
+                continue
+            if sent is None or sent.anchor is not anchor:
+                return None
+            if (sent.round, sent.local_step) != (commit.round, own_part.local_step):
+                return None
+            return Origin(anchor, stage(sent.copy.arrays), own_part.steps, own_part.tokens)
+        return Origin(anchor, stage(anchor.arrays), steps=0, tokens=0)
+
+    def merged_steps(self, record: RoundRecord) -> int:
+        """The learner's steps in the known commits between its anchor and ``record``."""
+        anchor = self._handoff.anchors[record.fragment]
+        commits = self._between(anchor.number, record)
+        parts = [commit.part_of(self._learner) for commit in commits if commit]
+        return sum(part.merged_steps for part in parts if part)
+
+    def _between(self, version: int, record: RoundRecord) -> list[RoundRecord | None]:
+        """The fragment's commits after ``version`` and before ``record``; None if forgotten."""
+        fragments = self._fragments
+        skipped = range(version * fragments + record.fragment, record.round, fragments)
+        return list(map(self._progress.history.get, skipped))

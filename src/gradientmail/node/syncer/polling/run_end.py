@@ -1,0 +1,106 @@
+"""Gives a run one last round.
+
+A run's end is *due* once its commits hold ``total_samples``, or a node has requested it. The run is
+*over* once its next round can no longer be committed. A leaving node brings that about by creating
+one object, in a race with the closer that only one of them can win (``last_round.py``):
+
+* It shuts the round's *gate*. Once the commits hold ``total_samples``, every closer creates that
+  object, as open, before it commits.
+* Or it *seals* the round: it takes the key of the round's record. That also stops a closer that has
+  passed the gate, or knows of no request. Version 0.7.0 takes a seal for a damaged record, so the
+  gate is preferred.
+"""
+
+from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.node.run import Run
+from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.utils.clock import Signal
+
+
+class Ending:
+    """What one node knows of its run's end. Used on the background thread."""
+
+    def __init__(self, exchange: Exchange, run: Run, progress: Progress, changed: Signal) -> None:
+        self._exchange = exchange
+        self._run = run
+        self._progress = progress
+        self._changed = changed
+        self.is_requested = False
+        """Whether the mailbox holds a node's request to end the run."""
+        self._barred_round: int | None = None
+        """The round that is known to be sealed, or to have a shut gate."""
+        self._open_round: int | None = None
+        """The round whose gate this node has found open when it tried to shut it."""
+
+    @property
+    def has_its_length(self) -> bool:
+        """Whether the commits have reached ``total_samples``. Every closer can see that."""
+        latest = self._progress.latest
+        samples = self._run.manifest.samples if latest is None else latest.samples_so_far
+        total = self._run.algorithm.total_samples
+        return total is not None and samples >= total
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the nodes should stop training."""
+        return self.is_requested or self.has_its_length
+
+    @property
+    def is_gate_open(self) -> bool:
+        """Whether a closer is known to have passed the next round's gate."""
+        return self._open_round == self._progress.next_round
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run's last round is committed."""
+        return self._barred_round == self._progress.next_round
+
+    def note_request(self) -> None:
+        """The mailbox holds a request for the end."""
+        if not self.is_requested:
+            self.is_requested = True
+            self._changed.set()
+
+    async def request(self) -> None:
+        """End the run for all nodes. They find the request when they list the leases."""
+        await self._exchange.mailbox.put_if_absent(layout.END, b"{}")
+        self.note_request()
+
+    async def poll(self) -> None:
+        """If the end is due, check whether the run is over."""
+        number = self._progress.next_round
+        if not self.is_due or self.is_over:
+            return
+        if await self._exchange.is_shut(number) or await self._exchange.is_sealed(number):
+            self._note_barred(number)
+
+    async def commit(self, record: RoundRecord) -> RoundRecord | None:
+        """Commit a round as ``Exchange.commit`` does, through its gate. None if the run is over."""
+        is_shut = self.is_due and await self._exchange.create_gate(record.round, shut=False)
+        stored = None if is_shut else await self._exchange.commit(record)
+        if stored is None:
+            self._note_barred(record.round)
+        return stored
+
+    async def shut_gate(self) -> None:
+        """Shut the next round's gate, unless a closer has passed it."""
+        number = self._progress.next_round
+        if await self._exchange.create_gate(number, shut=True):
+            self._note_barred(number)
+        else:
+            self._open_round = number
+
+    async def seal(self) -> None:
+        """Seal the next round. If a closer has committed it, read its record instead."""
+        number = self._progress.next_round
+        if await self._exchange.seal(number):
+            self._note_barred(number)
+        else:
+            await self._progress.read_next()
+
+    def _note_barred(self, round_number: int) -> None:
+        self._barred_round = round_number
+        self.is_requested |= not self.has_its_length  # no listing may have shown the request yet
+        self._changed.set()

@@ -1,0 +1,46 @@
+"""Prepares the next snapshot's buffer in advance, so that ``step`` only has to copy into it."""
+
+import asyncio
+
+from gradientmail.backend.base import Backend
+from gradientmail.node.learner.shared_state import Handoff, SnapshotBuffer, rounds_held
+from gradientmail.node.run import Run
+from gradientmail.node.timing.due import publishable
+from gradientmail.utils.buffers import Take
+from gradientmail.utils.clock import Offload
+
+
+class SnapshotBuffers:
+    """Puts a buffer into the handoff before the learner needs it. Used on the background thread."""
+
+    def __init__(
+        self, run: Run, handoff: Handoff, backend: Backend, take: Take, offload: Offload
+    ) -> None:
+        self._run = run
+        self._backend = backend
+        self._take = take
+        self._offload = offload
+        self._handoff = handoff
+        self._preparing = asyncio.Lock()
+        self.seen = rounds_held(handoff.anchors)
+        """The newest round whose commit was posted to the learner."""
+
+    def next_round(self, seen: int = -1) -> int | None:
+        """The round that the learner publishes next, once it has all posted commits and ``seen``.
+
+        None if the learner needs another commit first.
+        """
+        return publishable(self._handoff.publishing, max(seen, self.seen), self._run.in_flight)
+
+    async def prepare(self, seen: int = -1) -> None:
+        """Prepare the buffer for ``next_round(seen)``."""
+        prepared = self._handoff.snapshot_buffers
+        round_number = self.next_round(seen)
+        if round_number is None:
+            return
+        fragment = self._run.fragments[self._run.schedule.fragment(round_number)]
+        async with self._preparing:
+            if fragment.index not in prepared:
+                prepared.clear()  # a round went by that the learner did not publish
+                buffer = await self._offload(SnapshotBuffer.of, fragment, self._backend, self._take)
+                prepared[fragment.index] = buffer

@@ -1,0 +1,202 @@
+"""The event-loop side of a node that has joined: creates its components, and starts their tasks.
+
+A session runs one node on a dedicated thread; a simulated world runs many nodes on one thread.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import override
+
+from gradientmail.algorithm.commit_storage import ThinStorage
+from gradientmail.backend.base import Parameters
+from gradientmail.errors import GradientMailError
+from gradientmail.events import Joined, MailboxCaution, TaskFailed
+from gradientmail.events.reporting import in_words, shown_address
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.mailbox.base import Cautious
+from gradientmail.node.learner.shared_state import Handoff, rounds_held
+from gradientmail.node.syncer.aggregation.aggregator import Closer
+from gradientmail.node.syncer.commits.base import Commits
+from gradientmail.node.syncer.commits.thin import ThinCommits
+from gradientmail.node.syncer.commits.whole import WholeCommits
+from gradientmail.node.syncer.connection import NodePresence
+from gradientmail.node.syncer.context import Context
+from gradientmail.node.syncer.evaluation_writer import Evaluations
+from gradientmail.node.syncer.fetcher import Fetcher
+from gradientmail.node.syncer.last_round import await_last_round, await_others, mark_early_stop
+from gradientmail.node.syncer.own_deltas import OwnDeltas
+from gradientmail.node.syncer.pending_snapshots import Origins
+from gradientmail.node.syncer.publisher import Publisher
+from gradientmail.node.syncer.relay import Relay
+from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
+from gradientmail.node.syncer.tasks import Work
+from gradientmail.node.syncer.timekeeper import Timekeeper
+from gradientmail.utils.clock import Flag, Signal
+
+CAUTIONS_SECONDS = 2.0
+"""A clean exit waits up to this many seconds for tasks that only produce warnings."""
+
+
+class Node:
+    """Watches the run, and closes its rounds in turn. Made and used on the background thread."""
+
+    def __init__(self, presence: NodePresence, context: Context, handoff: Handoff) -> None:
+        """Start the tasks that a node needs even if it trains nothing."""
+        self.presence = presence
+        self.context = context
+        self.settings = context.settings
+        self.exchange = context.exchange
+        self.watch = context.watch
+        self.token = presence.token
+        self._own_deltas = OwnDeltas(context)
+        self._commits: Commits = (
+            ThinCommits(context, handoff, self._own_deltas)
+            if isinstance(context.run.storage, ThinStorage)
+            else WholeCommits(context)
+        )
+        merge_backend = self.settings.merge_backend or context.arithmetic
+        closers_context = replace(context, arithmetic=merge_backend)
+        self.closer = Closer(
+            closers_context,
+            self._own_deltas,
+            self._commits,
+            presence.identity,
+            presence.stop_closing,
+        )
+
+        joined = Joined(
+            learner=context.learner,
+            rounds_seen=rounds_held(handoff.anchors),
+            mailbox=shown_address(presence.mailbox),
+        )
+        context.announce(joined)
+        presence.tasks.start_endless(self.watch.run(context.failures))
+        self._closer_ended = Flag()
+        """Kept instead of the closer's task, whose frames would hold buffers after cancellation."""
+        closing = presence.tasks.start_finite(self.closer.run())
+        closing.add_done_callback(lambda _: self._closer_ended.set())
+        if isinstance(presence.mailbox, Cautious):
+            self.advise(partial(self._tell_cautions, presence.mailbox))
+
+    def advise(self, work: Callable[[], Work]) -> None:
+        """Start ``work`` that only produces warnings. It may fail; an exit waits only briefly."""
+
+        async def optional() -> None:
+            with contextlib.suppress(GradientMailError, OSError):
+                await work()
+
+        self.presence.tasks.start_finite(optional(), CAUTIONS_SECONDS)
+
+    async def _tell_cautions(self, mailbox: Cautious) -> None:
+        for caution in await mailbox.cautions():
+            event = MailboxCaution(
+                subject=caution.subject, detail=caution.detail, advice=caution.advice
+            )
+            self.context.announce(event)
+
+    async def history(self, rounds: Iterable[int]) -> Mapping[int, RoundRecord]:
+        """The records that this node remembers, and the readable ones of ``rounds``, by round."""
+        known = dict(self.watch.progress.history)
+        unknown = sorted(set(rounds) - known.keys())
+        records = await asyncio.gather(*map(self.exchange.readable_round, unknown))
+        return known | {record.round: record for record in records if record}
+
+    def end_run(self) -> asyncio.Task[None]:
+        """Ask all nodes to end the run. The task ends once the request is stored."""
+
+        async def work() -> None:
+            request = self.watch.ending.request
+            while not self.watch.ending.is_requested:
+                await self.context.attempt("end", request, self.watch.next_round)
+
+        return self.presence.tasks.start_finite(work())
+
+    def see_run_out(
+        self, *, stops_early: bool, ends_run: bool, ends_run_at: float | None = None
+    ) -> asyncio.Task[None]:
+        """Stop taking part in rounds. The task ends once this node knows the run's last round.
+
+        With ``ends_run_at``, it first waits for the other nodes, and ends a run that they leave at
+        this progress or later.
+        """
+
+        async def work() -> None:
+            self.presence.stop_closing.set()
+            await self._closer_ended.wait()
+            try:
+                if ends_run:  # its request may still be on its way
+                    await self.end_run()
+                await self.presence.give_up_lease()
+                if stops_early:
+                    await mark_early_stop(self.context)
+                if ends_run_at is not None and await await_others(self.context) >= ends_run_at:
+                    await self.end_run()
+                if self.watch.ending.is_due:
+                    await await_last_round(self.context)
+            except Exception as error:  # the model holds a commit, and the program may save it
+                self.context.announce(TaskFailed(task="end", error=in_words(error), repeated=False))
+
+        return self.presence.tasks.start_finite(work(), patience=0.0)
+
+    async def leave(self, *, patience: float, finish: bool) -> None:
+        """Leave as ``NodePresence.leave`` does, and report if the lease could not be deleted."""
+        failure = await self.presence.leave(patience=patience, finish=finish)
+        if failure is not None:
+            self.context.announce(TaskFailed(task="lease", error=failure, repeated=False))
+
+    def release(self) -> None:
+        """Release all payloads. Call it after the loop has ended."""
+        self.closer.release()
+        self._own_deltas.clear()
+        self.context.versions.clear()
+
+
+class TrainingNode(Node):
+    """A node with a learner: it also publishes snapshots, and fetches commits for the model."""
+
+    def __init__(
+        self,
+        presence: NodePresence,
+        context: Context,
+        handoff: Handoff,
+        parameters: Parameters,
+    ) -> None:
+        """Start all background tasks. ``parameters`` hold the handoff's anchors."""
+        super().__init__(presence, context, handoff)
+        self.woken = Signal()
+        """To be set whenever the learner has changed the handoff."""
+        run = context.run
+        snapshot_buffers = SnapshotBuffers(
+            run, handoff, context.backend, context.payloads.take, context.offload
+        )
+        self._origins = Origins(
+            run, handoff, self.watch.progress, context.learner, self.settings.carry
+        )
+        self.evaluations = Evaluations(context, presence.leaving)
+        self.fetcher = Fetcher(
+            context, handoff, parameters, snapshot_buffers, self._origins, self.woken
+        )
+        publisher = Publisher(
+            context,
+            handoff,
+            snapshot_buffers=snapshot_buffers,
+            origins=self._origins,
+            own_deltas=self._own_deltas,
+            commits=self._commits,
+            evaluations=self.evaluations,
+            timekeeper=Timekeeper(context, handoff, presence.began_at),
+            woken=self.woken,
+        )
+        relay = Relay(context, handoff, snapshot_buffers, publisher, self.woken)
+
+        for part in (relay, publisher, self.fetcher):
+            presence.tasks.start_endless(part.run())
+        presence.tasks.start_finite(self.evaluations.run())
+
+    @override
+    def release(self) -> None:
+        super().release()
+        self._origins.clear()

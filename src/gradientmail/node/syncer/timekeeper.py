@@ -1,0 +1,60 @@
+"""Fills in a node's ``Timesheet`` for each of its snapshots."""
+
+from gradientmail.exchange.tally import Timesheet, stored_amount
+from gradientmail.node.learner.shared_state import Handoff, Outgoing
+from gradientmail.node.syncer.context import Context
+
+
+class Timekeeper:
+    """Divides a node's time into steps, waits and pauses. Used on the background thread."""
+
+    def __init__(self, context: Context, handoff: Handoff, began_at: float) -> None:
+        """Call it when the node has joined. It began to join at ``began_at`` on its clock."""
+        clock = context.clock
+        self._context = context
+        self._handoff = handoff
+        self._joined_at = clock.now()
+        self._joining_seconds = self._joined_at - began_at
+        self._since = max((clock.wall() or 0.0) - self._joining_seconds, 0.0)
+        self._step = 0
+        """The last step that ``_samples`` and ``_usual_seconds`` cover."""
+        self._samples = 0.0
+        self._usual_seconds = 0.0
+        """The time that those steps take at the usual step time, which leaves out pauses."""
+        self._merged_wait = 0.0
+        self._sent_waits: dict[int, float] = {}
+        """By open round, the wait that this node's snapshot has reported."""
+        self.timesheet = Timesheet(self._since, speed=0.0, pauses=0.0, waited=0.0)
+        """The timesheet for the latest snapshot."""
+
+    def count(self, snapshot: Outgoing) -> None:
+        """Add the steps up to ``snapshot``. Without new steps, no time counts as a pause."""
+        speed = self.timesheet.speed
+        pauses = self.timesheet.pauses
+        in_step = self._handoff.exchange_seconds
+        steps = snapshot.local_step - max(self._step, self._handoff.counts.resumed_at)
+        if steps > 0 and snapshot.steps and snapshot.step_seconds:
+            self._step = snapshot.local_step
+            self._samples += steps * snapshot.tokens / snapshot.steps
+            self._usual_seconds += steps * snapshot.step_seconds
+            in_script = self._context.clock.now() - self._joined_at - in_step
+            stepping = min(self._usual_seconds, in_script)  # the step time includes the copies
+            speed = self._samples / stepping if stepping > 0 else 0.0
+            pauses = in_script - stepping
+        waited = 0.0
+        if speed:  # the aggregator needs it to convert a wait to samples
+            waited = self._report_wait(snapshot.round, self._joining_seconds + in_step)
+        self.timesheet = Timesheet(self._since, *map(stored_amount, (speed, pauses, waited)))
+
+    def _report_wait(self, round_number: int, waited_so_far: float) -> float:
+        """Return the seconds that are in no commit, and in no snapshot for an open round."""
+        progress = self._context.watch.progress
+        for closed in [number for number in self._sent_waits if number < progress.next_round]:
+            seconds = self._sent_waits.pop(closed)
+            record = progress.history.get(closed)
+            if record is None or record.part_of(self._context.learner):
+                self._merged_wait += seconds
+        self._sent_waits.pop(round_number, None)
+        waited = waited_so_far - self._merged_wait - sum(self._sent_waits.values())
+        self._sent_waits[round_number] = waited
+        return waited

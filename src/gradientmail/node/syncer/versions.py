@@ -1,0 +1,85 @@
+"""Holds a node's newest committed parameters of each fragment, and fetches newer ones."""
+
+import asyncio
+from collections.abc import Sequence
+
+from gradientmail.errors import PayloadCorrupt
+from gradientmail.events import Callback, TaskFailed
+from gradientmail.events.reporting import in_words
+from gradientmail.exchange.exchange import REPAIR
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.sealing import Payload
+from gradientmail.node.syncer.commit_reader import Chains, Missing
+
+
+class Versions:
+    """The one store of committed parameters, for the learner's commits and the closer's steps.
+
+    Used on the background thread.
+    """
+
+    def __init__(
+        self, chains: Chains, newest: Sequence[tuple[int, Payload]], announce: Callback
+    ) -> None:
+        """``newest`` holds the number and the parameters of a version of each fragment."""
+        self._run = chains.run
+        self._announce = announce
+        self._chains = chains
+        self._newest = list(newest)
+        self._reading = [asyncio.Lock() for _ in newest]
+
+    def held(self, fragment: int) -> Payload:
+        """The newest parameters of a fragment that this node has."""
+        _, theta = self._newest[fragment]
+        return theta
+
+    def put(self, record: RoundRecord, theta: Payload) -> None:
+        """Hold the parameters of a commit, unless a newer one is held."""
+        held_version, _ = self._newest[record.fragment]
+        if record.version > held_version:
+            self._newest[record.fragment] = record.version, theta
+
+    def clear(self) -> None:
+        """Release all versions. No other method works afterwards."""
+        self._newest.clear()
+
+    async def read(self, record: RoundRecord) -> Payload | None:
+        """Return a commit's parameters, and hold them.
+
+        If they are not in memory, they are rebuilt from the commit's update where possible, and
+        otherwise downloaded. Returns None if a newer commit has replaced them. If they are damaged,
+        or missing without a newer commit, raises ``PayloadCorrupt`` with their key.
+        """
+        fragment = self._run.fragments[record.fragment]
+        async with self._reading[fragment.index]:
+            theta = self.held(fragment.index)
+            if theta.ref == record.theta:
+                return theta
+            try:
+                theta = (
+                    self._chains.payloads.held(record.theta)
+                    or await self._rebuilt(record)
+                    or await self._chains.read(fragment, record)
+                )
+            except Missing as error:
+                if (
+                    await self._chains.exchange.round(record.round + len(self._run.fragments))
+                    is None
+                ):
+                    raise PayloadCorrupt(f"{error}. {REPAIR}") from None
+                return None
+            self.put(record, theta)
+        return theta
+
+    async def _rebuilt(self, record: RoundRecord) -> Payload | None:
+        """Rebuild a version from the held one and the updates since, if cheaper and possible."""
+        held_version, base = self._newest[record.fragment]
+        oldest = self._run.storage.oldest_to_update(record.version, record.whole)
+        if record.update is None or not oldest <= held_version < record.version:
+            return None
+        try:
+            return await self._chains.advance(record, held_version, base)
+        except PayloadCorrupt as error:
+            if not isinstance(error, Missing):
+                self._announce(TaskFailed(task="fetch", error=in_words(error), round=record.round))
+            return None

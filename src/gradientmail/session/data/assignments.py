@@ -1,0 +1,238 @@
+"""The batches assigned to a node, and how far each of its loaders has read them."""
+
+import itertools
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from gradientmail.events.reporting import logger
+from gradientmail.session.data.grant_queue import GrantQueue, PositionRange
+from gradientmail.session.data.pairs import Pairing, has_drifted, is_mixture
+from gradientmail.session.data.recognizer import FoundCursor
+
+
+class Assignment(NamedTuple):
+    """One batch that is assigned to this node."""
+
+    batch: Any
+    """The batch's number, counted over all passes, or the indices of its examples."""
+    granted: int
+    """The number of granted positions that the batch consumes."""
+
+
+class StepCounter(NamedTuple):
+    """The step counter of a node's training loop, and the id of the thread that runs it."""
+
+    count: Callable[[], int]
+    thread: int
+
+
+@dataclass(slots=True)
+class Rival:
+    """Another loader with the same order, whose batches this loader cannot be kept in sync with."""
+
+    assignments: "Assignments"
+    error: str
+    has_one_length: bool
+    is_fatal: bool
+    """False if the error is only logged, since the loaders are probably unrelated."""
+    was_level: bool = False
+    """Whether both were drawn equally often in their first step."""
+
+
+class Assignments:
+    """The batches assigned to one loader and to those paired with it, which may prefetch them."""
+
+    def __init__(
+        self,
+        cursor: FoundCursor,
+        grant_queue: GrantQueue | None,
+        more: Iterator[Assignment],
+        pairing: Pairing,
+        steps: StepCounter,
+    ) -> None:
+        """Only the first rank has a ``grant_queue``."""
+        self.cursor = cursor
+        self.grant_queue = grant_queue
+        self.pairing = pairing
+        self.bookmarks: list[Bookmark] = []
+        self.first = Bookmark(self, number=0, pairing=pairing)
+        """The bookmark of the first loader, whose data the cursor describes."""
+        self.asked = 0
+        """How many other loaders started in the first loader's step, and may pair with it."""
+        self.apart = dict(cursor.apart)
+        """Maps the number of each loader that is unpaired from the first to its group's."""
+        self.groups: dict[int, Assignments] = {}
+        """The separate assignments that each of those groups reads."""
+        self._more = more
+        self.steps = steps
+        self._first_step = steps.count()
+        self._sorted_at = 0
+        self._drawing_steps = 0
+        """The number of past steps in which any of the loaders was drawn."""
+        self._has_lost_stream = False
+        """Whether a sequential loader was unpaired although the loop drew from it regularly."""
+        self._kept = deque[Assignment]()
+        self._first_kept = 0
+        self._granted_ahead = 0
+
+    @property
+    def age(self) -> int:
+        """The number of steps that the node has taken since the first loader started."""
+        return self.steps.count() - self._first_step
+
+    @property
+    def is_in_first_step(self) -> bool:
+        """Whether the first loader is still in its first step, so that others can pair with it."""
+        return bool(self.bookmarks) and self.age == 0
+
+    @property
+    def may_need_order(self) -> bool:
+        """Whether a loader that can only be read sequentially is paired, or may still pair."""
+        has_one = any(bookmark.pairing.is_forward_only for bookmark in self.bookmarks)
+        return has_one or self._has_lost_stream or self.is_in_first_step
+
+    def at(self, index: int) -> Assignment:
+        """Return the node's batch number ``index``, waiting for a grant if necessary."""
+        while index >= self._first_kept + len(self._kept):
+            self._kept.append(next(self._more))
+            self._granted_ahead += self._kept[-1].granted
+        return self._kept[index - self._first_kept]
+
+    def use(self, index: int) -> None:
+        """Tell the dealer that the next step trains on the first loader's batch ``index``."""
+        granted = self.at(index).granted
+        self._granted_ahead -= granted
+        if self.grant_queue is not None:
+            self.grant_queue.train_on(granted, self._granted_ahead)
+        needed = 0 if self.is_in_first_step else min(bookmark.used for bookmark in self.bookmarks)
+        while self._first_kept < needed:
+            self._kept.popleft()
+            self._first_kept += 1
+
+    def sort_out(self) -> None:
+        """Unpair the loaders that no longer keep pace with the first. Runs once per step."""
+        last_step = self._sorted_at
+        self._sorted_at = self.age
+        if last_step == self._sorted_at:
+            return
+        self._drawing_steps += 1
+        groups: dict[int, int] = {}  # loaders that leave with equal counts may be pairs still
+        for bookmark in self.bookmarks.copy():
+            behind, ahead = sorted((bookmark, self.first), key=lambda each: each.used)
+            lead = ahead.used - behind.used
+            is_in_step = bookmark.drawn_in_step == self.first.drawn_in_step == last_step
+            is_left_out = ahead.drawn_in_step == last_step and behind.used < self._drawing_steps
+            is_exact = is_in_step or is_left_out
+            earlier_draws = bookmark.step_draws
+            bookmark.count_draws()
+            is_mixed = is_in_step and is_mixture(earlier_draws, bookmark.step_draws)
+            if bookmark.first_lead is None:
+                bookmark.first_lead = lead
+            elif is_mixed or has_drifted(lead, bookmark.first_lead, is_exact=is_exact):
+                self.apart[bookmark.number] = groups.setdefault(bookmark.used, bookmark.number)
+                self._has_lost_stream |= bookmark.pairing.is_forward_only and not is_left_out
+                bookmark.close()
+        if groups and self.grant_queue is not None and self.first.is_open:
+            self.grant_queue.apart = self.apart.copy()
+
+
+class Bookmark:
+    """One loader's read position in an ``Assignments``."""
+
+    def __init__(self, assignments: Assignments, number: int, pairing: Pairing) -> None:
+        self.assignments = assignments
+        self.pairing = pairing
+        self.number = number
+        """0 for the first loader. The others count from 1, in the order in which they began."""
+        self.used = 0
+        self.first_lead: int | None = None
+        """How many batches it was ahead of or behind the first loader after their first step."""
+        self.drawn_in_step: int | None = None
+        """The ``age`` of the assignments at its last draw; None if another thread has drawn."""
+        self.step_draws = (0, 0)
+        """How often this loader and the first were drawn in the last step."""
+        self._counted = (0, 0)
+        self.rivals: list[Rival] = []
+        self._drawn = 0
+        assignments.bookmarks.append(self)
+
+    @property
+    def is_open(self) -> bool:
+        """False once the loader is closed, or no longer paired with the first loader."""
+        return self in self.assignments.bookmarks
+
+    def count_draws(self) -> None:
+        """Update ``step_draws`` after a step."""
+        own, first = self._counted
+        self._counted = self.used, self.assignments.first.used
+        self.step_draws = self.used - own, self.assignments.first.used - first
+
+    def upcoming(self) -> Iterator[Any]:
+        """Yield the batches from the first unused one on. Only the latest iterator is valid."""
+        for index in itertools.count(self.used):
+            batch = self.assignments.at(index).batch
+            self._drawn = index + 1
+            yield batch
+
+    def advance(self) -> None:
+        """Record that the next step trains on the next batch, if the loader has drawn one.
+
+        Raises ``ValueError`` if the loader turns out to be read in lockstep with a ``Rival``.
+        """
+        assignments = self.assignments
+        if self.used < self._drawn:
+            self.used += 1
+            is_training_thread = threading.get_ident() == assignments.steps.thread
+            self.drawn_in_step = assignments.age if is_training_thread else None
+            if self is assignments.first:
+                assignments.use(self.used - 1)
+        self.rivals = [rival for rival in self.rivals if rival.assignments.age < 2]
+        for rival in self.rivals:
+            is_level = rival.assignments.first.used == self.used
+            if rival.assignments.age == 0 and not rival.has_one_length:
+                rival.was_level = is_level  # a mixture may draw more in this step
+            elif is_level and (rival.has_one_length or rival.was_level):
+                if rival.is_fatal:
+                    raise ValueError(rival.error)
+                logger.warning("%s. You can ignore this if the loaders are unrelated", rival.error)
+                rival.was_level = False
+
+    def close(self) -> None:
+        """Stop reading. When the last bookmark closes, the unused positions are returned."""
+        assignments = self.assignments
+        if self.is_open:
+            assignments.bookmarks.remove(self)
+        if not assignments.bookmarks and assignments.grant_queue is not None:
+            assignments.grant_queue.is_released = True
+
+
+def numbered(
+    pieces: Iterator[PositionRange],
+    size: int,
+    length: int | None = None,
+    batches: int | None = None,
+) -> Iterator[Assignment]:
+    """Yield an assignment for each batch whose first position is in ``pieces``.
+
+    A batch has ``size`` positions and a pass has ``length``, so a pass's last batch may be short.
+    Only the first ``batches`` batches of each pass are read and numbered.
+    """
+    length = length or size
+    batches = batches or math.ceil(length / size)
+    granted = 0
+    for piece in pieces:
+        position = piece.start
+        while position < piece.stop:
+            pass_number, place = divmod(position, length)
+            number, offset = divmod(place, size)
+            count = min(size - offset, length - place, piece.stop - position)
+            position += count
+            if piece.is_granted:
+                granted += count
+            if offset == 0 and number < batches:
+                yield Assignment(pass_number * batches + number, granted)
+                granted = 0

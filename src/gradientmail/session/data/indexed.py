@@ -1,0 +1,161 @@
+"""Feeds for map-style data, which can be read in any order."""
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import Any
+from weakref import proxy
+
+from gradientmail.exchange.catalog import DataDescription
+from gradientmail.session.data import legacy, samplers
+from gradientmail.session.data.assignments import Assignment, Bookmark, numbered
+from gradientmail.session.data.contents import digest
+from gradientmail.session.data.custom_sampler import DrawnOrder
+from gradientmail.session.data.grant_queue import PositionRange, Source
+from gradientmail.session.data.loader_shard import Feed, FeedOptions, UndealtFeed
+from gradientmail.session.data.order import random_epoch, shuffled
+from gradientmail.session.data.pairs import BY_NUMBER, Pairing, have_one_order
+from gradientmail.session.data.parts import length_of
+from gradientmail.session.data.plain_order import PlainOrder
+from gradientmail.session.data.probe import probe, spread
+from gradientmail.session.data.reader import Reader
+from gradientmail.session.data.recognizer import CursorQuery
+from gradientmail.session.data.sampler_proxy import stand_in_for
+
+
+class ListFeed(Feed):
+    """Shards a sequence of batches. It is shuffled, unless it is paired with an ordered loader."""
+
+    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+        super().__init__(loader, reader, options)
+        self._length = 0
+        self.is_dealt = bool(options.deal)
+        if not self.is_dealt:
+            self.advice = UndealtFeed.advice
+
+    def uncounted_epoch(self) -> Iterator[Any]:
+        """Yield ``len(loader)`` of this node's batches."""
+        if not len(self.loader):
+            return
+        if self._bookmark is None or len(self.loader) != self._length:
+            self._close_bookmark()
+            self._length = len(self.loader)
+            self._bookmark = self._open()
+        for number in itertools.islice(self._bookmark.upcoming(), self._length):
+            yield self.loader[number % self._length]
+            if self._has_drifted():
+                return
+
+    def _open(self) -> Bookmark:
+        reader = self._reader
+        length = self._length
+        pairing = Pairing(
+            BY_NUMBER, length, is_dealt=self.is_dealt, is_shuffled=True, name=self._options.name
+        )
+        joined = reader.join(pairing)
+        if joined is not None:
+            return joined
+        if not self.is_dealt:
+            return self._open_undealt(pairing)
+        cursor = reader.find_cursor(self._query)
+        source = Source(cursor.name, length, per_batch=1)
+        return reader.open(cursor, source, partial(_shuffled_numbers, length), pairing)
+
+    def _open_undealt(self, pairing: Pairing) -> Bookmark:
+        """Shuffle the whole list, except while a sequential loader may be read in lockstep with it.
+
+        Only the first steps show whether a loader that has not started yet is the list's pair.
+        """
+        reader = self._reader
+        length = self._length
+        first = random_epoch(length, Random(reader.seed + reader.samples_seen))
+        may_get_pair = any(have_one_order(pairing, later) for later in self._options.waiting)
+
+        def numbers() -> Iterator[int]:
+            in_order = 0
+            while may_get_pair and bookmark.assignments.may_need_order:
+                yield in_order
+                in_order += 1
+            for position in itertools.count(first):
+                number = shuffled(position, length)
+                if position >= first + length or number >= in_order % length:  # else it was read
+                    yield number
+
+        bookmark = reader.open_undealt(numbers(), replace(pairing, is_shuffled=not may_get_pair))
+        return bookmark
+
+    def _query(self) -> CursorQuery:
+        found = probe(self.loader, spread(range(self._length)))
+        name = self._options.name
+        data = DataDescription("batches", self._length, found.fields, name)
+        return CursorQuery(data, digest([name or found.legacy_name, "batches", self._length]))
+
+
+def _shuffled_numbers(length: int, pieces: Iterator[PositionRange]) -> Iterator[Assignment]:
+    for count, (position, granted) in enumerate(numbered(pieces, size=1)):
+        pass_start = count - count % length  # a sampler beside the list goes on to its next pass
+        yield Assignment(pass_start + shuffled(position, length), granted)
+
+
+class SamplerFeed(Feed):
+    """Shards a map-style ``DataLoader``. A pass keeps its length, but has this node's batches."""
+
+    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+        super().__init__(loader, reader, options)
+        self._inner: Any = samplers.indexed_loader(loader)
+        self._order: PlainOrder | DrawnOrder | None = None
+        self._stand_in = stand_in_for(self._inner)
+        self._undo.callback(self._stand_in.withdraw)
+
+    def uncounted_epoch(self) -> Iterator[Any]:
+        """Yield ``len(loader)`` of this node's batches."""
+        self.deal_next_pass()
+        for batch in self.loader:
+            self._stand_in.withdraw()
+            yield batch
+            if self._has_drifted():
+                self._order = None
+                return
+
+    def deal_next_pass(self) -> None:
+        """Let the loader's next pass read the node's batches."""
+        self._stand_in.install(self._keys)
+
+    def count_batch(self) -> None:
+        """Note that the next step trains on the next batch of the pass."""
+        self._stand_in.withdraw()
+        super().count_batch()
+
+    def _keys(self) -> Iterator[Any]:
+        """Return the index lists for one pass.
+
+        The order is chosen this late because a wrapper may first synchronize its ranks' generators.
+        """
+        if length_of(self._inner) == 0:
+            return iter(())
+        if self._order is None or self._order.is_outdated():
+            self._close_bookmark()
+            # A loader holds its persistent workers, and they hold the order.
+            self._order = _order_of(proxy(self._inner), self._reader, self._options)
+            self._bookmark = self._order.bookmark
+        return self._order.keys()
+
+
+def _order_of(loader: Any, reader: Reader, options: FeedOptions) -> PlainOrder | DrawnOrder:
+    batching = samplers.batching_of(samplers.index_sampler(loader), reader.ranks)
+    imitation = None
+    if batching is not None:
+        sampling = samplers.sampling_of(batching.sampler, reader.ranks)
+        if sampling is not None:
+            return PlainOrder(loader, reader, options, batching, sampling)
+        imitation = legacy.imitated_sampling(batching.sampler)
+    order = DrawnOrder(loader, reader, options)
+    if order.has_joined:
+        return order
+    cursor = order.find_cursor(imitation)
+    if cursor.is_inherited and batching is not None and imitation is not None:
+        return PlainOrder(loader, reader, options, batching, imitation, cursor)
+    order.open(cursor)
+    return order

@@ -1,0 +1,181 @@
+"""Shards a loader whose sampler yields each example once. One position is one example.
+
+Nodes with different batch sizes therefore split a pass exactly, and shuffling needs no memory.
+"""
+
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from gradientmail.exchange.catalog import DataDescription
+from gradientmail.session.data import samplers
+from gradientmail.session.data.assignments import Assignment, Bookmark, numbered
+from gradientmail.session.data.catalog_match import is_same_data
+from gradientmail.session.data.contents import digest
+from gradientmail.session.data.grant_queue import PositionRange, Source
+from gradientmail.session.data.loader_shard import FeedOptions
+from gradientmail.session.data.order import new_ones_first
+from gradientmail.session.data.pairs import BY_NUMBER, Pairing
+from gradientmail.session.data.probe import Probe, probe_loader, spread
+from gradientmail.session.data.reader import Reader
+from gradientmail.session.data.recognizer import CursorQuery, FoundCursor
+from gradientmail.session.data.samplers import Batching, Sampling
+
+
+class PlainOrder:
+    """The order of a plain sampler: a keyed shuffle, or the data's own order.
+
+    An unshuffled loader keeps its original batches, because the user may have sorted the data for
+    them. It is re-batched only if its batch size differs from that of the cursor's first node.
+    """
+
+    def __init__(
+        self,
+        loader: Any,
+        reader: Reader,
+        options: FeedOptions,
+        batching: Batching,
+        sampling: Sampling,
+        cursor: FoundCursor | None = None,
+    ) -> None:
+        self._loader = loader
+        self._reader = reader
+        self._options = options
+        self._batching = batching
+        self._sampling = sampling
+        self._sizes = self._present_sizes()
+        self._is_sequential = sampling.order == "sequential"
+        self._batches = len(loader)
+        self._batch_positions = max(sampling.positions_in(batching.size), sampling.chunk)
+        self._length = len(sampling.examples)
+        if self._is_sequential and options.limit:
+            self._batches = min(self._batches, options.limit)
+            self._length = min(self._length, options.limit * self._batch_positions)
+        self._pass_indices = min(len(batching.sampler), self._batches * batching.size)
+        """The number of indices that the loader takes from its sampler in a pass."""
+        joined = None if cursor else reader.join(self._pairing())
+        self.bookmark = joined or self._open(cursor or reader.find_cursor(self._query))
+
+    def is_outdated(self) -> bool:
+        """Whether the data set or the batch size has changed, and with it the order."""
+        return self._sizes != self._present_sizes()
+
+    def keys(self) -> Iterator[list[Any]]:
+        """Yield the index lists for one pass of the loader."""
+        examples = self._sampling.examples
+        is_numbered = self._is_sequential and not self.bookmark.assignments.pairing.is_recut
+        for batch in itertools.islice(self.bookmark.upcoming(), self._batches):
+            places = self._places_in(batch) if is_numbered else batch
+            yield [examples[place] for place in self._batching.own(places)]
+
+    def _present_sizes(self) -> tuple[int, int]:
+        return len(self._batching.sampler), len(self._loader)
+
+    def _pairing(self) -> Pairing:
+        sampler = self._batching.sampler
+        shape = (self._sampling.order, self._length, self._batching.size)
+        pairing = partial(Pairing, batches=self._batches)
+        if self._is_sequential:
+            return pairing(BY_NUMBER, shape=shape)
+        if attribute := samplers.seed_attribute(sampler):
+            return pairing((shape, getattr(sampler, attribute)))
+        if sampler.generator is None:
+            return pairing(None)
+        return pairing((shape, sampler.generator.initial_seed()), generator=sampler.generator)
+
+    def _query(self) -> CursorQuery:
+        probe = self._probe(self._sampling.examples)
+        name = self._options.name
+        order = self._sampling.order
+        size = self._batch_positions if self._is_sequential else 1
+        data = DataDescription(order, self._length, probe.fields, name, size)
+        legacy_name = digest([name or probe.legacy_name, order, self._length])
+        return CursorQuery(data, legacy_name, known=self._known(data))
+
+    def _probe(self, examples: Sequence[int]) -> Probe:
+        keys: list[Any] = spread(examples)
+        if self._loader.batch_sampler is None:  # the data set is indexed by lists
+            keys = [[key] for key in keys]
+        return probe_loader(self._loader, keys)
+
+    def _known(self, data: DataDescription) -> int:
+        """In a fork, return the length of the parent's data if ``data`` extends it; else 0."""
+        dealer = self._reader.dealer
+        earlier = [] if dealer is None else dealer.data_of_parent()
+        for theirs in sorted(earlier, key=lambda other: -other.length):
+            if 0 < theirs.length < data.length:
+                fields = self._probe(self._sampling.examples[: theirs.length]).fields
+                if is_same_data(replace(data, length=theirs.length, fields=fields), theirs):
+                    return theirs.length
+        return 0
+
+    def _open(self, cursor: FoundCursor) -> Bookmark:
+        done = self._options.done % self._batches
+        source = Source(
+            cursor.name,
+            length=None if self._is_sequential else self._length,
+            per_batch=self._batch_positions,
+            start=self._sampling.positions_in(done * self._batching.size),
+        )
+        if cursor.known:  # an unshuffled loader keeps its batches, so it begins with a whole one
+            before = cursor.known % cursor.batch_size
+            source = replace(source, length=None, start=cursor.known - before)
+            if not self._is_sequential:
+                place = partial(new_ones_first, known=cursor.known)
+                self._sampling = replace(self._sampling, place=place)
+        pairing = self._pairing()
+        has_own_size = cursor.batch_size == self._batch_positions and not cursor.is_inherited
+        if self._is_sequential and has_own_size:
+            return self._reader.open(cursor, source, self._whole_batches, pairing)
+        recut = partial(self._recut, block=1 if cursor.is_inherited else cursor.batch_size)
+        pairing = replace(pairing, is_recut=self._is_sequential)
+        return self._reader.open(cursor, source, recut, pairing)
+
+    def _whole_batches(self, pieces: Iterator[PositionRange]) -> Iterator[Assignment]:
+        return numbered(pieces, self._batch_positions, self._length, self._batches)
+
+    def _places_in(self, number: int) -> list[int]:
+        """Return the sampler's indices for batch ``number`` of an unshuffled loader."""
+        start = number % self._batches * self._batching.size
+        stop = min(start + self._batching.size, self._pass_indices)
+        [rank] = self._sampling.picks
+        return [
+            (index * self._sampling.chunk + rank) % self._length for index in range(start, stop)
+        ]
+
+    def _recut(self, pieces: Iterator[PositionRange], block: int) -> Iterator[Assignment]:
+        """Re-batch to this loader's batch size. The cursor assigns ``block`` examples at a time."""
+        picked = self._picked(self._examples(pieces, block))
+        while True:
+            one_pass = itertools.islice(picked, self._pass_indices)
+            for batch in itertools.batched(one_pass, self._batching.size):
+                places = [place for place, _ in batch]
+                yield Assignment(places, sum(granted for _, granted in batch))
+
+    def _examples(self, pieces: Iterator[PositionRange], block: int) -> Iterator[tuple[int, int]]:
+        """Yield each example's position, and the number of granted positions that it consumes."""
+        kept = self._length
+        if self._batching.drop_last and kept > self._batch_positions:
+            kept -= kept % self._batch_positions
+        blocks = math.ceil(kept / block)
+        for number, granted in numbered(pieces, block, self._length, blocks):
+            pass_number, index = divmod(number, blocks)
+            start = pass_number * self._length + index * block
+            stop = min(start + block, (pass_number + 1) * self._length)
+            for position in range(start, stop - 1):
+                yield position, 0
+            yield stop - 1, granted
+
+    def _picked(self, examples: Iterator[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+        """Yield the indices of this rank's sampler, each with the granted positions it consumes."""
+        sampling = self._sampling
+        for chunk in itertools.batched(examples, sampling.chunk):
+            *places, last = (
+                sampling.place(chunk[pick][0], self._length) for pick in sampling.picks
+            )
+            for place in places:
+                yield place, 0
+            yield last, sum(granted for _, granted in chunk)

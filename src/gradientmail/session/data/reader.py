@@ -1,0 +1,192 @@
+"""Gives a feed access to its session's dealer, identically on all ranks of a node.
+
+Only the first rank has a dealer. It broadcasts its answers through the ``Board``, which numbers
+them, so all ranks must make the same calls in the same order.
+"""
+
+import json
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from gradientmail.errors import SessionClosed
+from gradientmail.node.run import other_job
+from gradientmail.session.data.assignments import (
+    Assignment,
+    Assignments,
+    Bookmark,
+    Rival,
+    StepCounter,
+)
+from gradientmail.session.data.generators import SEEDS, global_generators
+from gradientmail.session.data.grant_queue import (
+    PATIENCE_SECONDS,
+    GrantQueue,
+    PositionRange,
+    Source,
+)
+from gradientmail.session.data.pairs import (
+    Pairing,
+    have_one_length,
+    have_one_order,
+    obstacle,
+    seem_unrelated,
+)
+from gradientmail.session.data.recognizer import CursorQuery, FoundCursor
+from gradientmail.session.data.shard_coordinator import Dealer
+from gradientmail.utils.open_sessions import Board
+
+
+@dataclass(slots=True)
+class Reader:
+    """One feed's access to the run's cursors, and to the session's other feeds."""
+
+    dealer: Dealer | None
+    """None on any rank but the first."""
+    board: Board | None
+    seed: int
+    samples_seen: int
+    steps: StepCounter
+    has_run_ended: Callable[[], bool]
+    neighbors: list[Assignments]
+    """The assignments that the session's loops have opened."""
+    is_trainer: bool = False
+    """Whether a trainer reads the loader. A trainer restores its position in an epoch itself."""
+    accumulation: int = 1
+    """The batches per optimizer step. They may belong together, like the repeats of a prompt."""
+    is_too_late: bool = False
+    """Whether the run was finished before this loop began."""
+    number: int = 0
+    """How many loaders with the same order had started in the step of the first ``join``."""
+    _parted_from: tuple[Assignments, int] | None = None
+    """The assignments from which this loader was unpaired, and its group number there."""
+    _rivals: list[Rival] = field(default_factory=list)
+
+    @property
+    def ranks(self) -> int:
+        """The number of processes in the node."""
+        return 1 if self.board is None else self.board.ranks
+
+    def find_cursor(self, query: Callable[[], CursorQuery]) -> FoundCursor:
+        """Return the cursor of the data that ``query`` describes. Only the first rank calls it.
+
+        Raises ``RunConfigMismatch`` if the run is already finished and used different data.
+        """
+
+        def find(dealer: Dealer) -> FoundCursor:
+            return dealer.find_cursor(query()._replace(is_too_late=self.is_too_late))
+
+        found = FoundCursor(*self.ask_first_rank(find))
+        if found.is_of_other_job:
+            raise other_job("it has other data")
+        return found
+
+    def join(self, pairing: Pairing) -> Bookmark | None:
+        """Pair with an open loader and return a bookmark; if None is returned, call ``open``."""
+        self._rivals.clear()
+        candidates = self._of_own_group() if self._parted_from else self._alike(pairing)
+        while candidates:
+            other = candidates.pop()
+            if error := obstacle(other.pairing, pairing):
+                has_one_length = have_one_length(other.pairing, pairing)
+                is_fatal = not seem_unrelated(other.pairing, pairing)
+                self._rivals.append(Rival(other, error, has_one_length, is_fatal))
+                continue
+            other.asked += 1
+            self.number = self.number or other.asked
+            if other.asked not in other.apart:
+                self._parted_from = None
+                return Bookmark(other, other.asked, pairing)
+            self.part_from(other, other.asked)
+            candidates = self._of_own_group()
+        return None
+
+    def part_from(self, assignments: Assignments, number: int) -> None:
+        """From now on, pair only with the loaders that left ``assignments`` along with this one."""
+        self._parted_from = assignments, assignments.apart[number]
+
+    def _of_own_group(self) -> list[Assignments]:
+        if self._parted_from is None:
+            return []
+        former, group = self._parted_from
+        own = former.groups.get(group)
+        return [own] if own is not None and own.is_in_first_step else []
+
+    def _alike(self, pairing: Pairing) -> list[Assignments]:
+        """Return the assignments that started in this step with the same order, oldest first."""
+        neighbors = self.neighbors
+        neighbors[:] = [other for other in neighbors if other.is_in_first_step]
+
+        def indices(_: Dealer) -> list[int]:
+            every = range(-len(neighbors), 0)  # ranks may have closed older ones
+            return [index for index in every if have_one_order(neighbors[index].pairing, pairing)]
+
+        return [neighbors[index] for index in self.ask_first_rank(indices)]
+
+    def open(
+        self,
+        cursor: FoundCursor,
+        source: Source,
+        cut: Callable[[Iterator[PositionRange]], Iterator[Assignment]],
+        pairing: Pairing,
+    ) -> Bookmark:
+        """Start claiming positions of ``source``, which ``cut`` turns into batches."""
+        grant_queue = None if self.dealer is None else self.dealer.open(source)
+        granted = () if grant_queue is None else grant_queue.pieces(PATIENCE_SECONDS)
+        shared = self._of_first_rank(granted)
+        pieces = (PositionRange(*piece) for piece in shared)
+        return self._enter(cursor, grant_queue, cut(pieces), pairing)
+
+    def open_undealt(self, numbers: Iterator[int], pairing: Pairing) -> Bookmark:
+        """Start reading the batches with these ``numbers``, without a cursor."""
+        assignments = (Assignment(number, granted=0) for number in numbers)
+        return self._enter(FoundCursor(name="", batch_size=1), None, assignments, pairing)
+
+    def _enter(
+        self,
+        cursor: FoundCursor,
+        grant_queue: GrantQueue | None,
+        more: Iterator[Assignment],
+        pairing: Pairing,
+    ) -> Bookmark:
+        assignments = Assignments(cursor, grant_queue, more, pairing, self.steps)
+        assignments.first.rivals += self._rivals
+        if self._parted_from is None:
+            self.neighbors.append(assignments)
+        else:
+            former, group = self._parted_from
+            former.groups[group] = assignments
+            self._parted_from = None
+        return assignments.first
+
+    def pass_seeder(self, salt: object) -> Callable[[int], None]:
+        """Return a function that seeds the global generators for a pass, equally on all nodes.
+
+        Ranks that were seeded differently keep their offset from the first rank's seed.
+        """
+        generators = global_generators()
+        own = [generator.fingerprint() for generator in generators]
+        run, first = self.ask_first_rank(lambda dealer: (dealer.first_run_id, own))
+
+        def seed_pass(number: int) -> None:
+            seed = zlib.crc32(ascii((run, salt, number)).encode())
+            for generator, ours, theirs in zip(generators, own, first, strict=False):
+                generator.seed((seed + ours - theirs) % SEEDS)
+
+        return seed_pass
+
+    def ask_first_rank(self, question: Callable[[Dealer], object]) -> Any:
+        """Call ``question`` on the first rank, and broadcast its JSON-serializable result."""
+        answers = () if self.dealer is None else map(question, [self.dealer])
+        return next(self._of_first_rank(answers))
+
+    def _of_first_rank(self, values: Iterable[object]) -> Iterator[Any]:
+        if self.board is None:
+            return iter(values)
+        return _decoded(self.board.share((), map(json.dumps, values), lambda: False))
+
+
+def _decoded(lines: Iterator[str]) -> Iterator[Any]:
+    yield from map(json.loads, lines)
+    raise SessionClosed("the first rank of this node has left its loop over the data")

@@ -1,0 +1,246 @@
+"""Shards an iterable data set: each node reads it in order, and skips the others' batches."""
+
+import itertools
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+from gradientmail.events.reporting import logger
+from gradientmail.events.spelling import as_user_writes
+from gradientmail.exchange.catalog import DataDescription
+from gradientmail.exchange.fields import canonical
+from gradientmail.session.data import catalog_match, samplers
+from gradientmail.session.data.assignments import Bookmark, numbered
+from gradientmail.session.data.contents import digest
+from gradientmail.session.data.generators import RandomScope, generators_of, global_generators
+from gradientmail.session.data.grant_queue import Source
+from gradientmail.session.data.loader_shard import Feed, FeedOptions
+from gradientmail.session.data.pairs import BY_NUMBER, Pairing
+from gradientmail.session.data.parts import length_of, parts_of
+from gradientmail.session.data.passes import END, Passes
+from gradientmail.session.data.reader import Reader
+from gradientmail.session.data.recognizer import CursorQuery
+from gradientmail.session.data.set_epoch import set_stream_epoch
+from gradientmail.session.data.stream_start import StreamShape, describe_batch
+
+COMPARED = (8, 64, 512)
+"""Nodes also compare these batches, since a model-generated stream starts the same everywhere."""
+FAR_AHEAD = 64
+"""Nodes that start together skip fewer batches than this before their first steps."""
+SLOW_SECONDS = 30.0
+"""A node warns if skipping takes this long, and again each time the duration doubles."""
+
+
+class StreamFeed(Feed):
+    """Shards any iterable, by treating its passes as one endless order.
+
+    The stream keeps the node's own seeds, and shares a cursor if it turns out to match the run's
+    data. Only a stream that the user has named gets the same global seeds on all nodes. An unnamed
+    one might be an endless random stream, and every node would then generate all nodes' batches.
+    """
+
+    advice = (
+        'If the stream shuffles with the global random generators, pass the same deal="name" on '
+        "every node. Otherwise use the same seed and the same number of workers and ranks on "
+        "every node; with workers or ranks, also the same batch size. If a generator wraps a "
+        "DataLoader, pass the DataLoader itself"
+    )
+
+    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+        super().__init__(loader, reader, options)
+        self.has_ended = False
+        """Whether the run has ended, or the nodes together have exhausted the stream."""
+        self._has_passed_over = False
+        self._slow_seconds = SLOW_SECONDS
+        self._shape = StreamShape(loader, reader.ranks)
+        batches = options.limit or length_of(loader)
+        self._pairing = Pairing(BY_NUMBER, batches, is_forward_only=True, name=options.name)
+        parts = parts_of(self._shape.source)
+        generators = generators_of([*parts, getattr(loader, "generator", None)])
+        self._first_states = [(generator, generator.state_text()) for generator in generators]
+        self._holds_iterator = any(isinstance(part, Iterator) for part in parts)
+        self._reshuffle = options.reshuffle
+        self._gets_epochs = False
+        self._first_batch: DataDescription | None = None
+        self._has_equal_passes = False
+        self._reads_all = False
+        self._seed_pass: Callable[[int], None] | None = None
+        self._scope = RandomScope([])
+        self._passes = Passes(self._begin_pass)
+        self._batches = self._own_batches()
+        self._undo.callback(self._passes.release)
+        self._undo.callback(self._batches.close)
+
+    def uncounted_epoch(self) -> Iterator[Any]:
+        """Yield this node's batches, up to the end of the next pass that has any."""
+        batches = itertools.dropwhile(lambda batch: batch is END, self._batches)
+        return itertools.takewhile(lambda batch: batch is not END, batches)
+
+    def uncounted_batches(self) -> Iterator[Any]:
+        """Like ``uncounted_epoch``, but across the ends of passes."""
+        return filter(lambda batch: batch is not END, self._batches)
+
+    def _begin_pass(self, number: int) -> Iterable[Any]:
+        if self._seed_pass is not None:
+            self._seed_pass(number)
+        if number or not samplers.has_state(self.loader):  # a restored state has its own epoch
+            self._gets_epochs = set_stream_epoch(self.loader, number, self._reshuffle)
+        can_restart = not isinstance(self.loader, Iterator)
+        return itertools.islice(self.loader, self._options.limit if can_restart else None)
+
+    def _own_batches(self) -> Generator[Any]:
+        """Yield this node's batches, with ``END`` between two passes."""
+        joined = self._reader.join(self._pairing)
+        if name := self._options.name:
+            # Nodes that cannot share a cursor must get different seeds, or they would repeat data.
+            salt = digest([name, self._shape.turns, self._reader.number])
+            self._seed_pass = self._reader.pass_seeder(salt)
+            self._scope = RandomScope(global_generators())
+        with self._scope.entered():
+            query = self._shape.query(self._passes, name)
+        while query is not None and not (self.has_ended or self._passes.is_used_up):
+            self._bookmark = self._open(query, joined)
+            yield from self._batches_of(self._bookmark)
+            joined = self._reader.join(self._pairing) if self._bookmark is None else None
+
+    def _open(self, query: CursorQuery, joined: Bookmark | None) -> Bookmark:
+        """Follow the paired loader's bookmark ``joined``, or else start claiming batches."""
+        reader = self._reader
+        # even for a paired loader, to warn if the data differs
+        cursor = reader.find_cursor(lambda: query)
+        if joined is not None:
+            if joined.assignments.grant_queue is not None:
+                joined.assignments.grant_queue.is_forward_only = True
+            # passes may differ in length, so both loaders must skip the same ones
+            if self._gets_epochs:
+                self._passes.follow(joined.assignments)
+            return joined
+        size = self._shape.batch_positions
+        source = Source(
+            cursor.name,
+            length=None,
+            per_batch=reader.accumulation * size,
+            start=self._options.done * size,
+            is_stream=True,
+            reached=self._passes.position * size,
+        )
+        bookmark = reader.open(cursor, source, partial(numbered, size=size), self._pairing)
+        self._has_equal_passes |= cursor.equal_passes
+        self._passes.follow(bookmark.assignments)
+        return bookmark
+
+    def _batches_of(self, bookmark: Bookmark) -> Iterator[Any]:
+        """Yield the batches of ``bookmark`` until the stream ends or loses its pair."""
+        assignments = bookmark.assignments
+        cursor = assignments.cursor
+        if cursor.is_inherited and cursor.last_pass is None and self._reshuffle is None:
+            self._reshuffle = False  # version 0.5.0 has begun the present pass without an epoch
+        for wanted in bookmark.upcoming():
+            batch = END
+            while batch is END:
+                with self._scope.entered():
+                    batch = self._read_on_to(wanted)
+                if self._passes.is_used_up:
+                    self.has_ended = self._has_passed_over
+                if self._passes.is_used_up or self.has_ended:
+                    return
+                if batch is not END:
+                    self._arrive(bookmark)
+                yield batch
+            if self._has_drifted():
+                self._go_back(bookmark)
+                return
+
+    def _go_back(self, former: Bookmark) -> None:
+        """Restart the stream if it skipped far ahead to follow a loader that was not its pair.
+
+        That happens in runs of version 0.6.0, which did not record unpaired loaders. A loader that
+        was unpaired along with others keeps its position, because they may be unable to restart.
+        """
+        groups = former.assignments.apart
+        is_single = list(groups.values()).count(groups[former.number]) == 1
+        is_far = self._passes.position - former.used > FAR_AHEAD
+        if is_single and is_far and not isinstance(self.loader, Iterator):
+            self._passes.close()
+            self._passes = Passes(self._begin_pass)
+            self._undo.callback(self._passes.release)
+
+    def _arrive(self, bookmark: Bookmark) -> None:
+        """Start publishing what is known of the passes, now that the node is at its own batch."""
+        self._reshuffle = self._options.reshuffle
+        assignments = bookmark.assignments
+        if bookmark is assignments.first and assignments.grant_queue is not None:
+            assignments.grant_queue.equal_passes = self._has_equal_passes
+            self._passes.tell(assignments)
+
+    def _read_on_to(self, wanted: int) -> Any:
+        """Skip to batch ``wanted`` and return it; ``END`` if a pass or the run ends first."""
+        passes = self._passes
+        began = time.monotonic()
+        while True:
+            if passes.can_leap(wanted) and self._may_leap():
+                passes.leap_towards(wanted)
+            batch = passes.read()
+            if batch is END:
+                return batch
+            self._look_at(batch)
+            if passes.position > wanted or self._reads_all:
+                return batch
+            self._has_passed_over = True
+            if self._reader.has_run_ended():
+                self.has_ended = True
+                return END
+            self._tell_if_slow(time.monotonic() - began, wanted - passes.position)
+
+    def _may_leap(self) -> bool:
+        """Whether earlier passes can be skipped without changing the later ones.
+
+        They cannot if the stream counts its own epochs, or keeps state in a generator or an
+        iterator. A persistent worker may keep such state in its own copy, where it is invisible.
+        """
+        if self._has_equal_passes:
+            return True
+        if not self._gets_epochs or self._holds_iterator or self._shape.has_persistent_workers:
+            return False
+        return all(generator.state_text() == first for generator, first in self._first_states)
+
+    def _look_at(self, batch: Any) -> None:
+        """Compare a few batches with the first one, and with those of other nodes."""
+        passes = self._passes
+        if self._first_batch is None:
+            self._first_batch = describe_batch(batch)
+        elif passes.number == 1 and passes.position == passes.start + 1:
+            self._has_equal_passes = catalog_match.is_same_data(
+                describe_batch(batch), self._first_batch
+            )
+        if passes.position - 1 in COMPARED and not (passes.has_leapt or self._options.name):
+            self._compare(describe_batch(batch))
+
+    def _compare(self, batch: DataDescription) -> None:
+        """Stop sharding if a node whose stream started identically had a different batch here."""
+        dealer = self._reader.dealer
+        bookmark = self._bookmark
+        if dealer is None or bookmark is None or bookmark is not bookmark.assignments.first:
+            return
+        assignments = bookmark.assignments
+        grant_queue = assignments.grant_queue
+        if grant_queue is None or grant_queue.is_released:
+            return
+        place = digest([self.name, canonical(self._first_batch), self._passes.position])
+        if not dealer.goes_on_alike(place, batch):
+            grant_queue.go_alone()
+            # Paired loaders and ranks must all finish the current range of positions.
+            self._reads_all = self._reader.ranks == 1 and len(assignments.bookmarks) == 1
+
+    def _tell_if_slow(self, seconds: float, left: int) -> None:
+        if seconds >= self._slow_seconds:
+            self._slow_seconds = 2 * seconds
+            logger.warning(
+                "this node has spent %.0f s skipping batches of its stream that were already "
+                "assigned, and has %d more to skip. For a large corpus, shard its files with "
+                "shared_queue instead. If the stream draws random examples, pass %s",
+                seconds,
+                left,
+                as_user_writes("deal=False"),
+            )

@@ -1,0 +1,71 @@
+"""Optional features that run alongside the rounds: data sharding, queues and batch checks.
+
+The round protocol does not depend on any of them. A ``Host`` starts them after joining, and lets
+them write their final state once its last commits have arrived.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from random import Random
+from typing import Protocol, Self
+
+from gradientmail.backend.base import Parameters
+from gradientmail.events import Callback
+from gradientmail.node.diagnostics.same_batches import FirstBatches
+from gradientmail.node.running_node import Lifecycle
+from gradientmail.session.data.shard_coordinator import Dealer
+from gradientmail.session.queue_units import PendingUnits
+from gradientmail.session.start_comparison import StartComparison
+from gradientmail.utils.loop_thread import LoopThread
+from gradientmail.utils.open_sessions import Peers
+
+
+class Companion(Protocol):
+    """A background task that records in the mailbox which data has been committed."""
+
+    async def run(self) -> None:
+        """Run until the node ends."""
+        ...
+
+    async def close(self) -> None:
+        """Write the final state. No more commits will arrive."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Companions:
+    """The companions of one process. Ranks other than the first have only ``first_batches``."""
+
+    first_batches: FirstBatches
+    dealer: Dealer | None = None
+    """Claims the node's share of the data."""
+    peers: Peers | None = None
+    """The interface through which shared queues and barriers talk to the node."""
+    tasks: tuple[Companion, ...] = ()
+
+    @classmethod
+    def start(
+        cls,
+        life: Lifecycle,
+        thread: LoopThread,
+        own: Parameters,
+        *,
+        announce: Callback,
+        has_resumed: Callable[[], bool],
+        has_ranks: bool,
+    ) -> Self:
+        """Create and start the companions. ``own`` is this process's part of the model."""
+        units = PendingUnits(life, thread.notify)
+        dealer = Dealer(life.node, life.handoff, Random(), thread.notify)
+        tasks = (units, dealer)
+        for task in tasks:
+            thread.submit(task.run())
+        comparison = StartComparison(life.node, thread, own, announce, has_resumed)
+        idle = None if has_ranks else units.idle
+        peers = Peers(is_ending=life.handoff.will_stop, has_read=units.add, idle=idle)
+        return cls(comparison.first_batches, dealer, peers, tasks)
+
+    async def settle(self) -> None:
+        """Let each task write its final state."""
+        for task in self.tasks:
+            await task.close()

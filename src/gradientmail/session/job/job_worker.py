@@ -1,0 +1,97 @@
+"""What a job needs of the node that trains it."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import closing
+from typing import Any, NamedTuple
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.events import Event
+from gradientmail.exchange.records import LoopState, Unit
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.mailbox.blocking import Store
+from gradientmail.node.learner.learner import Outlook
+from gradientmail.session.job.comparison import NodeSettings
+from gradientmail.utils.open_sessions import Board
+
+type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, object]]
+
+
+class Terms(NamedTuple):
+    """The result of joining, which every rank of a node receives."""
+
+    learner_id: str
+    algorithm: DiLoCo
+    poll_interval: float
+    unit: Unit | None
+    first_samples: int
+    """The samples that the run began with, from a checkpoint or from the run that it forks."""
+
+
+class JobNode(ABC):
+    """This process's part of a node that has joined its run. Used on the training thread.
+
+    The first rank speaks for the whole node. So the methods that are not abstract do nothing here,
+    and only the first rank's class overrides them.
+    """
+
+    store: Mailbox | None = None
+    """The mailbox, if this process uses it. Of a node's ranks, only the first does."""
+    board: Board | None = None
+    """Broadcasts from the first rank; None in a node of one process."""
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this process is the node's first rank, or its only one."""
+        return False
+
+    @property
+    @abstractmethod
+    def outlook(self) -> Outlook:
+        """The state of the run that a training loop may act on. It is the same on all ranks."""
+
+    @property
+    @abstractmethod
+    def step(self) -> Callable[[int], None]:
+        """The function that counts an optimizer step's samples, and syncs what is due."""
+
+    @property
+    @abstractmethod
+    def note(self) -> Callable[[Mapping[str, object]], None]:
+        """The function that adds metrics to the next step."""
+
+    def announce(self, event: Event) -> None:
+        """Send an event to the node's callbacks."""
+
+    def compare(self, settings: NodeSettings) -> None:
+        """From now on, warn of nodes that train with other ``settings``."""
+
+    def report_loop(self, state: LoopState) -> None:
+        """Let the next snapshots tell the other nodes of this state of the training loop."""
+
+    def end_run(self, *, waits: bool = False) -> None:
+        """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
+
+    def stop_early(self) -> None:
+        """Record that the script is stopping early, before it closes the session."""
+
+    def await_others(self, least_progress: float) -> None:
+        """Make ``close`` wait for the other nodes, and end the run if they leave it this far."""
+
+
+def ask_store(node: JobNode, request: StoreRequest) -> str:
+    """Make a request on the first rank. All ranks get its answer as text, empty for None."""
+
+    def answers() -> Iterator[str]:
+        if node.store is not None:
+            store = Store(node.store, "gradientmail-job")
+            try:
+                answer = store.call(request(store.mailbox))
+            finally:
+                store.stop()
+            yield str(answer or "")
+
+    if node.board is None:
+        return next(answers())
+    with closing(node.board.share(["job"], answers(), lambda: False)) as shared:
+        return next(shared, "")

@@ -1,0 +1,260 @@
+"""Tracks which epoch a script is in, and hands out the numbers of ``Session.epochs``.
+
+A script that gave ``shard`` its length counts the epochs itself. Then each pass that it trains on
+is the next epoch, and the node makes one idle step in each that the run had already completed.
+"""
+
+import math
+from collections.abc import Iterator
+from typing import Any
+from weakref import WeakSet
+
+from gradientmail.events.units import EPOCH_SAMPLES, EPOCHS
+from gradientmail.session.job.plan import JobPlan
+from gradientmail.session.job.progress import DIGITS
+from gradientmail.session.loop import cautions
+from gradientmail.session.loop.loop_clock import LoopClock
+from gradientmail.session.loop.loop_progress import LoopData, plan_of
+from gradientmail.session.loop.loop_stopped import LoopStopped
+from gradientmail.session.loop.own_data import OwnData
+from gradientmail.session.loop.sharded_loader import BatchReader
+from gradientmail.session.loop.timeline import LoopLength
+from gradientmail.session.loop.training_loop import TrainingLoop
+from gradientmail.session.loop.training_pass import TrainingPass
+
+UNKNOWN_EPOCH = LoopData(batches=1, samples=EPOCH_SAMPLES, is_lasting=False, stands_in=EPOCHS)
+"""The size of an epoch in a run that is created before the script has made its loader."""
+
+
+class EpochCounter:
+    """The current epoch and its training pass. All ranks must make the same calls."""
+
+    def __init__(self, loop: TrainingLoop) -> None:
+        self._loop = loop
+        self.readers = WeakSet[BatchReader[Any]]()
+        self._lasting = WeakSet[BatchReader[Any]]()
+        """The loaders that were sharded before the first epoch."""
+        self.hands_out = False
+        """Whether the script gets its epochs from ``numbers``."""
+        self._epoch: int | None = None
+        """None outside the loop over ``numbers``."""
+        self._missed = 0
+        """The epochs that were left out just before the current one."""
+        self._is_trained = False
+        self._untrained = 0
+        """The batches of a complete pass in this epoch that had no optimizer step."""
+        self.current: TrainingPass | None = None
+        self._previous: TrainingPass | None = None
+        """The last pass that the script has trained on."""
+        self._left_early: TrainingPass | None = None
+        """The training pass of the last epoch, if the script has left it early."""
+        self._leading: BatchReader[Any] | None = None
+
+    def add(self, reader: BatchReader[Any]) -> None:
+        """Note a loader that the script has sharded."""
+        self.readers.add(reader)
+        if self._loop.clock is None and self._epoch is None:
+            self._lasting.add(reader)
+
+    # Joining
+
+    def plan(self) -> JobPlan | None:
+        """Return the plan for a run that is created now."""
+        reader = self.longest_reader()
+        length = self._loop.length
+        if length is None:
+            return None
+        return plan_of(length, reader.describe() if reader else UNKNOWN_EPOCH)
+
+    def longest_reader(self) -> BatchReader[Any] | None:
+        """The loader that most probably holds the training data."""
+        return max(self.readers, key=lambda reader: len(reader.loader), default=None)
+
+    def clock_for(self, reader: BatchReader[Any]) -> LoopClock:
+        """Return the loop's clock. The first call joins the run, with ``reader`` as an epoch."""
+        loop = self._loop
+        if loop.clock is not None:
+            return loop.clock
+        if loop.length is None:
+            raise RuntimeError(cautions.NO_LENGTH)
+        data = reader.describe(is_lasting=reader in self._lasting)
+        clock = LoopClock(loop, loop.length, data, skips_epochs=self.hands_out)
+        if not self.hands_out:
+            self._epoch = clock.timeline.epoch_of(clock.progress.start)
+            missed = clock.timeline.epoch_of(clock.position) - self._epoch
+            self._epoch += min(missed, 0)
+            if missed > 1 and not clock.is_over:
+                loop.caution(cautions.epochs_acted_out(missed))
+        return clock
+
+    # The numbers of Session.epochs
+
+    def numbers(self, length: LoopLength) -> Iterator[int]:
+        """Yield the epochs that the run has not completed, and in any case the last one."""
+        loop = self._loop
+        self.end_pass()  # of an earlier call, as in a notebook's cell that is run again
+        epoch = self._first_epoch(length.span)
+        while not loop.is_released:
+            if loop.session.has_joined() and loop.session.node().outlook.is_interrupted:
+                self.leave()
+                return
+            self._epoch = epoch
+            self._is_trained = False
+            try:
+                yield epoch
+            except GeneratorExit:
+                current = self.current
+                loop.note_left(is_inside_pass=current is not None and not current.is_complete)
+                raise
+            finally:
+                self._epoch = None
+            if not loop.is_released:
+                epoch = self._epoch_after(epoch, last=length.span.stop - 1)
+
+    def _first_epoch(self, span: range) -> int:
+        """Return the epoch that the run is in. Joins it, unless that would create it too soon."""
+        loop = self._loop
+        reader = self.longest_reader()
+        epoch = span.start
+        if reader is not None and (len(self.readers) == 1 or loop.clock is not None):
+            clock = self.clock_for(reader)
+            epoch = span.stop if clock.is_over else clock.timeline.epoch_of(clock.position)
+        elif reader is not None or loop.session.may_have_run():
+            outlook = loop.session.node().outlook
+            share = outlook.progress or 0.0
+            if reader is not None and reader.options.name and not outlook.is_finished:
+                share = OwnData(reader.options.name, outlook.loops, share).done
+            epoch = max(math.floor(round(share * span.stop, DIGITS)), span.start)
+        epoch = min(epoch, span.stop - 1)
+        if self._leading is None:
+            self._missed = epoch - span.start
+        return epoch
+
+    def _epoch_after(self, epoch: int, last: int) -> int:
+        """End ``epoch``, and return the next one that the run has not completed."""
+        clock = self._loop.clock
+        if clock is None:
+            raise RuntimeError(cautions.NO_SHARDED_LOADER)
+        self.end_pass()
+        if not self._is_trained and not self._loop.is_idle:  # a scaler may skip all of its steps
+            clock.add_batches(self._untrained, are_skipped_steps=True)
+        self._untrained = 0
+        self.end_epoch(clock)
+        if epoch == last:
+            self.finish(clock)
+        following = max(epoch + 1, min(self._epoch_of_run(clock), last))
+        self._missed += following - epoch - 1
+        return following
+
+    def _epoch_of_run(self, clock: LoopClock) -> int:
+        """Return the run's epoch, once the node knows how to move the schedulers there."""
+        timeline = clock.timeline
+        if clock.is_over:
+            return timeline.epoch_of(timeline.stop - 1)
+        return timeline.epoch_of(clock.done if clock.pattern.usual else clock.position)
+
+    # Training passes
+
+    def may_train(self) -> bool:
+        """Whether a pass that begins now can be an epoch's training pass."""
+        current = self.current
+        has_trained = current is not None and current.has_trained
+        if self.hands_out:
+            return self._epoch is not None and not (self._is_trained or has_trained)
+        return not (has_trained and current is not None and current.is_live)
+
+    def begin_pass(self, reader: BatchReader[Any]) -> TrainingPass:
+        """Begin the training pass of the current epoch or, if that has had one, of the next."""
+        loop = self._loop
+        clock = self.clock_for(reader)
+        self.end_pass()
+        epoch = self._epoch or 0
+        if self._is_trained:
+            self.end_epoch(clock)
+            epoch = self._epoch = epoch + 1
+            self._is_trained = False
+        if self._untrained > cautions.FEW_BATCHES:
+            loop.caution(cautions.EVALUATION_SHARDED)
+        self._untrained = 0
+        if self._leading is not None and self._leading is not reader:
+            self._leading.close()
+        self._leading = reader
+        moves = clock.begin_pass()
+        clock.progress.refresh(clock.position)
+        self._check_epoch(clock, moves)
+        if not clock.progress.is_ended:
+            clock.catch_up.skip_epochs(self._missed)
+            reached = epoch if self.hands_out else max(epoch, self._epoch_of_run(clock))
+            clock.skip_to_epoch(reached)
+        self._missed = 0
+        clock.progress.use_loader(len(reader.loader), reader.options.name, clock.position)
+        loop.rate_watch.begin_pass(skips_epochs=self.hands_out)
+        self.current = TrainingPass(loop, clock, reader, epoch)
+        return self.current
+
+    def _check_epoch(self, clock: LoopClock, moves: tuple[int, ...]) -> None:
+        """Warn of what would go wrong on more nodes. ``moves`` were made since the last pass."""
+        loop = self._loop
+        usual = clock.pattern.usual
+        previous = self._previous
+        self._previous = None
+        if not self.hands_out:
+            timeline = clock.timeline
+            steps = math.ceil(timeline.epoch_length / clock.pattern.accumulation)
+            nodes = max(loop.session.node().outlook.live, 2)
+            if steps < nodes and timeline.stop > timeline.epoch_length:
+                loop.caution(cautions.epochs_too_short(steps))
+        elif usual is not None and previous is not None and previous.is_complete:
+            paces = zip(usual.moves, moves, strict=True)
+            if any(not pace and between != 1 for pace, between in paces):
+                loop.caution(cautions.IRREGULAR_SCHEDULER)
+
+    def end_pass(self) -> None:
+        """End the current pass, which the script may have left early, or not have trained on."""
+        current = self.current
+        self.current = None
+        if current is None or self._loop.is_released:
+            return
+        if current.close():
+            self._is_trained = True
+            self._previous = current
+        elif current.is_complete:
+            self._untrained = current.iterations
+
+    def end_epoch(self, clock: LoopClock) -> None:
+        """Shorten all epochs once the script has left two in a row after as many batches."""
+        clock.progress.refresh(clock.position)
+        first = self._left_early
+        second = self._previous
+        is_early = second and not second.is_complete and second.iterations < second.batches
+        self._left_early = second if is_early else None
+        if first is None or second is None or first is second or not is_early:
+            return
+        if clock.is_in_last_epoch:  # the script has reached its own limit on the global step
+            return
+        if first.iterations != second.iterations:
+            self._left_early = None
+            clock.forfeit_to(min(clock.timeline.start_of(second.epoch + 1), clock.timeline.stop))
+        elif second.iterations != clock.timeline.epoch_length:
+            clock.progress.set_cap(second.iterations / second.batches, first.epoch, clock.position)
+            self._loop.caution(cautions.epochs_capped(second.iterations, second.batches))
+
+    # Leaving
+
+    def finish(self, clock: LoopClock) -> None:
+        """Close the session at the job's end."""
+        clock.count_step()  # the script may have stepped after its last pass
+        clock.finish()
+        self._loop.release()
+
+    def leave(self) -> None:
+        """Close the session, since the node was asked to stop.
+
+        After a signal the program exits. So does a loop that counts its own epochs, which would
+        otherwise checkpoint the remaining ones as done.
+        """
+        signal = self._loop.session.node().outlook.signal
+        self.end_pass()
+        self._loop.leave()
+        if signal or not self.hands_out:
+            raise LoopStopped(128 + signal if signal else 0)

@@ -1,0 +1,196 @@
+"""A loop over epochs: what ``Session.epochs`` and ``Session.shard`` return.
+
+Each epoch has one *training pass*, in which a loader yields this node's share of the epoch. Any
+other pass, such as an evaluation, yields the whole loader and changes nothing in the run. A pass
+is an evaluation if the epoch has been trained, or if it begins without gradients or in eval mode.
+"""
+
+from collections.abc import Generator, Iterable, Iterator
+from typing import Any
+
+from gradientmail.session.data.loader_shard import FeedOptions
+from gradientmail.session.loop import cautions
+from gradientmail.session.loop.epoch_counter import EpochCounter
+from gradientmail.session.loop.sharded_loader import BatchReader, ShardedLoader, unwrapped
+from gradientmail.session.loop.timeline import LoopLength, Rest, checked_count, checked_range
+from gradientmail.session.loop.training_loop import TrainingLoop
+from gradientmail.session.loop.training_pass import TrainingPass
+
+MANY_STEPS = 4
+"""This many optimizer steps outside a training pass are a second pass, not its last gradients."""
+
+type Pass[T] = Generator[T, None, str | None]
+"""The batches of a pass. What it returns becomes the message of ``StopIteration``."""
+
+
+class EpochLoop:
+    """Decides what each pass over a sharded loader yields. All ranks must make the same calls."""
+
+    def __init__(self, loop: TrainingLoop) -> None:
+        self._loop = loop
+        self._counter = EpochCounter(loop)
+        self._training_modes = {(True, True)}
+        """The values of ``TrainingLoop.mode`` in which the script begins its training passes."""
+        self._steps_outside = 0
+        self._has_second_pass = False
+        loop.on_repeated_step = self._count_step_outside
+        loop.before_close = self._before_close
+        loop.on_release.callback(self._close_readers)
+
+    def numbers(self, total: object) -> Iterator[int]:
+        """Check the argument of ``Session.epochs``, and return its numbers."""
+        length = LoopLength(checked_range("total", total), "epochs")
+        if self._loop.length is not None and not self._counter.hands_out:
+            raise TypeError("the loop has a length already: give it only to session.epochs")
+        self._loop.set_length(length, self._counter.plan)
+        self._counter.hands_out = True
+        return self._counter.numbers(length)
+
+    def shard[T](
+        self,
+        loader: Iterable[T],
+        options: FeedOptions,
+        epochs: object,
+        steps: object,
+        accumulation: int | None,
+    ) -> ShardedLoader[T]:
+        """Check the arguments of ``Session.shard``, and wrap the loader."""
+        loop = self._loop
+        counter = self._counter
+        loader = unwrapped(loader)
+        if accumulation is not None:
+            accumulation = checked_count("accumulation", accumulation)
+        same = (each for each in counter.readers if each.loader is loader)
+        reader = next((each for each in same if each.options == options), None)
+        reader = reader or BatchReader(loader, options, accumulation, loop.session)
+        if (length := _length_of(epochs, steps, accumulation)) is not None:
+            if counter.hands_out:
+                raise TypeError("session.epochs has the length already: leave it out of shard")
+            loop.set_length(length, counter.plan)
+        counter.add(reader)
+        loop.has_loader = True
+        return ShardedLoader(reader, self._iterate)
+
+    def _iterate[T](self, reader: BatchReader[T]) -> Pass[T]:
+        """Yield the batches of one pass."""
+        loop = self._loop
+        if loop.is_released or loop.length is None:
+            yield from reader.loader
+            return None
+        is_training = loop.mode() in self._training_modes
+        if is_training and self._is_beside_training(reader):
+            return (yield from self._accompany(reader))
+        may_train = loop.length.unit != "iterations" and self._counter.may_train()
+        loop.has_begun |= may_train
+        if is_training and may_train:
+            return (yield from self._train(self._counter.begin_pass(reader)))
+        return (yield from self._evaluate(reader, may_train=may_train))
+
+    def _is_beside_training(self, reader: BatchReader[Any]) -> bool:
+        """Whether the script trains on this loader, while something else counts its iterations."""
+        length = self._loop.length
+        current = self._counter.current
+        if current is None or not current.is_live or current.reader is reader:
+            return length is not None and length.unit == "iterations"
+        return reader.is_companion or not current.has_trained
+
+    def _accompany[T](self, reader: BatchReader[T]) -> Pass[T]:
+        """Yield this node's next ``len(loader)`` batches."""
+        loop = self._loop
+        reader.is_companion = True
+        reader.begin_pass()
+        for _ in range(len(reader.loader)):
+            batch = reader.draw(is_idle=loop.is_idle or loop.is_released)
+            reader.count()
+            yield batch
+
+    def _evaluate[T](self, reader: BatchReader[T], *, may_train: bool) -> Pass[T]:
+        """Yield the whole loader. If the script trains after all, go on as a training pass."""
+        loop = self._loop
+        mode = loop.mode()
+        if may_train and not self._counter.hands_out:  # join, so that it sees the run's weights
+            self._counter.clock_for(reader)
+        fired = loop.hooks.fired
+        batches = iter(reader.loader)
+        for drawn, batch in enumerate(batches, 1):
+            yield batch
+            if may_train and loop.hooks.fired > fired and not loop.is_released:
+                self._training_modes.add(mode)
+                current = self._counter.begin_pass(reader)
+                current.take_over(batches, drawn)
+                return (yield from self._train(current))
+        return None
+
+    def _train(self, current: TrainingPass) -> Pass[Any]:
+        """Yield this node's batches of the epoch. After the last epoch, close the session."""
+        counter = self._counter
+        clock = current.clock
+        self._steps_outside = 0
+        try:
+            while not current.is_over():
+                if clock.progress.is_interrupted and self._may_leave(current):
+                    counter.leave()
+                    return None
+                yield current.next_batch()
+                if (other := counter.current) is not current:  # a pass has begun meanwhile
+                    if other is None or other.is_live or other.iterations:
+                        return (yield from self._iterate(current.reader))
+                    current = other  # it was only a look at one batch
+                    current.is_live = True
+                current.end_iteration()
+        finally:
+            current.is_live = False
+        current.is_complete = True
+        has_rest = clock.count.open and clock.pattern.rest is Rest.STEPPED
+        may_step = has_rest or self._has_second_pass
+        is_done = current.is_last and (current.has_trained or current.is_missed) and not may_step
+        counter.end_pass()
+        if is_done:
+            counter.finish(clock)
+        return cautions.FEWER_BATCHES if current.is_shortened else None
+
+    def _may_leave(self, current: TrainingPass) -> bool:
+        """If the script goes on with the rest of its epoch, it must have made a step in it."""
+        exits = not self._counter.hands_out or self._loop.session.node().outlook.signal
+        return bool(exits or (current.steps and not current.clock.count.open))
+
+    def _count_step_outside(self) -> None:
+        """Count the pending step before the optimizer makes another outside a training pass."""
+        clock = self._loop.clock
+        current = self._counter.current
+        if clock is None or clock.is_in_steps_loop or (current is not None and current.is_live):
+            return
+        self._counter.end_pass()
+        clock.count_step()
+        self._steps_outside += 1
+        if self._steps_outside == MANY_STEPS:
+            self._has_second_pass = True
+            self._loop.caution(cautions.SECOND_PASS)
+
+    def _before_close(self) -> None:
+        """End the last pass. A script that has made none still learns how far the run is."""
+        counter = self._counter
+        reader = counter.longest_reader()
+        length = self._loop.length
+        if length is None or length.unit == "iterations":
+            return
+        if reader is not None and not counter.hands_out:
+            counter.clock_for(reader)
+        counter.end_pass()
+        if self._loop.clock is not None:
+            counter.end_epoch(self._loop.clock)
+
+    def _close_readers(self) -> None:
+        for reader in self._counter.readers:
+            reader.close()
+
+
+def _length_of(epochs: object, steps: object, accumulation: int | None) -> LoopLength | None:
+    """Check the length that the script has given ``shard``, if any."""
+    if steps is None:
+        return None if epochs is None else LoopLength(checked_range("epochs", epochs), "epochs")
+    if epochs is not None:
+        raise TypeError("session.shard takes either epochs= or steps=, not both")
+    if accumulation is None:
+        raise TypeError("steps= needs accumulation=, the number of batches in an optimizer step")
+    return LoopLength(checked_range("steps", steps), "steps")

@@ -1,0 +1,345 @@
+"""The one clock of a script's loop: where it is in the job, at the pace of all nodes together.
+
+After each of its steps, the script *skips* the iterations that other nodes have made, and its
+schedulers and moving average advance with it.
+
+Some steps are *idle*: their learning rate is 0, and the run does not count them. A node that joins
+late makes a few, until they have shown how the script steps its schedulers. It also makes one in a
+pass that has nothing left to train, since scripts divide by their number of batches.
+"""
+
+from collections.abc import Callable
+
+from gradientmail.errors import SessionClosed
+from gradientmail.events import NodeStoppedEarly, StoppedEarly
+from gradientmail.session.job.checks import SMALL_GAP
+from gradientmail.session.loop import cautions
+from gradientmail.session.loop.catch_up import CatchUp
+from gradientmail.session.loop.loop_progress import LoopData, LoopProgress
+from gradientmail.session.loop.step_count import StepCount
+from gradientmail.session.loop.step_pattern import Step, StepPattern
+from gradientmail.session.loop.timeline import LoopLength, Rest, Timeline
+from gradientmail.session.loop.training_loop import TrainingLoop
+
+PROBES = 3
+"""It takes this many steps to learn how a script steps its schedulers."""
+
+
+class LoopClock:
+    """Counts a script's iterations and steps. All ranks must make the same calls."""
+
+    def __init__(
+        self, loop: TrainingLoop, length: LoopLength, data: LoopData, *, skips_epochs: bool = False
+    ) -> None:
+        """Join the run, check that it is this job's, and move to where it is.
+
+        With ``skips_epochs``, the script gets only the epochs that the run has not completed.
+        """
+        self._loop = loop
+        self._has_epochs = length.unit != "iterations"
+        self._skips_epochs = skips_epochs
+        self.pattern = StepPattern(data.accumulation, has_schedulers=bool(loop.schedulers))
+        self.progress = LoopProgress(loop, length, data, self.pattern)
+        self.count = StepCount(self.pattern)
+        self.has_finished = False
+        self.before_count: Callable[[], None] = lambda: None
+        """Called before the session counts a step."""
+        self._is_in_iteration = False
+        self._has_stepped = False
+        self._is_first_step = True
+
+        self._origin = self.progress.origin
+        start = self.progress.start
+        self.position = self._first_position(start)
+        """The iterations that the script has made or skipped."""
+        self.joined_at = self.position
+        self.catch_up = CatchUp(loop, self.pattern, start, self._origin)
+        self.catch_up.join_at(self.position)
+        self.count.completed = self._steps_before(self.position)
+        loop.is_idle = self.is_stale
+        if not self._has_epochs:
+            self._apply_skips()
+        loop.schedulers.watch()
+        loop.clock = self
+
+    def _first_position(self, start: int) -> int:
+        stop = self.timeline.stop
+        done = self.progress.first_done()
+        if 0 <= start - done <= SMALL_GAP * stop:  # a few of its steps never reached the run
+            self.progress.add(start - done)
+            return start
+        if self._has_epochs:
+            return done
+        if done < stop and self._loop.schedulers:  # idle steps use up step numbers
+            return max(done - PROBES * self.pattern.accumulation, min(start, done))
+        return min(done, stop - 1)
+
+    @property
+    def timeline(self) -> Timeline:
+        """The script's epochs and its length."""
+        return self.progress.timeline
+
+    @property
+    def done(self) -> int:
+        """The iterations that all nodes have made, as of this node's last step."""
+        return max(self.progress.done, self.position)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether nothing is left to train."""
+        return self.done >= self.timeline.stop or self.progress.is_ended
+
+    @property
+    def is_in_last_epoch(self) -> bool:
+        """Whether this node has come to the job's last epoch."""
+        return self.position >= self._epoch_start(self.timeline.stop - 1)
+
+    @property
+    def is_in_steps_loop(self) -> bool:
+        """Whether the iterations are the numbers of ``Session.steps``."""
+        return not self._has_epochs
+
+    @property
+    def has_moved_schedulers(self) -> bool:
+        """Whether the script has stepped a scheduler since its last optimizer step."""
+        return bool(self.count.open) and any(self._loop.schedulers.moves())
+
+    @property
+    def global_step(self) -> int:
+        """The optimizer steps that one machine would have made by now."""
+        has_stepped = self._has_stepped or bool(self._loop.hooks.stepped)
+        if not self._has_epochs:
+            return self._steps_before(self.position - (self._is_in_iteration and not has_stepped))
+        if self._loop.is_idle or self.has_finished:
+            return self.count.completed
+        return self.count.at(is_in_iteration=self._is_in_iteration, has_stepped=has_stepped)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the learning rate is not yet the one for this position."""
+        return self.catch_up.is_pending and bool(self._loop.schedulers)
+
+    def _steps_before(self, iteration: int) -> int:
+        before = self.pattern.steps_before
+        return before(self.timeline, iteration) - before(self.timeline, self._origin)
+
+    # Iterations
+
+    def begin_iteration(self, *, is_idle: bool = False) -> None:
+        """Count the iteration that the script is about to make, and decide whether it is idle."""
+        loop = self._loop
+        if loop.is_released:
+            raise SessionClosed("this loop's session is closed")
+        if not self.count.open:
+            loop.is_idle = is_idle or self.is_stale or self.is_over
+            loop.schedulers.watch(is_trial=loop.is_idle)
+        usual = self.pattern.usual
+        loop.schedulers.allow_step(usual and usual.moves)
+        loop.hooks.begin_iteration()
+        self._is_in_iteration = True
+        self.count.open += 1
+        if not loop.is_idle:
+            self.position += 1
+            self.progress.add(1)
+        elif not self._has_epochs:
+            self._move_to(self.position + 1)
+
+    def end_iteration(self, *, is_overdue: bool = False) -> bool:
+        """Return whether the iteration has completed an optimizer step, and count that step.
+
+        It ``is_overdue`` if the script has left its pass in it, and may have ended the epoch since.
+        """
+        if not self._is_in_iteration:
+            return False
+        self._loop.hooks.end_iteration()
+        self.count_step()
+        self._is_in_iteration = False
+        has_stepped = self._has_stepped
+        self._has_stepped = False
+        if has_stepped:
+            self._end_step(is_overdue=is_overdue)
+        return has_stepped
+
+    def add_batches(self, batches: int, *, are_skipped_steps: bool = False) -> None:
+        """Count batches that the script has trained on outside ``begin_iteration``."""
+        self.position += batches
+        self.progress.add(batches)
+        if are_skipped_steps:
+            self.count.open += batches
+            self.count.end_pass()
+
+    def take_back(self, iterations: int) -> None:
+        """Undo the last ``iterations``, since the script has not trained on their batches."""
+        self.count.open -= iterations
+        if not self._loop.is_idle:
+            self.position -= iterations
+            self.progress.add(-iterations)
+
+    def count_step(self) -> None:
+        """If an optimizer has stepped, report it to the session, which syncs if a round is due."""
+        loop = self._loop
+        if loop.is_released or self.has_finished or not loop.hooks.take_step():
+            return
+        reported = loop.take_reported()
+        if self._is_in_iteration:
+            self._has_stepped = True
+        else:  # between two passes
+            if self.count.carried:
+                self._note_step_on_rest()
+            self.count.end_step(is_idle=loop.is_idle)
+        if not loop.is_idle:
+            if loop.ema is not None:
+                loop.ema.end_step()
+            self.before_count()
+            self.progress.count_step(self.position, reported)
+        elif loop.ema is not None:
+            loop.ema.advance(-1)  # the script has updated it in a step that is not one
+
+    def _end_step(self, *, is_overdue: bool) -> None:
+        loop = self._loop
+        count = self.count
+        pattern = self.pattern
+        step = Step(count.open, loop.schedulers.take_moves())
+        if step == pattern.usual:  # the common case
+            count.end_step(is_idle=loop.is_idle)
+            pattern.observe(step, is_evidence=True)
+        elif is_overdue:
+            count.end_step(is_idle=loop.is_idle)
+            if loop.is_idle and pattern.usual is not None:  # redo what belongs to the epoch
+                paces = zip(step.moves, pattern.usual.moves, strict=True)
+                loop.schedulers.advance([0 if pace else moves for moves, pace in paces])
+        else:
+            self._end_unusual_step(step)
+        self._is_first_step = False
+        self._apply_skips()
+
+    def _end_unusual_step(self, step: Step) -> None:
+        loop = self._loop
+        count = self.count
+        pattern = self.pattern
+        ends_epoch = self._has_epochs and self.position == self._epoch_start(self.position)
+        is_rest = ends_epoch and not loop.is_idle and count.open < count.previous
+        if is_rest and count.open < pattern.accumulation:
+            self._note_step_on_rest()
+        elif count.carried and count.carried + count.open == pattern.accumulation:
+            pattern.rest = Rest.CARRIED
+        is_only_step = self.timeline.epoch_length < 2 * step.iterations
+        is_evidence = not is_rest if count.previous else is_only_step and not self._is_first_step
+        knew_accumulation = pattern.knows_accumulation
+        if is_evidence:
+            is_evidence = not loop.hooks.was_overflow()
+            self._check_pace(step, is_evidence=is_evidence)
+        count.end_step(is_idle=loop.is_idle)
+        pattern.observe(step, is_evidence=is_evidence)
+        if pattern.knows_accumulation and not knew_accumulation:
+            count.completed = max(self._steps_before(self.position), count.own)
+
+    def _check_pace(self, step: Step, *, is_evidence: bool) -> None:
+        """Warn if the script steps a scheduler in some ordinary steps, but not in others."""
+        usual = self.pattern.usual
+        is_ordinary = is_evidence and usual is not None and step.iterations == usual.iterations
+        if is_ordinary and self.position < (1 - SMALL_GAP) * self.timeline.stop:
+            self._loop.caution(cautions.IRREGULAR_SCHEDULER)
+
+    def _note_step_on_rest(self) -> None:
+        pattern = self.pattern
+        if pattern.rest is not Rest.STEPPED and pattern.accumulation > 1:
+            pattern.rest = Rest.STEPPED
+            if pattern.usual is not None and any(pattern.usual.moves):
+                self._loop.caution(cautions.accumulation_unstated(pattern.accumulation))
+
+    def _epoch_start(self, iteration: int) -> int:
+        return self.timeline.start_of(self.timeline.epoch_of(iteration))
+
+    # Skipping
+
+    def skip(self, limit: int) -> None:
+        """Skip the whole steps that other nodes have made, up to iteration ``limit`` at most."""
+        done = self.progress.done
+        may_skip = self.pattern.holds or done >= self.timeline.stop
+        if done > self.position and may_skip and not self.progress.is_ended:
+            whole = done - (done - self.position) % self.pattern.accumulation
+            self.skip_to(limit if done >= limit else whole)
+
+    def skip_to(self, iteration: int) -> None:
+        """Move on to ``iteration``. A lone node counts what no node has trained on as done."""
+        if iteration <= self.position:
+            return
+        if not self.progress.is_shared:
+            self.progress.add(max(iteration - self.done, 0))
+        self._move_to(iteration)
+        self._apply_skips()
+
+    def skip_to_epoch(self, epoch: int) -> None:
+        """Move on to the start of ``epoch``, if the run has reached it."""
+        if self.timeline.start_of(epoch) <= self.done:
+            self.skip_to(min(self.timeline.start_of(epoch), self.timeline.stop))
+        self._apply_skips()
+
+    def forfeit_to(self, iteration: int) -> None:
+        """Move on to ``iteration`` over iterations that nobody makes, so that no schedule moves."""
+        if iteration > self.position:
+            self.progress.add(0 if self.progress.is_ended else iteration - self.position)
+            self.position = iteration
+
+    def _move_to(self, iteration: int) -> None:
+        self.count.completed += self._steps_before(iteration) - self._steps_before(self.position)
+        self.catch_up.skip(self.position, iteration)
+        self.position = iteration
+
+    def _apply_skips(self) -> None:
+        # Within epochs, a late node's first steps show how many batches a step has.
+        if self.catch_up.is_pending and (self.pattern.knows_accumulation or not self._has_epochs):
+            self.catch_up.apply(self.timeline, counts_epochs=self._skips_epochs)
+
+    # Passes over a loader
+
+    def begin_pass(self) -> tuple[int, ...]:
+        """Begin to train on a loader. Returns the schedulers' moves since the last pass."""
+        self.count_step()  # the script may have stepped on an epoch's last gradients
+        return self._loop.schedulers.take_moves()
+
+    def end_pass(self) -> None:
+        """Watch what the script does until its next pass."""
+        loop = self._loop
+        loop.schedulers.take_moves()
+        if loop.is_idle:
+            self.count.open = 0
+        self.count.end_pass()
+        loop.is_idle = self.is_stale
+        loop.schedulers.watch()
+
+    # Leaving
+
+    def end(self) -> None:
+        """Count what is left when the script closes the session, which may be an early stop."""
+        loop = self._loop
+        self.end_iteration()
+        self.count_step()
+        if self.has_finished or loop.is_released:
+            return
+        node = loop.session.node()
+        if self.position >= self.timeline.stop:  # it has left its last pass by break
+            self.finish()
+        elif self.count.own and not node.outlook.stopping:
+            node.stop_early()
+            event = NodeStoppedEarly if node.outlook.live > 1 else StoppedEarly
+            node.announce(event(progress=self.done / self.timeline.stop))
+        elif not node.outlook.stopping:
+            loop.caution(cautions.left_untrained(self.done / self.timeline.stop))
+
+    def finish(self) -> None:
+        """Close the session at the job's end, so that the model holds the run's result."""
+        loop = self._loop
+        if self.has_finished or loop.is_released:
+            return
+        if not self.is_over:
+            self.progress.add(self.timeline.stop - self.done)
+        if not self._is_in_iteration:  # otherwise the script has yet to step its schedulers
+            self.skip(self.timeline.stop)
+            self._apply_skips()
+        if loop.ema is not None:
+            loop.ema.settle()
+        self.before_count()
+        self.has_finished = True
+        self.progress.finish()

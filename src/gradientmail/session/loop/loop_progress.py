@@ -1,0 +1,232 @@
+"""Exchanges a loop's progress with the run: counts its iterations, and reads those of all nodes."""
+
+import math
+from dataclasses import replace
+from typing import NamedTuple
+
+from gradientmail.events import WaitingForOtherData
+from gradientmail.exchange.records import LoopState
+from gradientmail.node.states import StopReason
+from gradientmail.session.job.plan import JobPlan
+from gradientmail.session.loop.own_data import OwnData, name_in_records
+from gradientmail.session.loop.step_pattern import StepPattern
+from gradientmail.session.loop.timeline import LoopLength, Rest, Timeline
+from gradientmail.session.loop.training_loop import TrainingLoop
+
+NEARLY_ALL = 0.95
+"""A finished loop ends the run if the commits hold this fraction of it."""
+
+
+class LoopData(NamedTuple):
+    """What a loop's first loader says about the job."""
+
+    batches: int
+    samples: int
+    """The examples in a batch, summed over all ranks."""
+    accumulation: int | None = None
+    name: str = ""
+    """The name that the script has given its data with ``deal=``."""
+    is_lasting: bool = True
+    """Whether the loader was made before the loop, so that it stands for all epochs."""
+    stands_in: str = ""
+    """As in ``JobPlan``."""
+
+
+def plan_of(length: LoopLength, data: LoopData) -> JobPlan:
+    """Return the job's plan, in which each iteration counts as a step."""
+    timeline, start = Timeline.of(length, data.batches, data.accumulation or 1)
+    return JobPlan(
+        count="loop",
+        steps=timeline.stop,
+        step_samples=data.samples,
+        done=start,
+        epochs=timeline.epochs or 1,
+        is_comparable=data.is_lasting and not (data.name and timeline.epochs),
+        stands_in=data.stands_in,
+    )
+
+
+class LoopProgress:
+    """The job's timeline, and how much of it the nodes have done together."""
+
+    def __init__(
+        self, loop: TrainingLoop, length: LoopLength, data: LoopData, pattern: StepPattern
+    ) -> None:
+        """Join the run. Raises ``RunConfigMismatch`` if it is the finished run of another job."""
+        self._loop = loop
+        self._pattern = pattern
+        self.timeline, self.start = Timeline.of(length, data.batches, data.accumulation or 1)
+        plan = plan_of(length, data)
+        self._job = loop.session.begin_job(plan, loop.describe_job(length, data.samples))
+        self._node = loop.session.node()
+        self._job_samples = plan.samples
+        self._outlook = self._node.outlook
+        self.is_ended = self._outlook.stop_reason is StopReason.ENDED
+        """Whether a node has ended the run before its length."""
+        self._has_just_read = False
+        self._reported: tuple[object, ...] = ()
+        self._batches = data.batches
+        self.cap: tuple[float, int] | None = None
+        """The fraction of its loader after which the script ends an epoch, and the first such."""
+        self._may_hear_of_cap = length.unit != "iterations"
+        self._own_data: OwnData | None = None
+        if data.name and self.timeline.epochs:
+            self._own_data = OwnData(data.name, self._outlook.loops, self._job.share)
+        self.is_shared = False
+        """Whether another node has been live at the same time as this one."""
+        self.done = 0
+        """The iterations that all nodes have made. A lone node relies on its own, exact count."""
+        self._iterations = 0
+        self._steps = 0
+        self._samples = 0.0
+        self._uncounted = 0.0
+        """The fraction of the job that this node has done since its last counted step."""
+
+        self._hear_of_cap(position=0)
+        if length.unit == "epochs":
+            self.start = self.timeline.start_of(length.span.start)
+        for report in self._outlook.loops:
+            if pattern.stated is None and report.state.accumulation > 1:
+                pattern.accumulation = report.state.accumulation
+                pattern.rest = Rest(min(report.state.rest, max(Rest)))
+        one = self.timeline.start_of(1) if length.unit == "epochs" else 1
+        run_start = self.timeline.iteration_at(self._job.first_share)
+        self.origin = one if run_start and (length.span.start == 1 or run_start == one) else 0
+        """The iteration of step 0. It is not 0 in a script that counts from 1."""
+
+    def first_done(self) -> int:
+        """Return the iterations that the run had made when this node joined."""
+        self.done = self._reported_iterations()
+        return self.done
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a signal or ``gradientmail stop`` asks this node to leave an unfinished run."""
+        outlook = self._outlook if self._has_just_read else self._node.outlook
+        self._has_just_read = False
+        return outlook.is_interrupted
+
+    @property
+    def rate_factor(self) -> float:
+        """The factor for the next step's learning rate, which changes only with a step."""
+        return self._outlook.rate_factor
+
+    def add(self, iterations: int) -> None:
+        """Count iterations of this node. A negative number subtracts them."""
+        self._iterations += iterations
+        self._uncounted += iterations * self.timeline.iteration_share
+
+    def count_step(self, position: int, reported_samples: int | None = None) -> None:
+        """Pass the iterations since the last step to the session, and ``refresh``."""
+        node = self._node
+        job = self._job
+        share = self._uncounted
+        self._uncounted = 0.0
+        if (own_data := self._own_data) is not None:
+            own_share = share
+            share = own_data.share_of_run(own_share, self._run_share())
+            own_data.add(own_share)
+        self._report_state()
+        if reported_samples is not None:
+            node.note({"samples": reported_samples})
+        samples = job.convert(share * self._job_samples)
+        self._steps += 1
+        self._samples += share * self._job_samples
+        job.update(self._steps, self._samples)
+        node.step(samples if node.is_main else 0)  # the first rank counts for all
+        self.refresh(position)
+        self._has_just_read = True
+
+    def _run_share(self) -> float:
+        """Return the run's progress, including all that the nodes' loops have reported."""
+        job = self._job
+        reported = max((report.run_samples for report in self._outlook.loops), default=0)
+        return max(job.share_at(self._outlook), reported / (job.total_samples or math.inf))
+
+    @property
+    def share(self) -> float:
+        """The run's progress, which includes all steps of this node."""
+        return self._job.share
+
+    def refresh(self, position: int) -> None:
+        """Read the run's progress."""
+        self._outlook = outlook = self._node.outlook
+        self._has_just_read = False
+        self.is_ended = outlook.stop_reason is StopReason.ENDED
+        if outlook.loops:
+            self._hear_of_cap(position)
+        if self._own_data is not None:
+            self._own_data.update(outlook.loops, self._job.share_at(outlook))
+        self.is_shared |= outlook.live > 1
+        if self.is_shared:
+            self.done = self._reported_iterations()
+
+    def _reported_iterations(self) -> int:
+        own_data = self._own_data
+        share = self._job.share_at(self._outlook)
+        if self.is_ended:
+            share = self._job.committed_share(self._outlook)
+        elif own_data is not None and own_data.is_one_of_several and not self._outlook.is_finished:
+            share = min(own_data.done, 1.0)
+        return self.timeline.iteration_at(share)
+
+    def _report_state(self) -> None:
+        """Let the node's snapshots carry what other nodes' loops cannot find out themselves."""
+        own_data = self._own_data
+        pattern = self._pattern
+        known = pattern.accumulation, pattern.rest, self.cap
+        if own_data is None and self._reported == known:
+            return
+        self._reported = () if own_data else known
+        state = LoopState(pattern.accumulation, pattern.rest.value, *(self.cap or (1.0, 0)))
+        if own_data is not None:
+            done = max(own_data.done, 0)
+            state = replace(state, data=own_data.name, done=done, own=max(own_data.own, 0))
+        self._node.report_loop(state)
+
+    # The length of an epoch
+
+    def use_loader(self, batches: int, name: str, position: int) -> None:
+        """Let the epochs from ``position`` on be passes over a loader of this size and name."""
+        if self._own_data is not None and name_in_records(name) != self._own_data.name:
+            self._own_data = None  # the name belongs to an epoch's data, not to this node's
+        if batches != self._batches:
+            self._batches = batches
+            self._resize(self.timeline.epoch_of(position))
+
+    def set_cap(self, fraction: float | None, since: int, position: int) -> None:
+        """Let each epoch from ``since`` on end after a ``fraction`` of the loader, or after all."""
+        self._may_hear_of_cap = False
+        self.cap = None if fraction is None else (fraction, since)
+        before = self.timeline.iteration_share
+        self._resize(since)
+        own = min(self._iterations, max(position - self.timeline.first_iteration, 0))
+        self._uncounted += own * (self.timeline.iteration_share - before)
+
+    def _resize(self, since: int) -> None:
+        fraction, _ = self.cap or (1.0, 0)
+        self.timeline = self.timeline.resized(max(round(fraction * self._batches), 1), since)
+        self.done = min(self.done, self._reported_iterations())
+
+    def _hear_of_cap(self, position: int) -> None:
+        for report in self._outlook.loops:
+            if self._may_hear_of_cap and report.state.cap < 1:
+                self.set_cap(report.state.cap, report.state.capped_since, position)
+
+    def finish(self) -> None:
+        """Close the session, after counting what is left. End the run if it is about complete."""
+        node = self._node
+        if self._own_data and self._own_data.is_one_of_several and self._own_data.is_last:
+            self._own_data = None
+            self._uncounted = 1 - self._run_share()
+        if self._uncounted * self._job_samples >= 0.5:
+            self.count_step(self.timeline.stop)
+        outlook = node.outlook
+        # If steps differ in size, the commits' sample count is an estimate, and may fall short.
+        is_complete = self._job.share_at(outlook) >= NEARLY_ALL or not self.is_shared
+        if not outlook.stopping and self._own_data and self._own_data.is_one_of_several:
+            node.announce(WaitingForOtherData())
+            node.await_others(NEARLY_ALL)
+        elif not outlook.stopping and self._steps and is_complete:
+            node.end_run()
+        self._loop.session.leave()

@@ -1,0 +1,156 @@
+"""Observes the steps of PyTorch optimizers through their public hooks."""
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import cache
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from gradientmail.events import LoopCaution
+from gradientmail.session.loop import cautions
+from gradientmail.session.loop.rates import innermost, scale_rates
+from gradientmail.session.loop.replays import ReplayDetector
+
+
+class OptimizerHooks:
+    """Records which optimizers have stepped, and scales their learning rates.
+
+    A step of any other optimizer that trains the model is recorded too. Otherwise a script that
+    replaces its optimizer, or steps the one inside it, would lose all that it trains.
+    """
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        optimizers: Sequence[Any],
+        *,
+        before_step: Callable[[object, bool], None],
+        after_step: Callable[[object], None],
+        factor: Callable[[], float],
+        warn: Callable[[LoopCaution], None],
+    ) -> None:
+        """Register the hooks. ``before_step`` also gets whether the optimizer is in ``stepped``.
+
+        Raises ``TypeError`` if one of the ``optimizers`` does not support hooks.
+        """
+        self.stepped = set[int]()
+        """The ``id`` of each optimizer that has stepped since the last ``take_step``."""
+        self.fired = 0
+        """The number of steps of any optimizer so far."""
+        self.optimizers = [innermost(optimizer) for optimizer in optimizers]
+        self._given = {id(innermost(optimizer)) for optimizer in optimizers}
+        self._parameters = set(map(id, model.parameters()))
+        self._replays = ReplayDetector(trained_by(self.optimizers))
+        self._has_fired = False
+        """Whether a step was taken from ``stepped`` since the last ``end_iteration``."""
+        self._is_replayed = False
+        self.is_reported = False
+        """Whether the script calls ``Session.step``."""
+        self._found_inf: Any = None
+        self._warn = warn
+        self._before_step = before_step
+        self._after_step = after_step
+        with ExitStack() as undo:
+            for optimizer in map(innermost, optimizers):
+                self._register(optimizer, undo)
+                scale_rates(optimizer, torch.compiler.disable(factor), undo)
+            self._undo = undo.pop_all()
+        _hook_all_optimizers()
+
+    def _register(self, optimizer: Any, undo: ExitStack) -> None:
+        earlier = _by_optimizer.get(id(optimizer))
+        if earlier is self:
+            raise ValueError("optimizer= lists the same optimizer twice")
+        if earlier is not None:  # a notebook's cell is run again
+            earlier.remove()
+        try:
+            undo.callback(optimizer.register_step_pre_hook(self._before).remove)
+            undo.callback(optimizer.register_step_post_hook(self._after).remove)
+        except AttributeError:
+            raise TypeError(
+                "optimizer must be a torch.optim.Optimizer that supports step hooks, or a list of "
+                f"them, not a {type(optimizer).__name__}. Otherwise leave it out, and call "
+                "session.step after every optimizer step"
+            ) from None
+        _by_optimizer[id(optimizer)] = self
+        undo.callback(_by_optimizer.pop, id(optimizer), None)
+
+    @torch.compiler.disable
+    def _before(self, optimizer: object, *_: object) -> None:
+        self._before_step(optimizer, id(optimizer) in self.stepped)
+
+    @torch.compiler.disable
+    def _after(self, optimizer: object, *_: object) -> None:
+        self.stepped.add(id(optimizer))
+        self.fired += 1
+        self._found_inf = getattr(optimizer, "found_inf", None)
+        self._after_step(optimizer)
+
+    def was_overflow(self) -> bool:
+        """Whether a ``GradScaler`` had a fused optimizer skip its last step. Waits for the GPU."""
+        return self._found_inf is not None and bool(self._found_inf)
+
+    def note_any_step(self, optimizer: Any) -> None:
+        """Record the step that ``optimizer`` has made, if it trains the model."""
+        if not self.stepped and not self._parameters.isdisjoint(map(id, trained_by([optimizer]))):
+            self.stepped.add(id(optimizer))
+            self.fired += 1
+
+    def end_iteration(self) -> None:
+        """If the iteration has fired no hook, find out whether it has replayed a step."""
+        if self.stepped or self._has_fired:
+            self._replays.note_hook()
+        else:
+            self._is_replayed = self._replays.has_replayed(is_reported=self.is_reported)
+
+    def begin_iteration(self) -> None:
+        """Call this after the session has counted the last step, and may have loaded weights."""
+        self._has_fired = False
+        self._replays.begin_iteration()
+
+    def take_step(self) -> bool:
+        """Return whether an optimizer has stepped since the last call."""
+        if not self.stepped:
+            is_replayed = self._is_replayed
+            self._is_replayed = False
+            return is_replayed
+        if self._given.isdisjoint(self.stepped):
+            self._warn(cautions.UNKNOWN_OPTIMIZER)
+        self.stepped.clear()
+        self._has_fired = True
+        return True
+
+    def remove(self) -> None:
+        """Remove the hooks from the optimizers."""
+        self._undo.close()
+        self.optimizers.clear()
+        self._replays = ReplayDetector(())
+
+
+def trained_by(optimizers: Iterable[Any]) -> list[torch.Tensor]:
+    """Return the parameters of all groups of the ``optimizers``."""
+    groups = (group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ()))
+    return [tensor for group in groups for tensor in group["params"]]
+
+
+_by_optimizer = WeakValueDictionary[int, OptimizerHooks]()
+
+
+@cache
+def _hook_all_optimizers() -> None:
+    """Register a global step hook.
+
+    It is never removed, since another thread's step may be iterating over the hooks.
+    """
+    register_optimizer_step_post_hook(_after_any_step)
+
+
+def _after_any_step(optimizer: Any, *_: object) -> None:
+    if torch.compiler.is_compiling() or id(optimizer) in _by_optimizer:
+        return
+    for reference in _by_optimizer.valuerefs():
+        if hooks := reference():
+            hooks.note_any_step(optimizer)

@@ -1,0 +1,72 @@
+"""Detects a learning rate that follows something that the session does not know.
+
+Such a rate is right on one node. On several, it follows only the node's own share of the steps.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from gradientmail.events import LoopCaution
+from gradientmail.session.loop import cautions
+from gradientmail.session.loop.schedulers import Schedulers
+
+
+class RateWatch:
+    """Compares the learning rate of each optimizer's first group from one step to the next."""
+
+    def __init__(self, schedulers: Schedulers, warn: Callable[[LoopCaution], None]) -> None:
+        self._schedulers = schedulers
+        self._warn = warn
+        self.reads_step = False
+        """Whether the script has asked the session for the run's step."""
+        self.reads_progress = False
+        self._has_passes = False
+        self._skips_epochs = False
+        self._last: dict[int, tuple[object, list[int]]] = {}
+        """By the optimizer's ``id``, its rate and the schedulers' positions at its last step."""
+        self._stepped_in_pass = set[int]()
+        self._changed_by_hand = set[int]()
+        """The optimizers whose rate the script has set before their last step."""
+
+    def begin_pass(self, *, skips_epochs: bool) -> None:
+        """Note that a new epoch begins. With ``skips_epochs``, the script may miss some."""
+        self._has_passes = True
+        self._skips_epochs = skips_epochs
+        self._stepped_in_pass.clear()
+
+    def before_step(self, optimizer: Any, *, is_idle: bool) -> None:
+        """Warn if the script has changed the rate since the last step in a way of its own."""
+        key = id(optimizer)
+        rate = _rate_of(optimizer)
+        positions = self._schedulers.positions()
+        last_rate, last_positions = self._last.get(key, (rate, positions))
+        self._last[key] = rate, positions
+        is_within_pass = key in self._stepped_in_pass
+        self._stepped_in_pass.add(key)
+        was_changed = key in self._changed_by_hand
+        self._changed_by_hand.discard(key)
+        if rate == last_rate or is_idle or self.reads_progress:
+            return
+        if not self._schedulers.steers(optimizer) and _has_scheduler(optimizer):
+            if is_within_pass or self._skips_epochs:
+                self._warn(cautions.UNKNOWN_SCHEDULER)
+        elif is_within_pass and self._has_passes and positions == last_positions:
+            self._changed_by_hand.add(key)
+            if was_changed and not self.reads_step:  # once may be a plateau
+                self._warn(cautions.OWN_COUNTER)
+
+    def after_step(self, optimizer: Any) -> None:
+        """Note the rate again, since some optimizers adapt their own."""
+        if last := self._last.get(id(optimizer)):
+            self._last[id(optimizer)] = _rate_of(optimizer), last[1]
+
+
+def _rate_of(optimizer: Any) -> float | None:
+    """Return the learning rate, unless it is a tensor: reading that would wait for its device."""
+    rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
+    return rate if isinstance(rate, (float, int)) else None
+
+
+def _has_scheduler(optimizer: Any) -> bool:
+    """Whether an ``LRScheduler`` was made for it: that adds ``initial_lr``, and wraps ``step``."""
+    return "initial_lr" in optimizer.param_groups[0] and "step" in vars(optimizer)

@@ -1,0 +1,109 @@
+"""Reads the settings of optimizers and models, to compare them between two starts of a script."""
+
+import sys
+from functools import partial
+from typing import Any
+
+from torch import nn
+from torch.optim import lr_scheduler
+
+from gradientmail.backend.torch.shards import whole_shape
+from gradientmail.session.data.contents import digest
+from gradientmail.session.job.description import Settings
+from gradientmail.session.job.settings import flattened
+from gradientmail.session.loop.rates import innermost
+
+LENGTHS = {
+    lr_scheduler.ConstantLR: "total_iters",
+    lr_scheduler.CosineAnnealingLR: "T_max",
+    lr_scheduler.CosineAnnealingWarmRestarts: "T_0",
+    lr_scheduler.LinearLR: "total_iters",
+    lr_scheduler.OneCycleLR: "total_steps",
+    lr_scheduler.PolynomialLR: "total_iters",
+    lr_scheduler.StepLR: "step_size",
+}
+"""The argument that gives each of PyTorch's schedulers its length."""
+
+
+def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
+    """Return the script's settings. Unless ``is_fresh``, omit those that training may change."""
+    found: Settings = {}
+    for number, optimizer in enumerate(map(innermost, optimizers)):
+        name = f"optimizer.{number}"
+        found[name] = type(optimizer).__name__
+        found |= flattened(name, getattr(optimizer, "defaults", None))
+        for index, group in enumerate(optimizer.param_groups):
+            values = {**group, "params": None} if is_fresh else {}
+            values["lr"] = group.get("initial_lr", values.get("lr"))
+            values["weight_decay"] = group.get("weight_decay")
+            found |= flattened(f"{name}.group.{index}", values)
+    return found
+
+
+def lasting_settings(optimizers: list[Any]) -> Settings:
+    """Return the settings that neither a checkpoint nor a schedule of the script's own changes."""
+    found = optimizer_settings(optimizers, is_fresh=False)
+    scheduled = [name for name in found if ".group." in name and name.endswith(".weight_decay")]
+    return {name: value for name, value in found.items() if name not in scheduled}
+
+
+def schedule_settings(schedulers: list[Any]) -> Settings:
+    """Return the lengths of the schedulers, as far as they show them."""
+    found: Settings = {}
+    for number, scheduler in enumerate(schedulers):
+        kinds = (kind for kind in LENGTHS if isinstance(scheduler, kind))
+        values = {LENGTHS[kind]: getattr(scheduler, LENGTHS[kind], None) for kind in kinds}
+        if isinstance(scheduler, lr_scheduler.MultiStepLR):
+            values["milestones"] = sorted(scheduler.milestones)
+        if isinstance(scheduler, lr_scheduler.LambdaLR):
+            for function in scheduler.lr_lambdas:
+                values |= function.keywords if isinstance(function, partial) else {}
+        found |= flattened(f"scheduler.{number}", values)
+    return found
+
+
+def optimizer_layout(optimizers: list[Any]) -> Settings:
+    """Return a digest of the parameters' shapes. ``load_state_dict`` does not check them."""
+    groups = [group["params"] for optimizer in optimizers for group in optimizer.param_groups]
+    shapes = [
+        [whole_shape(parameter) for parameter in group if not nn.parameter.is_lazy(parameter)]
+        for group in groups
+    ]
+    return {"optimizer.parameters": digest(repr(shapes))[:8]}
+
+
+def model_settings(model: nn.Module) -> Settings:
+    """Return the configuration of the first transformers model in ``model``, and of adapters."""
+    pretrained = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", ())
+    adapted = getattr(sys.modules.get("peft"), "PeftModel", ())
+    found: Settings = {}
+    modules: list[Any] = list(model.modules())
+    for module in reversed(modules):
+        if isinstance(module, pretrained):
+            found |= flattened("model", module.config.to_dict())
+        if isinstance(module, (pretrained, adapted)):
+            for name, config in getattr(module, "peft_config", {}).items():
+                # The run's schema covers the targets, whose order differs between processes.
+                found |= flattened(f"adapter.{name}", vars(config) | {"target_modules": None})
+    return found
+
+
+def optimizer_digest(optimizers: list[Any]) -> str:
+    """Return the digest by which version 0.7.0 identified the optimizers' settings."""
+    settings: list[object] = []
+    for optimizer in map(innermost, optimizers):
+        settings.append(type(optimizer).__name__)
+        defaults = getattr(optimizer, "defaults", {})
+        settings.append(
+            sorted(item for item in defaults.items() if type(item[1]) in (float, tuple))
+        )
+        for group in optimizer.param_groups:
+            rate = group.get("initial_lr", group.get("lr"))
+            settings.append([float(rate or 0), float(group.get("weight_decay") or 0)])
+    return digest(settings)
+
+
+def state_digest(optimizers: list[Any]) -> str:
+    """Like ``optimizer_digest``, but also covers the number of parameters in each group."""
+    sizes = [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
+    return digest([optimizer_digest(optimizers), sizes])

@@ -1,0 +1,177 @@
+"""The loader that ``Session.shard`` returns, and the reading of its batches."""
+
+import copy
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from typing import Any
+
+from gradientmail.session.data.loader_shard import Feed, FeedOptions
+from gradientmail.session.data.parts import length_of
+from gradientmail.session.data.samplers import has_state, indexed_loader
+from gradientmail.session.data.streams import StreamFeed
+from gradientmail.session.loop.batch_size import samples_or_one
+from gradientmail.session.loop.loop_progress import LoopData
+from gradientmail.session.loop.training_loop import SessionCalls
+
+_END: Any = object()
+
+
+class ShardedLoader[T]:
+    """Wraps a loader. Its length and its other attributes are those of that loader."""
+
+    def __init__(self, reader: "BatchReader[T]", iterate: Callable[..., Iterator[T]]) -> None:
+        vars(self).update(_loader=reader.loader, _reader=reader, _iterate=iterate)
+
+    def __iter__(self) -> Iterator[T]:
+        return self._iterate(self._reader)
+
+    def __len__(self) -> int:
+        self._reader.length_reads += 1
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_loader"), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._loader, name, value)
+
+
+def unwrapped[T](loader: Iterable[T]) -> Iterable[T]:
+    """Return the script's own loader, which may have been sharded before."""
+    return vars(loader)["_loader"] if isinstance(loader, ShardedLoader) else loader
+
+
+class BatchReader[T]:
+    """Draws this node's batches of one loader. Only those that are trained on count as read."""
+
+    def __init__(
+        self,
+        loader: Iterable[T],
+        options: FeedOptions,
+        accumulation: int | None,
+        session: SessionCalls,
+    ) -> None:
+        if not length_of(loader):
+            raise ValueError(
+                "session.shard needs a loader with a length of at least one batch. For a stream, "
+                "loop over session.steps(total), and take the batches from session.batches(loader)"
+            )
+        self.loader: Any = loader
+        self.options = options
+        self.accumulation = accumulation
+        self.length_reads = 0
+        """How often the script has called ``len``."""
+        self.is_companion = False
+        """Whether the script reads it beside the loader whose passes are the epochs."""
+        self._session = session
+        self._feed: Feed | None = None
+        self._batches: Iterator[T] = iter(())
+        self._drawn = 0
+        """The batches that were taken from ``_batches``."""
+        self._uncounted = 0
+        self._spares: Generator[T] | None = None
+
+    def describe(self, *, is_lasting: bool = True) -> LoopData:
+        """Return the loader's sizes."""
+        batches = len(self.loader)
+        samples = max(round(_examples_in(self.loader) / batches), 1)
+        return LoopData(batches, samples, self.accumulation, self.options.name, is_lasting)
+
+    def begin_pass(self) -> None:
+        """Restart the workers, so that they see the script's changes to its data set."""
+        if self._feed is not None and self._feed.is_dealt:
+            self._batches = iter(())
+
+    def draw(self, *, is_idle: bool) -> T:
+        """Return the node's next batch or, for an idle step, one that uses up no data."""
+        if not is_idle:
+            self._close_spares()
+            batch = self._next_assigned()
+            if batch is not _END:  # else the run has ended while a stream was fast-forwarded
+                return batch
+        self._spares = self._spares or self._unsharded()
+        return next(self._spares)
+
+    def count(self) -> None:
+        """Record that the next step trains on the batches that were drawn."""
+        while self._uncounted and self._feed is not None:
+            self._uncounted -= 1
+            self._feed.count_batch()
+
+    def put_back(self, batches: int, *, restarts: bool) -> None:
+        """Undo the last draws. If it ``restarts``, an unsharded loader begins its pass again."""
+        if not isinstance(self._feed, StreamFeed):  # a stream cannot go back
+            self._uncounted = max(self._uncounted - batches, 0)
+        if restarts:
+            self._batches = iter(())
+            self._drawn = 0
+
+    def end_pass(self) -> None:
+        """Let the loader run the code that it may have after its last batch."""
+        self.count()
+        self._close_spares()
+        if self._drawn == len(self.loader):
+            next(self._batches, None)
+
+    def continue_from(self, batches: Iterator[T], drawn: int) -> None:
+        """Take over a pass of the plain loader, since the script trains on it after all."""
+        feed = self._open_feed()
+        if feed.is_dealt:  # its first batches stand in for as many of the node's own
+            for _ in range(drawn):
+                self._next_assigned()
+        else:
+            self._batches = batches
+            self._drawn = drawn
+
+    def close(self) -> None:
+        """Return the data that this node holds, and restore the loader."""
+        self._close_spares()
+        self._batches = iter(())
+        self._uncounted = 0
+        if self._feed is not None:
+            self._feed.close()
+        self._feed = None
+
+    def _open_feed(self) -> Feed:
+        self._feed = self._feed or self._session.open_feed(self.loader, self.options)
+        return self._feed
+
+    def _next_assigned(self) -> T:
+        feed = self._open_feed()
+        batch = next(self._batches, _END)
+        if batch is _END:
+            self.count()
+            self._batches = feed.uncounted_epoch()
+            self._drawn = 0
+            batch = next(self._batches, _END)
+        if batch is not _END:
+            self._drawn += 1
+            self._uncounted += 1
+            self._session.note_batch(batch, feed)
+        return batch
+
+    def _unsharded(self) -> Generator[T]:
+        """Yield the loader's own batches. One that keeps its position gets it back afterwards."""
+        stateful: Any = indexed_loader(self.loader)
+        state = copy.deepcopy(stateful.state_dict()) if has_state(stateful) else None
+        try:
+            while True:
+                batch = _END
+                for batch in self.loader:
+                    yield batch
+                if batch is _END:
+                    raise ValueError("the loader has no batches, or cannot start again")
+        finally:
+            if state is not None:
+                stateful.load_state_dict(state)
+
+    def _close_spares(self) -> None:
+        if self._spares is not None:
+            self._spares.close()
+            self._spares = None
+
+
+def _examples_in(loader: Any) -> int:
+    """The size of the data set; 0 if it is unknown."""
+    if isinstance(loader, Sequence):
+        return len(loader) * samples_or_one(loader[0])
+    return length_of(getattr(indexed_loader(loader) or loader, "dataset", None)) or 0

@@ -1,0 +1,63 @@
+"""The step numbers of ``Session.steps``."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from gradientmail.events.units import STEPS
+from gradientmail.session.data.generators import shift_global_seeds
+from gradientmail.session.loop.loop_clock import LoopClock
+from gradientmail.session.loop.loop_progress import LoopData, plan_of
+from gradientmail.session.loop.timeline import LoopLength, checked_count, checked_range
+from gradientmail.session.loop.training_loop import TrainingLoop
+
+
+def step_numbers(
+    loop: TrainingLoop, total: object, every: object, samples: object
+) -> Iterator[int]:
+    """Check the arguments of ``Session.steps``, and return its numbers. The first joins the run."""
+    length = LoopLength(checked_range("total", total), "iterations")
+    data = LoopData(batches=length.span.stop, samples=checked_count("samples", samples))
+    if data.samples == 1:
+        data = data._replace(stands_in=STEPS)
+    intervals = every if isinstance(every, Iterable) else [every]
+    intervals = [checked_count("every", interval) for interval in intervals]
+    loop.set_length(length, lambda: plan_of(length, data))
+    return _numbers(loop, length, data, intervals)
+
+
+def _numbers(
+    loop: TrainingLoop, length: LoopLength, data: LoopData, intervals: Sequence[int]
+) -> Iterator[int]:
+    """Yield this node's step numbers in increasing order, starting at the run's current step."""
+    clock = loop.clock or LoopClock(loop, length, data)
+    loop.has_begun = True
+    clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
+    last = clock.timeline.stop - 1
+    outlook = loop.session.node().outlook
+    shift_global_seeds(outlook.seed + outlook.samples_seen)
+    while clock.position <= last:
+        if clock.progress.is_ended:
+            clock.forfeit_to(last)
+        step = clock.position
+        if clock.progress.is_interrupted:
+            if not loop.session.has_block():  # otherwise the script may first save a checkpoint
+                loop.leave()
+            return
+        is_complete = clock.progress.is_shared or clock.is_over
+        clock.begin_iteration()
+        if step == last and is_complete:  # the script may save before this step, or after it
+            clock.finish()
+            loop.freeze()
+        try:
+            yield step
+        except GeneratorExit:
+            loop.note_left()
+            raise
+        if clock.end_iteration():
+            clock.skip(min([last, *(_next_due(step + 1, every) for every in intervals)]))
+    clock.finish()
+    loop.release()
+
+
+def _next_due(first: int, interval: int) -> int:
+    """Return the first step from ``first`` on where an interval divides it or ``step + 1``."""
+    return first + min(-first % interval, -(first + 1) % interval)

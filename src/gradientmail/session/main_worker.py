@@ -1,0 +1,488 @@
+"""Runs a session's node in this process: starts its background thread, and stops it again."""
+
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from gradientmail.backend import backend_for
+from gradientmail.errors import SessionClosed
+from gradientmail.events import Closed, Event, HungUp, NeverClosed, TaskFailed
+from gradientmail.events.reporting import Announcer, in_words, logger
+from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.exchange.records import LoopState
+from gradientmail.exchange.speedups import speedup_of
+from gradientmail.mailbox.blocking import Store
+from gradientmail.node.arguments import (
+    average_statistics,
+    bound,
+    check_algorithm,
+    for_store,
+    reopened,
+    store_at,
+)
+from gradientmail.node.causes import HUNG_UP, UNCLOSED, Cause, cause_of_error, cause_of_stop
+from gradientmail.node.departures import DepartureNews, Farewell
+from gradientmail.node.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
+from gradientmail.node.diagnostics.model import model_warnings
+from gradientmail.node.diagnostics.optimizers import OptimizerWatch
+from gradientmail.node.diagnostics.progress import MeanSpeeds
+from gradientmail.node.joiner import Joiner
+from gradientmail.node.learner.learner import Learner, Outlook
+from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.running_node import Machine
+from gradientmail.node.seeds import claim_seed
+from gradientmail.node.states import CLOSED, StopReason
+from gradientmail.node.syncer.memory.scratch.machine import cores, spare_cores
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.node.syncer.syncer import TrainingNode
+from gradientmail.session.data_services import Companions
+from gradientmail.session.job.comparison import NodeSettings, compare_while_training
+from gradientmail.session.job.job_worker import Terms
+from gradientmail.session.ranks.process_group import suggest_group
+from gradientmail.session.worker import NOTHING_SAVED, Member, Request
+from gradientmail.utils import open_sessions
+from gradientmail.utils.clock import at_once, inline
+from gradientmail.utils.loop_thread import LoopThread, is_background_thread
+
+if TYPE_CHECKING:
+    from gradientmail.session.ranks.leader import Leader
+
+LEAVE_SECONDS = 30.0
+"""Seconds that a clean exit waits for the store to finish a commit and delete the lease."""
+ABANDON_SECONDS = 0.8
+"""Seconds that an exit by exception waits for the store to delete the lease."""
+FAILURE_SECONDS = 1.2
+"""A node that has failed waits this much longer, so that a distant store gets its record."""
+BLOCKED_SECONDS = 0.3
+"""A background thread that is this late is considered blocked, and is abandoned."""
+SETTLE_DATA_SECONDS = 10.0
+"""Seconds that a clean exit waits for the store to record which data was trained on."""
+EVALUATION_SECONDS = 10.0
+"""Seconds that a closed session waits for the store to take an evaluation."""
+
+
+class Host(Member):
+    """The ``Member`` that runs a node, and owns its threads. Used on the training thread."""
+
+    least_samples = 1
+    _optimizers: OptimizerWatch | None = None
+
+    def __init__(self, request: Request, leader: "Leader | None" = None) -> None:
+        """Start nothing yet. With a ``leader``, the model spans all ranks of its group."""
+        self._request: Request | None = request
+        self._leader = leader
+        self._announce = Announcer(request.callbacks)
+        self._news = DepartureNews(self._announce)
+        self.identity = frozenset({id(request.model)})
+        self._is_running = False
+        self.thread_id = threading.get_ident()
+        self._has_joined = False
+        self._has_resumed = False
+
+    # Joining
+
+    def join(self) -> Terms:
+        """Create the run, or load its newest commits into the model."""
+        request = self._request
+        self._request = None  # a closed session must not hold the model
+        if request is None:
+            raise RuntimeError("a host joins once")
+        joiner = self._start(request)
+        joining = joiner.join(
+            self.parameters,
+            request.algorithm,
+            counting=request.counting,
+            close_other_sessions=partial(open_sessions.give_way_to, self.identity),
+        )
+        life = at_once(joining)
+        self._life = life
+        self._speeds = MeanSpeeds(life.handoff)
+        self._farewell = Farewell(life.node, life.handoff)
+        self._has_joined = True
+        self._news.node = life.node
+        self.thread.notify(self._farewell.take_place)
+        self.companions = Companions.start(
+            life,
+            self.thread,
+            self.parameters if self._leader is None else self._leader.part.own,
+            announce=self._announce,
+            has_resumed=lambda: self._has_resumed,
+            has_ranks=self._leader is not None,
+        )
+        run = life.node.context.run
+        if joiner.has_created and run.averaged and request.buffers is None:
+            logger.info('the new run averages the statistics of batch norm, unless buffers="local"')
+        for event in model_warnings(self.parameters, run, request.buffers):
+            life.handoff.announce(event)
+        self._optimizers = OptimizerWatch(
+            self.identity, request.names, life.handoff.announce, self.companions.first_batches
+        )
+        settings = life.node.settings
+        manifest = run.manifest
+        return Terms(
+            settings.learner, run.algorithm, settings.steady_poll, manifest.unit, manifest.samples
+        )
+
+    def _start(self, request: Request) -> Joiner:
+        """Check the arguments, bind the model, and start the background thread."""
+        leader = self._leader
+        announce = self._announce
+        check_algorithm(request.algorithm)
+        settings = self._settings(request.options)
+        store = reopened(store_at(request.mailbox, announce=announce), announce=announce)
+        self.store = store
+        if leader is None:
+            backend = backend_for(request.model)
+            self.parameters = bound(backend, request.model, request.buffers)
+            suggest_group(request.model)
+        else:
+            backend, self.parameters = leader.bind()
+        if request.buffers is None:
+            average_statistics(self.parameters)
+        if not settings.stage_on_device:
+            self.parameters.spare_device()
+        self.identity |= self.parameters.identity
+        thread = LoopThread(f"gradientmail-{settings.learner}", settings.threads or 1)
+        handoff = Handoff(
+            wake=lambda: thread.notify(self.node.woken.set),
+            tell_here=announce if leader is None else leader.parameters.announce,
+        )
+        self.thread = thread
+        self.handoff = handoff
+        thread.gives_way = lambda: handoff.is_copying
+        call = partial(inline, thread.call)
+        machine = Machine(offload=thread.offload, hashing=thread.hash, call=call)
+        joiner = Joiner(store, for_store(settings, store), backend, handoff, machine, self._news)
+        self._presence = joiner.presence
+        self._pool = backend.pool()
+        self._is_running = True
+        return joiner
+
+    def _settings(self, options: Mapping[str, object]) -> Settings:
+        """Check the node's options, and add what depends on its ranks and its machine."""
+        processes = [open_sessions.process_tag()]
+        local_ranks = 1
+        if self._leader is not None:
+            members = self._leader.link.members
+            processes += members.processes
+            local_ranks = members.on_this_machine
+            if options["learner_id"] is None:
+                options = {**options, "learner_id": members.learner_id}
+        settings = Settings.from_arguments(options)
+        has_own_threads = settings.merge_backend is not None and settings.merge_backend.has_threads
+        threads = settings.threads or (1 if has_own_threads else spare_cores(cores(), local_ranks))
+        return replace(
+            settings, processes=tuple(processes), threads=threads, local_ranks=local_ranks
+        )
+
+    # Training
+
+    @property
+    def is_main(self) -> bool:
+        """True, since this process runs the node."""
+        return True
+
+    @property
+    def learner(self) -> Learner:
+        """The part of the node that runs on the training thread."""
+        return self._life.learner
+
+    @property
+    def node(self) -> TrainingNode:
+        """The part of the node that runs on the background thread."""
+        return self._life.node
+
+    @property
+    def step(self) -> Callable[[int], None]:
+        """The function that counts an optimizer step's samples, and syncs what is due."""
+        return self.learner.step
+
+    @property
+    def note(self) -> Callable[[Mapping[str, object]], None]:
+        """The function that adds metrics to the next step."""
+        return self.learner.snapshots.note
+
+    def count_steps(self) -> int:
+        """The learner's steps."""
+        return self.handoff.counts.step
+
+    @property
+    def outlook(self) -> Outlook:
+        """The state of the run now."""
+        return self.learner.outlook()
+
+    def announce(self, event: Event) -> None:
+        """Send an event to the callbacks. Once the node has left, they run on this thread."""
+        if self._is_running:
+            self.handoff.announce(event)
+        else:
+            self._announce.unless_blocked(event)
+
+    def log(self, evaluations: Sequence[Evaluation]) -> None:
+        """Store evaluations in the background. After leaving, wait for the store."""
+        if self._is_running:
+            self.thread.notify(partial(self.node.evaluations.add, evaluations))
+        elif self.store is not None:
+            store = Store(self.store, "gradientmail-evaluation")
+            try:
+                log = EvaluationLog(store.mailbox, self.node.exchange.run_id)
+                store.call(log.append(evaluations), EVALUATION_SECONDS)
+            except Exception as error:  # the program may not have saved its model yet
+                self._announce(TaskFailed(task="evaluation", error=in_words(error), repeated=False))
+            finally:
+                store.stop()
+
+    def save(self) -> dict[str, Any]:
+        """The state for ``Session.state_dict``."""
+        return self._undisturbed(self._life.checkpoint.save)
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Resume from a saved state, taking into account the commits made since it was saved."""
+        checkpoint = self._life.checkpoint
+
+        def load() -> None:
+            adopted = checkpoint.adopted(state)
+            history = self.thread.call(self.node.history(checkpoint.replacing(adopted)))
+            seed = adopted.get("seed")
+            if seed is not None:  # states of 0.2.0 have none
+                is_free = self.thread.call(
+                    claim_seed(
+                        self.node.exchange,
+                        self.node.watch,
+                        self.learner.name,
+                        seed,
+                        adopted["learner"],
+                    )
+                )
+                adopted = {**adopted, "seed": seed if is_free else self.learner.seed}
+            self.handoff.announce(checkpoint.restore(adopted, history))
+            self._has_resumed = True
+            self._speeds = MeanSpeeds(self.handoff)  # the count of samples has jumped
+            if warning := checkpoint.outdated(adopted):
+                self.handoff.announce(warning)
+
+        if state is not NOTHING_SAVED:
+            self._undisturbed(load)
+
+    def _undisturbed[T](self, work: Callable[[], T]) -> T:
+        """Call ``work``; raise ``SessionClosed`` if a signal handler closes the session meanwhile.
+
+        In that case ``work`` may have read a mix of old and new parameters.
+        """
+        try:
+            with self.learner.using_model():
+                return work()
+        finally:
+            if self.learner.has_left:
+                raise SessionClosed("a signal handler closed the session during this call")
+
+    def check_lease(self) -> None:
+        """Schedule a check that no other session has taken over this learner id."""
+        self.thread.notify(self._presence.renewer.check)
+
+    # Leaving
+
+    def note_rate_applied(self) -> None:
+        """Report the ``rate_factor`` with each snapshot from now on."""
+        self.learner.snapshots.rate_factor.is_applied = True
+
+    def hurry(self, signal: int) -> None:
+        """Record a ``stop_on`` signal."""
+        self._life.hurry(signal)
+
+    def hang_up(self) -> None:
+        """Record that SIGHUP ends this process, and delete the lease. For a signal handler."""
+        if not self._is_running:
+            return
+        patience = ABANDON_SECONDS + FAILURE_SECONDS
+
+        async def leave() -> None:
+            await self._farewell.leave(HUNG_UP, patience=patience, finish=False)
+            self._announce(HungUp(learner=self.learner.name))
+
+        leaving = self.thread.submit(leave())
+        deadline = time.monotonic() + patience
+        while not leaving.done() and time.monotonic() < deadline:
+            with suppress(BaseException):  # a DataLoader's handler raises as its workers die too
+                time.sleep(0.01)
+
+    def end_run(self, *, waits: bool = False) -> None:
+        """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
+        if waits and not is_background_thread():  # a callback would wait for its own thread
+            at_once(self._life.end_run())
+        else:
+            self.handoff.length.is_cut_short = True
+            self.thread.notify(self.node.end_run)
+
+    def stop_early(self) -> None:
+        """Record that the trainer is stopping early, before it closes the session."""
+        self._life.stops_early = True
+
+    def compare(self, settings: NodeSettings) -> None:
+        """From now on, warn of nodes that train with other ``settings``."""
+        comparing = partial(compare_while_training, self.node.context, self.handoff, settings)
+        self.thread.notify(lambda: self._presence.tasks.start_endless(comparing()))
+
+    def report_loop(self, state: LoopState) -> None:
+        """Let the next snapshots tell the other nodes of this state of the training loop."""
+        self.handoff.loop = state
+
+    def await_others(self, least_progress: float) -> None:
+        """Make ``close`` wait for the other nodes, and end the run if they leave it this far."""
+        self._life.ends_run_at = least_progress
+
+    def check_closable(self) -> None:
+        """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
+        self.thread.check_waitable()
+
+    def close(self) -> None:
+        """Wait for the rounds in flight, write the newest commits into the model, and leave."""
+        if not self._is_running:  # a signal handler has closed the session just now
+            return
+        learner = self.learner
+        run = self.node.context.run
+        self.parameters.end_training()
+        self.parameters.check()  # so that no commit goes into tensors that the model has dropped
+        moved_unseen = self._life.checkpoint.has_moved_unseen()
+        wait = partial(inline, self.handoff.wait)
+        given_up = at_once(self._life.finish(wait, self._announce.unless_blocked))
+        with suppress(Exception):  # at worst, some data is trained on twice
+            patience = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
+            self.thread.call(self.companions.settle(), patience)
+        event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
+        if event and not learner.outlook().is_finished and not self._is_left_out():
+            self._announce.unless_blocked(event)
+        warning = run_unfinished(learner.outlook(), learner.counts)
+        if warning and not self._life.stops_early:
+            self._announce.unless_blocked(warning)
+        self._stop(self._cause(None), clean=True)
+
+    def _is_left_out(self) -> bool:
+        """Whether ``stop --node`` or the guard drops this node's steps. Both warn separately."""
+        records = self.handoff.records
+        parts = filter(None, (record.part_of(self.learner.name) for record in records))
+        return self.handoff.is_out or any(part.scale == 0 for part in parts)
+
+    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
+        """Leave at once, without publishing or waiting for a round."""
+        if not self._is_running:
+            return
+        if isinstance(error, SessionClosed):
+            self.handoff.fail(error)  # in case a step waits
+        if never_closed:
+            self.handoff.events.append(NeverClosed(learner=self.learner.name))
+        elif self._has_joined and isinstance(error, SystemExit | GeneratorExit):
+            learner = self.learner
+            run = self.node.context.run
+            self.handoff.events.extend(skipped_flush(learner.name, run, learner.counts))
+        cause = self._cause(error, never_closed=never_closed)
+        self._stop(cause, clean=False, at_exit=error is None)
+
+    def _cause(self, error: BaseException | None, *, never_closed: bool = False) -> Cause:
+        """Why this node leaves. An error on another rank precedes this rank's own."""
+        of_rank = None if self._leader is None else self._leader.link.cause
+        cause = of_rank or cause_of_error(error)
+        if cause is not None or not self._has_joined:
+            return cause or UNCLOSED
+        reason = self._reason()
+        if never_closed and reason is StopReason.PROGRAM:
+            return UNCLOSED
+        return cause_of_stop(reason, self.handoff.signal)
+
+    def withdraw(self, error: SessionClosed) -> None:
+        """Make ``step`` raise ``error``, and start to delete the lease. Safe on any thread."""
+        if self._is_running:
+            self.handoff.fail(error)
+            cause = self._cause(None)
+            leave = partial(self._farewell.leave, cause, patience=LEAVE_SECONDS, finish=False)
+            self.thread.notify(lambda: self.thread.loop.create_task(leave()))
+
+    def _stop(self, cause: Cause, *, clean: bool, at_exit: bool = False) -> None:
+        """Delete the lease and stop the background thread. Unless ``clean``, wait only briefly."""
+        if not self._is_running:
+            return
+        self._is_running = False
+        self._optimizers = None
+        try:
+            patience = self._life.limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS
+            if not clean and cause.reason == "failed" and self._has_joined:
+                patience += FAILURE_SECONDS
+            self._sign_off(cause, patience, finish=clean)
+        except (KeyboardInterrupt, SystemExit):  # a signal ends the wait; delete the lease anyway
+            self._sign_off(cause, ABANDON_SECONDS, finish=False)
+            raise
+        finally:
+            try:
+                self._say_goodbye(clean=clean, at_exit=at_exit)
+            finally:
+                self._release()
+
+    def _say_goodbye(self, *, clean: bool, at_exit: bool) -> None:
+        """Announce the last events. A callback that hangs must not keep the program from ending."""
+
+        def announce() -> None:
+            last = list[Event]()
+            while self.handoff.events:
+                last.append(self.handoff.events.popleft())
+            if self._has_joined:
+                last.append(self._closed(clean=clean))
+            self._announce.unless_blocked(*last)
+
+        if not at_exit:
+            announce()
+            return
+        with suppress(TimeoutError):
+            self.thread.call(inline(announce), ABANDON_SECONDS)
+
+    def _closed(self, *, clean: bool) -> Closed:
+        handoff = self.handoff
+        counts = handoff.counts
+        speed, own_speed = self._speeds.read()
+        run = self.node.context.run
+        steps = counts.step - counts.resumed_at
+        speedup = speedup_of(handoff.records, run.manifest, run.algorithm.total_samples)
+        return Closed(
+            learner=self.node.settings.learner,
+            rounds_seen=handoff.rounds_seen,
+            clean=clean,
+            merged_share=counts.merged_share(),
+            steps=steps,
+            reason=self._reason().value if clean else "",
+            progress=handoff.progress(),
+            samples_per_second=speed,
+            own_samples_per_second=own_speed,
+            unit=run.manifest.unit_name,
+            speedup=speedup if clean and steps else None,
+        )
+
+    def _reason(self) -> StopReason:
+        """Why the session has closed."""
+        by_script = StopReason.EARLY if self._life.stops_early else StopReason.PROGRAM
+        return self.handoff.stop_reason() or by_script
+
+    def _sign_off(self, cause: Cause, patience: float, *, finish: bool) -> None:
+        with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
+            # If joining has failed, the session raises that error, and reports no other.
+            if self._has_joined:
+                leaving = self._farewell.leave(cause, patience=patience, finish=finish)
+            else:
+                leaving = self._presence.leave(patience=patience, finish=finish)
+            self.thread.call(leaving, patience + BLOCKED_SECONDS)
+
+    def _release(self) -> None:
+        """Free the payloads now, because the session object outlives its ``with`` block."""
+        self.thread.stop(BLOCKED_SECONDS)
+        if self._has_joined:
+            self.node.release()
+        self.handoff.release()
+        if not self._has_joined:
+            self.handoff.anchors.clear()
+        elif self.thread.was_made_here():
+            self.learner.release()
+        else:  # the training thread may be in a step
+            self.handoff.fail(SessionClosed(CLOSED))
+        self._pool.trim()

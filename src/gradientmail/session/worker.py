@@ -1,0 +1,99 @@
+"""``Member``, the base class to which a ``Session`` delegates its calls.
+
+A single-process node uses a ``Host``. In a group of ranks, the first uses its subclass
+``LeadingMember``, and the others use a ``FollowingMember`` (``rank_workers.py``).
+"""
+
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.events import Callback
+from gradientmail.exchange.evaluations import Evaluation
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.syncer.run_creation import Counting
+from gradientmail.session.data_services import Companions
+from gradientmail.session.job.job_worker import JobNode, Terms
+
+NOTHING_SAVED: Mapping[str, Any] = MappingProxyType({})
+"""Stands for the empty state that a session with an optimizer saves once it has closed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """The arguments of a ``Session``. The host checks them, so that all ranks raise together."""
+
+    model: object
+    mailbox: Mailbox | str | Path
+    algorithm: DiLoCo | None
+    buffers: str | None
+    """None follows an existing run, and lets a new one average batch norm's statistics."""
+    counting: Counting
+    names: Mapping[int, str]
+    """By ``id``, the names that a trainer has for parameters outside the model."""
+    callbacks: tuple[Callback, ...]
+    options: Mapping[str, object]
+    """The arguments that become the node's ``Settings``, by name."""
+
+
+class Member(JobNode):
+    """This process's role in a node. Used on the training thread; call ``join`` first.
+
+    As in ``JobNode``, the methods that are not abstract do nothing except on the first rank.
+    """
+
+    identity: frozenset[int]
+    """The ``id`` of the model and of each parameter."""
+    companions: Companions
+    thread_id: int
+    """The thread that has made the session."""
+    least_samples: int
+    """The fewest samples that a step may have in this process."""
+
+    @abstractmethod
+    def join(self) -> Terms:
+        """Create the run, or load its newest commits into the model."""
+
+    @abstractmethod
+    def count_steps(self) -> int:
+        """A number that grows with each step in this process."""
+
+    def log(self, evaluations: Sequence[Evaluation]) -> None:
+        """Store evaluations, even after leaving. Not a collective call."""
+
+    @abstractmethod
+    def save(self) -> dict[str, Any]:
+        """The state for ``Session.state_dict``."""
+
+    @abstractmethod
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Resume from a saved state, unless the first rank's is ``NOTHING_SAVED``."""
+
+    def note_rate_applied(self) -> None:
+        """Note that the training loop multiplies its learning rate by the ``rate_factor``."""
+
+    @abstractmethod
+    def hurry(self, signal: int) -> None:
+        """Record a ``stop_on`` signal. It only sets a flag, so a signal handler may call it."""
+
+    @abstractmethod
+    def hang_up(self) -> None:
+        """Record in the run that SIGHUP ends this process. Returns within about two seconds."""
+
+    def check_closable(self) -> None:
+        """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Finish this node's rounds, load the newest commit, and leave the run."""
+
+    @abstractmethod
+    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
+        """Leave at once, because of ``error``. Any thread may call it, any number of times."""
+
+    def check_lease(self) -> None:
+        """Schedule a check that no other session has taken over this learner id. Thread-safe."""

@@ -1,0 +1,55 @@
+"""Reads a stored JSON object back, more strictly than a node does.
+
+A node passes over a damaged object, and replaces a bad optional member by its default. That would
+hide a writer's mistake. So here an object must decode, and then encode to the same bytes.
+"""
+
+from gradientmail.errors import ProtocolError
+from gradientmail.exchange import layout
+from gradientmail.exchange.cursors import read_cursor
+from gradientmail.exchange.evaluations import EvaluationLog
+from gradientmail.exchange.exchange import OPEN_GATE, SEAL, SHUT_GATE, Exchange
+from gradientmail.exchange.fields import canonical
+from gradientmail.exchange.records import (
+    Beat,
+    Claim,
+    Manifest,
+    RoundRecord,
+    SnapshotRecord,
+    expect_key,
+)
+from gradientmail.mailbox.memory import MemoryMailbox
+from gradientmail.utils.clock import at_once
+
+
+def read_back(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> None:
+    """Raise ``ProtocolError`` unless a reader gets all of ``data``, just stored under ``key``."""
+    understood = _as_understood(store, key, data, run_id)
+    if understood != data:
+        raise ProtocolError(f"{data!r} is read as {understood!r}")
+
+
+def _as_understood(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> bytes:
+    """Decode an object with the nodes' reader for its key, and encode the result."""
+    if layout.parse_round_key(key) is not None:
+        return SEAL if data == SEAL else expect_key(RoundRecord.from_bytes(data), key).to_bytes()
+    if layout.parse_snapshot_key(key) is not None:
+        return expect_key(SnapshotRecord.from_bytes(data), key).to_bytes()
+    if layout.parse_claim_key(key) is not None:
+        return Claim.from_bytes(data).to_bytes()
+    if layout.parse_beat_key(key) is not None:
+        return Beat.from_bytes(data).to_bytes()
+    if (gate := layout.parse_gate_key(key)) is not None:
+        return SHUT_GATE if at_once(Exchange(store).is_shut(gate)) else OPEN_GATE
+    if layout.parse_swept_key(key) is not None or key == layout.END:
+        return b"{}"
+    if layout.parse_cursor_key(key) is not None:
+        return canonical(at_once(read_cursor(store, key)))
+    if layout.is_evaluations_key(key):
+        evaluations = at_once(EvaluationLog(store, run_id).read(key))
+        return canonical({"run": run_id, "evaluations": evaluations})
+    if key == layout.MANIFEST:
+        return Manifest.from_bytes(data).to_bytes()
+    raise ProtocolError(
+        "gradientmail.testing.simulation.strict_reader knows no reader for this key"
+    )

@@ -1,0 +1,237 @@
+"""Runs many nodes in one thread, under virtual time, over one simulated store.
+
+Each node runs the real learner and the real code of the loop thread. Only the threads and the
+training are simulated: a step sleeps on the node's clock, then changes a small model. The same seed
+gives the same sequence of writes and deletes.
+"""
+
+import asyncio
+import math
+import operator
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import override
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.backend import backend_for
+from gradientmail.backend.base import Backend
+from gradientmail.events import Event
+from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.arguments import bound
+from gradientmail.node.joiner import Joiner
+from gradientmail.node.learner.learner import Learner
+from gradientmail.node.learner.shared_state import Handoff, Outgoing
+from gradientmail.node.running_node import Lifecycle, Machine
+from gradientmail.node.syncer.connection import NodePresence
+from gradientmail.node.syncer.settings import Settings
+from gradientmail.node.syncer.syncer import TrainingNode
+from gradientmail.session.data.grant_queue import GrantQueue, Source
+from gradientmail.session.data.shard_coordinator import Dealer
+from gradientmail.session.main_worker import LEAVE_SECONDS
+from gradientmail.testing.simulation.vector import Vector, VectorBackend
+from gradientmail.testing.simulation.virtual_time import VirtualClock
+from gradientmail.utils.clock import Offload, Signal, inline, wait_or_sleep
+
+
+@dataclass(frozen=True, slots=True)
+class Training:
+    """How a simulated node trains."""
+
+    model: object
+    """Any model that a session takes, or a ``Vector``."""
+    change: Callable[[object, int], None]
+    """``change(model, local_step)`` simulates one optimizer step."""
+    step_seconds: float = 1.0
+    samples: int = 8
+    steps_at_once: int = 1
+    """Up to this many steps share one timer, for speed. They are all applied when it fires.
+
+    Such a batch ends early at a step in which the learner has work to do, such as publishing.
+    """
+    average_buffers: bool = False
+    """Whether to average buffers, like a session's ``buffers="average"``."""
+    scales_rate: bool = True
+    """Whether ``change`` multiplies its learning rate by the learner's ``rate_factor``."""
+
+
+class _NoticingHandoff(Handoff):
+    """A handoff that also wakes the simulated training when there is news.
+
+    The training runs as a task on the event loop, not as a thread, so it waits for ``noticed``.
+    """
+
+    noticed: Signal
+    posted: Callable[[Outgoing], None] | None
+
+    @override
+    def tell(self) -> None:
+        Handoff.tell(self)
+        self.noticed.set()
+
+    @override
+    def post(self, outgoing: Outgoing) -> None:
+        if self.posted is not None:
+            self.posted(outgoing)
+        Handoff.post(self, outgoing)
+
+
+@dataclass(slots=True)
+class SimulatedNode:
+    """One simulated node. Call ``join`` first, then ``train``, then ``close`` or ``kill``."""
+
+    mailbox: Mailbox
+    settings: Settings
+    algorithm: DiLoCo | None
+    training: Training
+    seed: int = 0
+    clock: VirtualClock = field(default_factory=VirtualClock)
+    offload: Offload = inline
+    events: list[Event] = field(default_factory=list)
+    announce: Callable[[Event], None] | None = None
+    """Called with every event. If it is None, the events are collected in ``events``."""
+    posted: Callable[[Outgoing], None] | None = None
+    """Called with every snapshot, before its delta overwrites the copied parameters."""
+    hashing: Offload | None = None
+    backend: Backend | None = None
+    busy: float = 0.0
+    """The seconds that the present call of ``step`` has taken. A backend may add to them."""
+    life: Lifecycle = field(init=False)
+    node: TrainingNode = field(init=False)
+    handoff: Handoff = field(init=False)
+    learner: Learner = field(init=False)
+    _presence: NodePresence | None = None
+    _news: Signal = field(default_factory=Signal)
+    _stepped_at: float = 0.0
+    _dealer: Dealer | None = None
+    _dealing: asyncio.Task[None] | None = None
+
+    async def join(self) -> None:
+        """Join the run as ``Session()`` does, with the same errors."""
+        model = self.training.model
+        hashing = self.hashing or self.offload
+        buffers = "average" if self.training.average_buffers else "local"
+        if isinstance(model, Vector):
+            backend = VectorBackend()
+        else:
+            backend = self.backend or backend_for(model)
+        handoff = _NoticingHandoff(wake=self._wake)
+        handoff.noticed = self._news
+        handoff.posted = self.posted
+        self.handoff = handoff
+        machine = Machine(self.clock, Random(self.seed), self.offload, hashing, has_disk=False)
+        joiner = Joiner(self.mailbox, self.settings, backend, handoff, machine, self._tell)
+        self._presence = joiner.presence
+        # A learner that blocks would stop the only thread, so ``train`` waits instead.
+        learner = partial(
+            Learner, now=lambda: self._stepped_at + self.busy, cpu_time=lambda: 0.0, blocks=False
+        )
+        self.life = await joiner.join(
+            bound(backend, model, buffers), self.algorithm, make_learner=learner
+        )
+        self.node = self.life.node
+        self.learner = self.life.learner
+        self.learner.snapshots.rate_factor.is_applied = self.training.scales_rate
+
+    def deal(self, source: Source) -> GrantQueue:
+        """Begin to claim positions in ``source``, as ``Session.batches`` does."""
+        if self._dealer is None:
+            random = Random(self.seed)
+            self._dealer = Dealer(self.node, self.handoff, random, operator.call)
+            self._dealing = asyncio.ensure_future(self._dealer.run())
+        return self._dealer.open(source)
+
+    def _tell(self, event: Event) -> None:
+        if self.announce is None:
+            self.events.append(event)
+        else:
+            self.announce(event)
+
+    async def _wait(self, seconds: float) -> None:
+        if not self.handoff.news:
+            await wait_or_sleep(self.clock, seconds, self._news.next)
+
+    async def train(self, steps: int) -> None:
+        """Take ``steps`` steps, each lasting ``step_seconds`` on this node's clock."""
+        seconds = self.training.step_seconds
+        learner = self.learner
+        while steps > 0:
+            began = self.clock.now()
+            count = int(min(steps, learner.steps_to_count(), self.training.steps_at_once))
+            if count > 1:
+                count = await self._sleep_for_steps(count)
+            else:
+                await self.clock.sleep(seconds)
+            for taken in range(1, count + 1):
+                self._stepped_at = self.clock.now() if taken == count else began + taken * seconds
+                self.training.change(self.training.model, learner.counts.step)
+                learner.step(self.training.samples)
+            steps -= count
+            if self.busy:
+                await self.clock.sleep(self.busy)
+                self.busy = 0.0
+            await self._wait_for_overlap()
+
+    async def _sleep_for_steps(self, steps: int) -> int:
+        """Sleep for the duration of up to ``steps`` steps, and return how many have passed.
+
+        If news arrives, the sleep ends with the current step.
+        """
+        seconds = self.training.step_seconds
+        began = self.clock.now()
+        await self._wait(steps * seconds)
+        passed = self.clock.now() - began
+        count = min(max(math.ceil(passed / seconds - 1e-9), 1), steps)
+        left = count * seconds - passed
+        if left > 0:
+            await self.clock.sleep(left)
+        return count
+
+    async def _wait_for_overlap(self) -> None:
+        """If the algorithm has ``overlap_steps``, wait as the real learner does in ``step``."""
+        while self.learner.is_ahead():
+            began = self.clock.now()
+            if not self.handoff.news:
+                await self._news.next.wait()
+            self.learner.note_wait(self.clock.now() - began)
+            self.learner.take_news()
+
+    async def close(self) -> tuple[int, ...]:
+        """Leave cleanly; return the rounds in flight that were not committed in time."""
+        missed = await self.life.finish(self._wait, self._tell)
+        patience = self.life.limited(LEAVE_SECONDS)
+        if self._dealer is not None:
+            with suppress(TimeoutError):  # the other nodes then return its positions
+                await asyncio.wait_for(self._dealer.close(), patience)
+        self._stop_dealing()
+        await self.node.leave(patience=patience, finish=True)
+        return missed
+
+    async def kill(self) -> None:
+        """End as SIGKILL does: every task stops where it is and nothing is written."""
+        self._stop_dealing()
+        if self._presence is not None:
+            await self._presence.abandon()
+
+    def _stop_dealing(self) -> None:
+        if self._dealing is not None:
+            self._dealing.cancel()
+
+    def _wake(self) -> None:
+        self.node.woken.set()
+
+
+async def train_together(nodes: list[SimulatedNode], steps: int) -> None:
+    """Join, train and close all nodes at once."""
+
+    async def take_part(node: SimulatedNode) -> None:
+        await node.join()
+        await node.train(steps)
+        await node.close()
+
+    results = await asyncio.gather(*map(take_part, nodes), return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result

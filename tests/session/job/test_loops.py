@@ -1,0 +1,74 @@
+"""The contract of jobs, in each form of a plain PyTorch loop."""
+
+from contextlib import nullcontext
+from pathlib import Path
+
+import torch
+from tests.session.job.contract import EXAMPLES, RUN, JobContract
+from torch.optim.lr_scheduler import LinearLR
+from torch.utils.data import DataLoader
+
+import gradientmail as gm
+
+ROWS = torch.randn(EXAMPLES, 4, generator=torch.Generator().manual_seed(0))
+
+
+class LoopContract(JobContract):
+    stores_unit = False
+
+    def batches(self, script, session, loader):
+        """Yield the batches that the loop trains on."""
+        raise NotImplementedError
+
+    def train(self, script):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), script.rate)
+        scheduler = LinearLR(optimizer, 1.0, 0.0, script.steps)
+        loader = DataLoader(ROWS, script.batch_size)
+        if script.is_plain:
+            session = nullcontext()
+            batches = (rows for _ in range(script.epochs) for rows in loader)
+        else:
+            options = {"optimizer": optimizer, "scheduler": scheduler, **script.options}
+            session = gm.Session(model, RUN, **options)
+            batches = self.batches(script, session, loader)
+
+        def note_step(*_):
+            script.note_step(optimizer.param_groups[0]["lr"])
+
+        with session:
+            for rows in batches:
+                model(rows).square().mean().backward()
+                with optimizer.register_step_pre_hook(note_step):  # after the session's hook
+                    optimizer.step()
+                optimizer.zero_grad()
+                scheduler.step()
+                torch.save(model.state_dict(), Path(script.name, "model.pt"))
+                if script.is_stopping:
+                    break
+        return [parameter.detach().numpy() for parameter in model.parameters()]
+
+
+class TestEpochs(LoopContract):
+    stored_samples = 180
+
+    def batches(self, script, session, loader):
+        loader = session.shard(loader)
+        for _ in session.epochs(script.epochs):
+            yield from loader
+
+
+class TestEpochsThatTheScriptCounts(LoopContract):
+    stored_samples = 180
+
+    def batches(self, script, session, loader):
+        loader = session.shard(loader, epochs=script.epochs)
+        for _ in range(script.epochs):
+            yield from loader
+
+
+class TestSteps(LoopContract):
+    def batches(self, script, session, loader):
+        for _ in session.steps(script.steps, samples=script.batch_size):
+            yield ROWS[: script.batch_size]

@@ -1,0 +1,258 @@
+"""``Session.shard``: a script keeps its epochs, its scheduler and its moving average."""
+
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from tests.session.loop.scripts import PROBES, ROWS, Script, commit, run_at, values
+from tests.session.ranks.launch import on_ranks
+from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
+from torch.utils.data import DataLoader, DistributedSampler
+
+import gradientmail as gm
+from gradientmail.commands import main
+
+
+def plain(**options):
+    script = Script(**options)
+    for _ in range(4):
+        script.epoch(script.loader)
+    return script
+
+
+@pytest.mark.parametrize("accumulation", [1, 5])
+def test_a_lone_node_does_what_the_plain_script_does(accumulation):
+    store = gm.MemoryMailbox()
+    script = Script(accumulation=accumulation)
+    # With this outer step, a lone node's commits are exactly its own weights.
+    run = gm.DiLoCo(8, 2, overlap_steps=0, flush_on_close=True, outer_lr=1, outer_momentum=0)
+    with script.session(store, scheduler=script.scheduler, algorithm=run) as session:
+        loader = session.shard(script.loader, epochs=4)
+        assert (len(loader), loader.batch_size) == (12, 8)
+        assert [script.epoch(loader) for _ in range(4)] == [12] * 4
+        saved = values(script.model)
+        assert session.state_dict() == {}
+    alone = plain(accumulation=accumulation)
+    assert script.rates == alone.rates
+    assert (session.algorithm.total_samples, session.progress) == (4 * 96, 1)
+    assert torch.equal(saved, commit(store))
+    for ours, theirs in zip(script.model.parameters(), alone.model.parameters(), strict=True):
+        torch.testing.assert_close(ours, theirs, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize(("batch_size", "accumulation"), [(8, 1), (4, 1), (4, 3)])
+def test_a_late_node_makes_the_remaining_steps_at_their_rates(batch_size, accumulation):
+    options = {"batch_size": batch_size, "accumulation": accumulation}
+    store = run_at(30, 48)
+    script = Script(**options)
+    with script.session(store, scheduler=script.scheduler) as session:
+        loader = session.shard(script.loader, epochs=4)
+        for _ in range(4):
+            script.epoch(loader)
+    rates = plain(**options).rates
+    assert script.rates == [0, 0, *PROBES, *rates[len(rates) * 30 // 48 :]]
+    assert session.samples_seen == 4 * 96
+
+
+def test_a_scheduler_by_epochs_is_left_to_the_script():
+    store = run_at(30, 48)
+    script = Script()
+    script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.08)
+    scheduler = ExponentialLR(script.optimizer, 0.5)
+    with script.session(store, scheduler=scheduler) as session:
+        loader = session.shard(script.loader, epochs=4)
+        for _ in range(4):
+            for rows in loader:
+                script.step(rows)
+            scheduler.step()
+    assert script.rates == [0, 0, *PROBES] + [0.02] * 6 + [0.01] * 12
+
+
+def test_missed_epochs_are_no_plateau():
+    script = Script()
+    script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.08)
+    scheduler = ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0)
+    with script.session(run_at(48, 72), scheduler=scheduler) as session:
+        loader = session.shard(script.loader, epochs=6)
+        for _ in range(6):
+            for rows in loader:
+                script.step(rows)
+            scheduler.step(1.0)
+    assert script.rates == [0] * 4 + [0.08] * 12 + [0.04] * 12
+
+
+@pytest.mark.parametrize(("first_epoch", "run_step"), [(2, 30), (2, 28), (0, 30)])
+def test_a_schedule_that_is_ahead_of_the_run_waits_for_it(first_epoch, run_step):
+    script = Script()
+    for _ in range(30):  # the checkpoint is from the middle of an epoch
+        script.step()
+        script.scheduler.step()
+    script.rates.clear()
+    with script.session(run_at(run_step, 48), scheduler=script.scheduler) as session:
+        loader = session.shard(script.loader, epochs=range(first_epoch, 4))
+        for _ in range(first_epoch, 4):
+            script.epoch(loader)
+    rates = plain().rates
+    idle = [0] * (2 - first_epoch) + PROBES
+    assert script.rates == idle + [rates[30]] * (30 - run_step) + rates[30:]
+
+
+@pytest.mark.parametrize("run_step", [None, 23, 24])
+def test_a_checkpoint_goes_on_in_a_new_run_and_in_one_that_is_a_little_behind(run_step):
+    store = run_at(run_step, 48) if run_step else gm.MemoryMailbox()
+    script = Script()
+    for _ in range(2):
+        script.epoch(script.loader)
+    with script.session(store, scheduler=script.scheduler) as session:
+        loader = session.shard(script.loader, epochs=range(2, 4))
+        for _ in range(2, 4):
+            script.epoch(loader)
+    assert script.rates == plain().rates
+    assert session.progress == 1
+
+
+def test_the_last_checkpoint_of_another_run_does_not_finish_this_one():
+    script = Script()
+    with script.session(run_at(12, 48)) as session:
+        session.shard(script.loader, epochs=range(4, 4))
+    assert session.progress == 0.25
+
+
+def test_a_script_that_comes_to_a_finished_run_saves_its_result():
+    store = run_at(48, 48)
+    result = commit(store)
+    script = Script()
+    with script.session(store) as session:
+        loader = session.shard(script.loader, epochs=4)
+        assert [script.epoch(loader) for _ in range(4)] == [1] * 4
+        assert torch.equal(values(script.model), result)
+
+
+def test_a_cell_that_is_run_again_shards_the_original_loader():
+    store = gm.MemoryMailbox()
+    script = Script()
+    loader = script.loader
+    for _ in range(2):
+        session = script.session(store)
+        loader = session.shard(loader, epochs=1)
+    assert script.epoch(loader) == 12
+    session.close()
+    assert session.samples_seen == 96
+
+
+def test_a_peek_or_an_evaluation_is_not_an_epoch():
+    script = Script()
+    with script.session(gm.MemoryMailbox()) as session:
+        loader = session.shard(script.loader, epochs=2)
+        next(iter(loader))
+        for _ in range(2):
+            for index, rows in enumerate(loader):
+                script.step(rows)
+                if index in (0, 5):
+                    next(iter(loader))
+            assert len(list(loader)) == 12
+    assert len(script.rates) == 24
+    assert session.samples_seen == 2 * 96
+
+
+@pytest.mark.parametrize("by_signal", [False, True])
+def test_a_stop_skips_the_remaining_epochs_and_keeps_the_steps(by_signal, tmp_path):
+    script = Script()
+    status = None
+    try:
+        with script.session(tmp_path, stop_on=[signal.SIGTERM]) as session:
+            loader = session.shard(script.loader, epochs=10**6)
+            for epoch in range(10**6):
+                for rows in loader:
+                    script.step(rows)
+                if epoch == 0 and by_signal:
+                    signal.raise_signal(signal.SIGTERM)
+                elif epoch == 0:
+                    main(["stop", str(tmp_path)])
+    except SystemExit as error:
+        status = error.code
+    assert status == (143 if by_signal else None)
+    assert session.samples_seen == 8 * len(script.rates)
+    assert torch.equal(values(script.model), commit(tmp_path))
+
+
+def test_two_nodes_split_the_epochs_and_save_one_model():
+    store = gm.MemoryMailbox()
+    meeting = threading.Barrier(2, timeout=60)
+    run = gm.DiLoCo(4, 2, overlap_steps=0, quorum_size=2, flush_on_close=True)
+
+    def train(name, script):
+        with script.session(
+            store, scheduler=script.scheduler, algorithm=run, learner_id=name
+        ) as session:
+            loader = session.shard(script.loader, epochs=8)
+            assert session.progress == 0
+            meeting.wait()
+            for _ in range(8):
+                script.epoch(loader)
+            return values(script.model)
+
+    scripts = [Script(epochs=8), Script(epochs=8, batch_size=4, seed=1)]
+    with ThreadPoolExecutor() as threads:
+        first, second = threads.map(train, "ab", scripts)
+    assert torch.equal(first, second)
+    assert 8 * len(scripts[0].rates) + 4 * len(scripts[1].rates) < 1.3 * 8 * 96
+    assert [script.scheduler.last_epoch for script in scripts] == [96, 192]
+
+
+def rank_trains(folder):
+    script = Script()
+    script.model = torch.nn.parallel.DistributedDataParallel(script.model)
+    loader = DataLoader(ROWS, 4, sampler=DistributedSampler(ROWS))
+    with script.session(folder, scheduler=script.scheduler) as session:
+        loader = session.shard(loader, epochs=4)
+        for epoch in range(4):
+            loader.sampler.set_epoch(epoch)
+            script.epoch(loader)
+        return script.rates, session.samples_seen, values(script.model).tolist()
+
+
+def test_the_ranks_of_ddp_are_one_late_node(tmp_path):
+    run_at(30, 48, store=tmp_path)
+    first, second = on_ranks(2, rank_trains, tmp_path)
+    assert first == second == ([0, 0, *PROBES, *plain().rates[30:]], 384, commit(tmp_path).tolist())
+
+
+def test_a_run_without_a_length_still_ends_with_the_epochs():
+    script = Script()
+    with script.session(gm.MemoryMailbox(), scheduler=script.scheduler) as session:
+        assert session.progress is None
+        loader = session.shard(script.loader, epochs=2)
+        assert [script.epoch(loader) for _ in range(2)] == [12, 12]
+    assert script.cautions() == ["length"]
+
+
+@pytest.mark.parametrize(("epochs", "kind"), [(1, "StoppedEarly"), (3, "LoopCaution")])
+def test_another_number_of_epochs_is_reported(epochs, kind):
+    script = Script()
+    with script.session(gm.MemoryMailbox(), scheduler=script.scheduler) as session:
+        loader = session.shard(script.loader, epochs=2)
+        for _ in range(epochs):
+            script.epoch(loader)
+    assert [type(event).__name__ for event in script.events].count(kind) == 1
+    assert script.cautions() == ["after the end"] * (epochs > 2)
+
+
+def test_a_loop_over_the_original_loader_is_refused():
+    script = Script()
+    with script.session(gm.MemoryMailbox()) as session:
+        session.shard(script.loader, epochs=2)
+        with pytest.raises(RuntimeError, match="does not iterate"):
+            script.epoch(script.loader)
+
+
+def test_batches_in_a_loop_over_epochs_is_reported(caplog):
+    script = Script()
+    run = gm.DiLoCo.auto(total_samples=96)
+    with script.session(gm.MemoryMailbox(), algorithm=run) as session:
+        for _ in range(3):
+            for rows in session.batches(script.loader):
+                script.step(rows)
+    assert caplog.text.count("session.shard") == 1

@@ -1,0 +1,306 @@
+"""A ported script does on any number of nodes what it does without a session.
+
+``habits.py`` composes the scripts. Each check runs one as the plain script and as nodes, and
+compares the learning rate at each global step, the examples trained on, and the saved models.
+"""
+
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+import torch
+from hypothesis import given, settings
+from tests.session.loop.habits import Habits, Handover, Process, all_habits
+
+import gradientmail as gm
+from gradientmail.session.loop.loop_clock import PROBES
+from gradientmail.session.session import member_of
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:Detected call of", "ignore:Seems like"),
+    pytest.mark.usefixtures("patient_sessions", "one_closer"),
+]
+
+SYNC_EVERY = 3
+"""The sync interval of nodes that train at the same time."""
+LONE_SYNC_EVERY = 8
+FIRST_STEPS = 8
+"""By then a node has seen two ordinary steps in a row, and knows how many batches one has."""
+
+
+def run_on(store, process, name, nodes=1):
+    """Run the script as a node. A round waits for all ``nodes``, so they keep one pace."""
+    algorithm = gm.DiLoCo(
+        SYNC_EVERY if nodes > 1 else LONE_SYNC_EVERY,
+        fragments=1,
+        overlap_steps=0,
+        quorum_size=nodes,
+        flush_on_close=True,
+        outer_lr=1,  # with this outer step, a lone node's commits are its own weights
+        outer_momentum=0,
+        momentum_warmup=0,
+    )
+    session = gm.Session(
+        process.model,
+        store,
+        optimizer=process.optimizer,
+        scheduler=process.schedulers,
+        algorithm=algorithm,
+        learner_id=name,
+        callbacks=[process.events.append],
+        poll_interval=0.01,
+    )
+    try:
+        return process.run(session)
+    finally:
+        process.result = process.weights()
+        session.close()
+
+
+def committed(store):
+    process = Process(Habits())
+    gm.align(process.model, store)
+    return process.weights()
+
+
+def trained(process):
+    """The updates that were not idle."""
+    return [update for update in process.updates if update.rate]
+
+
+def unevenness(habits, processes):
+    """How much more often one example was trained on than another."""
+    counts = Counter(number for each in processes for batch in each.examples for number in batch)
+    visits = [counts[number] for number in range(habits.examples)]
+    return max(visits) - min(visits)
+
+
+# What holds for each node
+
+
+def check_node(habits, process):
+    everything = list(range(habits.examples))
+    assert all(seen == everything for seen in process.evaluations), "an evaluation is partial"
+    check_cautions(habits, process)
+    check_rates(habits, process)
+
+
+def check_cautions(habits, process):
+    expected = {
+        "capped epochs": habits.is_capped,
+        "missed epochs": habits.counts_epochs,
+        "short epochs": habits.counts_epochs,
+        "position": habits.crashes,
+        "untrained": not trained(process),
+    }
+    kinds = gm.events.LoopCaution, gm.events.JobCaution
+    subjects = [event.subject for event in process.events if isinstance(event, kinds)]
+    assert all(map(expected.get, subjects)), f"a correct port is warned: {subjects}"
+
+
+def check_rates(habits, process):
+    """Each update has the rate that the plain script has at its global step, and in its epoch."""
+    plain = Process(replace(habits, overflows=(), stop="never")).run()
+    planned = {(update.step, update.repeat): update for update in plain.updates}
+    restored = process.restored or {"schedule": 0, "epochs": 0, "skips": 0}
+    decay = process.by_epoch[0].gamma if process.by_epoch else 1
+
+    def rate_at(step, update):
+        """A checkpoint that is ahead of the run waits for it."""
+        theirs = planned[max(step, restored["schedule"]), update.repeat]
+        return theirs.rate * decay ** (max(update.epoch, restored["epochs"]) - theirs.epoch)
+
+    updates = [update for update in trained(process) if is_step_known(habits, process, update)]
+    steps = [update.step for update in updates if not update.repeat]
+    assert steps == sorted(set(steps)), f"the global step does not grow: {steps}"
+    for update in updates:
+        # A scheduler may be left alone in a skipped step. And a step that is skipped at the end of
+        # a pass looks like batches without a step, so the global step may lack it.
+        held = update.skips + restored["skips"] if habits.waits_for_update else 0
+        near = range(update.step - held, update.step + update.last_skips + 1)
+        if max(near[-1], restored["schedule"]) < habits.steps:
+            expected = [rate_at(step, update) for step in near]
+            assert update.rate in map(pytest.approx, expected), f"rate: {update}, not {expected}"
+        elif not (habits.is_capped or habits.spared_steps):  # nodes cannot foresee those limits
+            assert update.step < habits.steps + has_extra_step(process), f"past the end: {update}"
+
+
+def is_step_known(habits, process, update):
+    """At first, a node cannot tell accumulated batches from skipped steps, unless it is told."""
+    if habits.steps_on_rest or process.updates.index(update) >= FIRST_STEPS * habits.updates:
+        return True
+    if habits.has_epochs:
+        return not (update.skips or (habits.accumulation > 1 and process.is_late))
+    return habits.accumulation == 1 or not habits.has_global_counter
+
+
+def has_extra_step(process):
+    """Idle batches shift a script's count, so that it may take another batch for its last."""
+    return process.habits.steps_on_rest and process.updates != trained(process)
+
+
+# What holds for the run
+
+
+def check_run(habits, store, processes, *, fewer, more):
+    """All nodes together make the plain script's steps, or this many ``fewer`` or ``more``."""
+    for process in processes:
+        check_node(habits, process)
+    if habits.stop == "never":
+        excess = sum(each.steps for each in processes) - Process(habits).run().steps
+        assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
+    for process in processes:
+        if process.updates and not (habits.leaves_run_open or process.has_left):
+            check_result(habits, store, process)
+
+
+def check_result(habits, store, process):
+    result = committed(store)
+    assert torch.equal(process.result, result), "the node ends without the run's result"
+    if habits.stop == "never":
+        assert process.session.progress == 1, "the run is not finished"
+        if process.checkpoint and process.has_read_last_pass:
+            saved = process.checkpoint["weights"]
+            assert torch.allclose(saved, result, atol=1e-6), "the loop saves another model"
+
+
+def check_last_step(habits, process, *, fewer=0):
+    """At its end, a node is at the plain script's last step."""
+    if habits.stop != "never" or process.skips or not process.has_read_last_pass:
+        return
+    if habits.has_global_counter:  # a node that has not seen batches carried over leaves them out
+        fewer += habits.epochs
+    if process.updates and is_step_known(habits, process, process.updates[-1]):
+        excess = process.session.global_step - habits.steps
+        assert -fewer <= excess <= has_extra_step(process), f"last step: {excess:+}"
+
+
+# The ways to run a script
+
+
+def check_alone(habits):
+    """One node does exactly what the plain script does."""
+    plain = Process(habits).run()
+    store = gm.MemoryMailbox()
+    node = run_on(store, Process(habits), "a")
+    # If a script leaves a pass after a batch without a step, that batch looks unused.
+    hides_batch = habits.is_capped and bool(habits.batches % habits.accumulation or node.last_skips)
+    check_run(habits, store, [node], fewer=hides_batch, more=0)
+    check_last_step(habits, node)
+    assert unevenness(habits, [node]) <= 1 + hides_batch, "the data is read unevenly"
+    is_exact = all(is_step_known(habits, node, each) for each in node.updates)
+    if hides_batch or (habits.schedule == "by hand" and (node.last_skips or not is_exact)):
+        return
+    assert [each.rate for each in trained(node)] == [each.rate for each in plain.updates], "rates"
+    assert len(node.examples) == len(plain.examples), "number of batches"
+    if not (habits.shuffles or habits.is_capped):  # otherwise the run has an order of its own
+        assert node.examples == plain.examples, "examples"
+        assert torch.allclose(node.result, plain.weights(), atol=1e-5), "weights"
+
+
+def has_reached_handover(process):
+    return process.updates and process.tries >= process.habits.handover * process.habits.steps
+
+
+def can_resume(habits, checkpoint):
+    """A range must not begin far ahead of the run, as it does if that has not heard of the cap."""
+    if checkpoint is None or (habits.crashes and habits.counts_epochs):
+        return False
+    return not (habits.is_capped and habits.resumes_range and checkpoint["epochs"] < 3)
+
+
+def check_in_turn(habits):
+    """One node leaves, and another continues the run, perhaps from its checkpoint."""
+
+    def leave(process):
+        may_leave = not habits.crashes or process.session.rounds_seen >= 0
+        if may_leave and has_reached_handover(process):
+            raise Handover
+
+    store = gm.MemoryMailbox()
+    first = run_on(store, Process(habits, before_batch=leave), "a")
+    second = Process(habits, is_late=True)
+    if habits.resumes != "no" and can_resume(habits, first.checkpoint):
+        second.load(first.checkpoint)
+    run_on(store, second, "a" if second.restored else "b")
+
+    # Either may miss or repeat a partial step, and those that its scaler has skipped.
+    fewer = more = (habits.accumulation > 1) + first.skips + second.skips
+    if habits.crashes:
+        more += LONE_SYNC_EVERY
+    if habits.is_capped:  # idle steps use up the cap, and the second may have to learn it
+        fewer += PROBES
+        more += 2 * habits.epoch_steps
+    if not habits.has_epochs:  # idle steps use up step numbers, and batches
+        fewer += PROBES if habits.has_global_counter else 1
+        more += PROBES
+    check_run(habits, store, [first, second], fewer=fewer, more=more)
+    check_last_step(habits, second)
+    gaps = [habits.crashes, habits.is_capped, first.skips, second.skips, not habits.has_epochs]
+    most = 1 + sum(map(bool, gaps)) * (1 + habits.shuffles)
+    assert unevenness(habits, [first, second]) <= most, "the data is read unevenly"
+
+
+def run_together(habits, store, *, is_late):
+    """Run several nodes at once. If the others are late, the first begins alone."""
+    may_start = threading.Event()
+    has_ended = threading.Event()
+    have_met = set()
+
+    def wait_until(condition):
+        while not (condition() or has_ended.is_set()):
+            time.sleep(0.005)
+
+    def meet(process):
+        """Wait once, until each node has seen all others."""
+        is_due = not is_late or process.is_late or has_reached_handover(process)
+        if is_due and process not in have_met:
+            may_start.set()
+            wait_until(lambda: member_of(process.session).outlook.live == habits.nodes)
+            have_met.add(process)
+            wait_until(lambda: len(have_met) == habits.nodes)
+
+    def node(name):
+        process = Process(habits, before_batch=meet, is_late=is_late and name != "a")
+        if process.is_late:
+            may_start.wait()
+        try:
+            return run_on(store, process, name, habits.nodes)
+        finally:
+            may_start.set()
+            has_ended.set()
+
+    with ThreadPoolExecutor(habits.nodes) as threads:
+        return list(threads.map(node, "abc"[: habits.nodes]))
+
+
+def check_together(habits, *, is_late=False):
+    """Several nodes share the steps and the data, and end with one model."""
+    store = gm.MemoryMailbox()
+    processes = run_together(habits, store, is_late=is_late)
+
+    lag = habits.nodes * (SYNC_EVERY + 1)
+    more = lag + habits.nodes * len(habits.skipped)
+    if habits.counts_epochs:  # each node makes a step in each epoch
+        more += habits.nodes * habits.epochs
+    if habits.is_capped:  # each has to reach the cap twice
+        more += 2 * (habits.nodes - 1) * habits.epoch_steps
+    # Nodes make only whole steps of an epoch's batches. Of step numbers, the last is idle.
+    has_rest = habits.batches % habits.accumulation > 0
+    fewer = habits.epochs * has_rest if habits.has_epochs else 1
+    check_run(habits, store, processes, fewer=fewer, more=more)
+    for process in processes:  # one may end the run before the others have seen its last steps
+        check_last_step(habits, process, fewer=fewer + lag)
+
+    # Nodes claim several batches at a time, so how evenly they cover a tiny data set is chance.
+    seen = [{number for batch in each.examples for number in batch} for each in processes]
+    if habits.examples > 60 and all(0 < len(own) < habits.examples / 2 for own in seen):
+        assert len(set.union(*seen)) > max(map(len, seen)), "the nodes read the same examples"
+
+
+def check_late(habits):
+    """Nodes join one that has begun alone, unless it would be done before it hears of them."""
+    check_together(habits, is_late=(1 - habits.handover) * habits.steps > 5)
