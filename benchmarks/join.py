@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from link import CREDENTIALS, NO_NETWORK, PATIENCE_SECONDS, ROOT, positive, store, wait_for
+from link import CREDENTIALS, NO_NETWORK, ROOT, TIMEOUT_SECONDS, positive, store, wait_for
 from links.methods import BUCKET
 from links.network import HUB, NoNetworkError, network
 
@@ -42,7 +42,7 @@ def measure(mbit: int, count: int) -> None:
         for role in ("creator", "joiner"):
             command = [sys.executable, "-c", NODE, f"http://{HUB}:{port}", BUCKET, str(count), role]
             net.start(0, command, environment, folder / f"{role}.log")
-            wait_for([folder / role], net, PATIENCE_SECONDS + 2 * least)
+            wait_for([folder / role], net, TIMEOUT_SECONDS + 2 * least)
             net.stop(0)
             net.shape(up=mbit, down=mbit)
         seconds = float((folder / "joiner").read_text())

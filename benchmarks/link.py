@@ -61,7 +61,7 @@ CREDENTIALS = {
 }
 HELD_OUT = 512
 """Windows of held-out text in an evaluation."""
-PATIENCE_SECONDS = 300.0
+TIMEOUT_SECONDS = 300.0
 """How long a case may take beyond its training."""
 LONGEST_STEP_SECONDS = 30.0
 """The time allowed for each of ``--steps``."""
@@ -127,7 +127,7 @@ def store(net: Network) -> Generator[int]:
         try:
             net.start("hub", server, CREDENTIALS, folder / "store.log")
             net.start(0, client, CREDENTIALS | {"PYTHONPATH": str(ROOT)}, folder / "bucket.log")
-            wait_for([folder / "bucket"], net, PATIENCE_SECONDS)
+            wait_for([folder / "bucket"], net, TIMEOUT_SECONDS)
             net.stop(0)
             yield ports["s3.port"]
         finally:
@@ -172,7 +172,7 @@ def train(method: str, folder: Path, args: argparse.Namespace) -> None:
             running.callback(net.stop, rank)
             net.start(rank, command, node_environment(folder, port), folder / f"node-{rank}.log")
         files = [folder / f"result-{rank}" for rank in range(net.nodes)]
-        wait_for(files, net, longest + PATIENCE_SECONDS)
+        wait_for(files, net, longest + TIMEOUT_SECONDS)
     if args.verbose:
         show_logs(folder)
 
@@ -266,11 +266,11 @@ def measure_traffic(net: Network, port: int, method: str, args: argparse.Namespa
             running.callback(net.stop, place)
             log = folder / f"node-{place}.log"
             net.start(place, [sys.executable, *command], node_environment(folder, port), log)
-        wait_for([folder / f"ready-{rank}" for rank in ranks], net, PATIENCE_SECONDS)
+        wait_for([folder / f"ready-{rank}" for rank in ranks], net, TIMEOUT_SECONDS)
         net.shape(args.mbit, args.down)
         (folder / "go").touch()
         files = [folder / f"result-{rank}" for rank in ranks]
-        wait_for(files, net, PATIENCE_SECONDS + 200e-6 * args.parameters / args.mbit)
+        wait_for(files, net, TIMEOUT_SECONDS + 200e-6 * args.parameters / args.mbit)
         if args.verbose:
             show_logs(folder)
         results = [json.loads(file.read_bytes()) for file in files]

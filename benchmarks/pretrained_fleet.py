@@ -72,7 +72,9 @@ class SharedJob:
         link = self._store.view(Connection(latency_seconds=0.03))
         node = SimulatedNode(link, Settings(f"node-{index}"), self._algorithm, training, seed=index)
         if fleet.scales_rate:
-            scale_rates(trainer.optimizer, lambda: node.learner.outlook().rate_factor, ExitStack())
+            scale_rates(
+                trainer.optimizer, lambda: node.learner.run_state().rate_factor, ExitStack()
+            )
         await node.join()
         for number in self._steps:
             await node.train(1)

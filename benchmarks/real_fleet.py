@@ -67,7 +67,7 @@ def run_nodes(fleet: Fleet, args: argparse.Namespace) -> list[dict[str, Any]]:
             net.start(rank, command, environment, folder / f"node-{rank}.log")
         files = [folder / f"result-{rank}" for rank in range(fleet.nodes)]
         transfer_seconds = 32e-6 * fleet.parameters / min(args.up, args.down)
-        link.wait_for(files, net, 2 * args.seconds + 3 * transfer_seconds + link.PATIENCE_SECONDS)
+        link.wait_for(files, net, 2 * args.seconds + 3 * transfer_seconds + link.TIMEOUT_SECONDS)
         if args.verbose:
             link.show_logs(folder)
         return [json.loads(file.read_bytes()) for file in files]

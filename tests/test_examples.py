@@ -20,7 +20,7 @@ from gradientmail.commands import main
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 TINY = ["--width", "32", "--depth", "1"]
-PATIENCE_SECONDS = 240.0
+TIMEOUT_SECONDS = 240.0
 # Most of the time goes into importing torch in process after process; other work may slow it.
 pytestmark = pytest.mark.timeout(1000)
 
@@ -66,7 +66,7 @@ def test_training_together_is_compared_with_training_alone(
         capture_output=True,
         text=True,
         check=True,
-        timeout=PATIENCE_SECONDS,
+        timeout=TIMEOUT_SECONDS,
     ).stdout
 
     assert shown.startswith(f"A new run in {run}\n")
@@ -163,7 +163,7 @@ def test_twins_of_two_frameworks_join_one_run(tmp_path: Path) -> None:
     # MLX gets a new interpreter, which has not imported PyTorch.
     mlx = [sys.executable, EXAMPLES / "mlx_learner.py"]
     with script(EXAMPLES / "torch_learner.py", *options) as twin:
-        by_mlx = subprocess.check_output([*mlx, *options], text=True, timeout=PATIENCE_SECONDS)
+        by_mlx = subprocess.check_output([*mlx, *options], text=True, timeout=TIMEOUT_SECONDS)
         assert twin.wait() == 0
         shown = [twin.stdout, by_mlx]
     for framework, lines in zip(("PyTorch", "MLX"), shown, strict=True):
@@ -179,7 +179,7 @@ def test_twins_of_two_frameworks_join_one_run(tmp_path: Path) -> None:
     # Who comes back when the run has its rounds trains no more.
     rounds = sorted(run.glob("rounds/*.json"))
     again = subprocess.check_output(
-        [*mlx, run, "--rounds", "16"], text=True, timeout=PATIENCE_SECONDS
+        [*mlx, run, "--rounds", "16"], text=True, timeout=TIMEOUT_SECONDS
     )
     assert again.splitlines()[-1].startswith(f"round {len(rounds) - 1}: ")
     assert sorted(run.glob("rounds/*.json")) == rounds

@@ -106,8 +106,8 @@ def node(options: argparse.Namespace, billions: float, folder: str, rank: int) -
             began = time.perf_counter()
             session.step(samples=1)
             waited += time.perf_counter() - began
-        anchors = [anchor.payload for anchor in session._member.handoff.anchors]  # noqa: SLF001
-        outer = list(session._member.node.closer._parts.outer_state._outers.values())  # noqa: SLF001
+        anchors = [anchor.payload for anchor in session._worker.shared_state.anchors]  # noqa: SLF001
+        outer = list(session._worker.syncer.aggregator._parts.outer_state._outers.values())  # noqa: SLF001
         kept = {"anchors": size(anchors, mapped=False), "outer state": size(outer, mapped=False)}
         in_files = size(anchors + outer, mapped=True)
         largest_fragment = max(anchor.buffer.nbytes for anchor in anchors)

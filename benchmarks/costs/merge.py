@@ -26,9 +26,9 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Beat, SnapshotRecord
 from gradientmail.exchange.sealing import PayloadBuffer
-from gradientmail.node.dedicated_aggregator import Merger
+from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.run import arrays_over, read_run
-from gradientmail.node.running_node import Machine
+from gradientmail.node.running_node import Executors
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
@@ -85,9 +85,11 @@ async def close(mailbox: gm.MemoryMailbox, backend: str, thread: LoopThread) -> 
             if len(times) == ROUNDS:
                 done.set()
 
-    machine = Machine(offload=thread.offload, hashing=thread.hash, has_disk=False)
+    executors = Executors(offload=thread.offload, hashing=thread.hash, has_disk=False)
     settings = Settings(layout.merger_id(), poll_interval=0.005)
-    merger = Merger(mailbox, settings, getattr(backends, BACKENDS[backend])(), machine, listen)
+    merger = DedicatedAggregator(
+        mailbox, settings, getattr(backends, BACKENDS[backend])(), executors, listen
+    )
     running = asyncio.ensure_future(merger.run())
     await asyncio.wait([running, asyncio.ensure_future(done.wait())], return_when="FIRST_COMPLETED")
     if not running.cancel():

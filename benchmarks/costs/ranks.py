@@ -79,7 +79,7 @@ def transfers(megabytes: int) -> Row:
     leader, follower = connect(model, None, "local")
     rank = leader or follower
     held = {}
-    rank.meet("Session", leader and leader.parameters.bind)
+    rank.run_collective("Session", leader and leader.parameters.bind)
     ours = leader and leader.parameters
     whole = {
         name: torch.ones(parameter.shape) for name, parameter in model.named_parameters() if leader
@@ -87,21 +87,21 @@ def transfers(megabytes: int) -> Row:
     pieces = {name: parameter.detach().to_local() for name, parameter in model.named_parameters()}
     copies = {name: piece.clone() for name, piece in pieces.items()}
 
-    def in_meeting(work: Callable[[], object]) -> Callable[[], object]:
-        return lambda: rank.meet("state_dict", work)
+    def in_collective(work: Callable[[], object]) -> Callable[[], object]:
+        return lambda: rank.run_collective("state_dict", work)
 
     def bare(collective: Callable[..., object]) -> None:
         for name, copy in copies.items():
             collective(copy, list(whole[name].chunk(size)) if leader else None, 0)
 
     works = {
-        "snapshot in step": in_meeting(lambda: held.update(gather=ours.capture(whole))),
+        "snapshot in step": in_collective(lambda: held.update(gather=ours.capture(whole))),
         "bare copy": lambda: [copies[name].copy_(piece) for name, piece in pieces.items()],
         "gather": lambda: leader and held.pop("gather")(),
         "bare gather": lambda: bare(dist.gather),
         "scatter": lambda: leader and held.update(staged=ours.stage(whole)),
         "bare scatter": lambda: bare(dist.scatter),
-        "commit in step": in_meeting(lambda: ours.apply(held.pop("staged"))),
+        "commit in step": in_collective(lambda: ours.apply(held.pop("staged"))),
     }
     times: dict[str, list[float]] = {name: [] for name in works}
     for _ in range(REPEATS + 1):
@@ -110,7 +110,7 @@ def transfers(megabytes: int) -> Row:
             work()
             dist.barrier()
             times[name].append(time.perf_counter() - began)
-    rank.meet("close", lambda: None)
+    rank.run_collective("close", lambda: None)
     return {"ranks": size} | {name: round(median(ts[1:]) * 1e3, 1) for name, ts in times.items()}
 
 

@@ -73,7 +73,7 @@ def run_world(nodes: int, seconds: int, *, sync_every: int = 500) -> World:
             algorithm=algorithm,
             training=Training(Vector(values), _nudge, steps_at_once=10**6),
             seed=number,
-            announce=_ignore,
+            emit=_ignore,
         )
 
     async def live(node: SimulatedNode) -> None:

@@ -21,8 +21,8 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import USUAL_PART_BYTES
 from gradientmail.node.costs import EGRESS, GB
-from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, Merger
-from gradientmail.node.running_node import Machine
+from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, DedicatedAggregator
+from gradientmail.node.running_node import Executors
 from gradientmail.node.syncer.settings import QUICK_POLL, Settings
 from gradientmail.testing.simulation.store import Connection, SimulatedMailbox, SimulatedStore
 from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
@@ -203,7 +203,7 @@ class Simulation:
             return
         host = SlowHost(self.scale)
         link = self._link(MERGER_MBIT, MERGER_MBIT)
-        machine = Machine(self._clock, Random(0), host.offload, host.hashing, has_disk=False)
+        executors = Executors(self._clock, Random(0), host.offload, host.hashing, has_disk=False)
         settings = Settings(
             "merge--1",
             lease_every=BEAT_SECONDS,
@@ -211,7 +211,7 @@ class Simulation:
             is_billed=True,
             byte_scale=self.scale,
         )
-        merger = Merger(link, settings, host, machine, self._listen)
+        merger = DedicatedAggregator(link, settings, host, executors, self._listen)
         try:
             await merger.run()
         except GradientMailError as error:
@@ -303,7 +303,7 @@ class Simulation:
         node.backend = host
         node.offload = host.offload
         node.hashing = host.hashing
-        node.announce = self._listen
+        node.emit = self._listen
         return NodeProcess(node, trainer)
 
 

@@ -29,7 +29,7 @@ from transformers.utils.logging import disable_progress_bar
 
 HERE = Path(__file__).absolute().parent
 NODES = ("a", "b")
-PATIENCE_SECONDS = 1800
+TIMEOUT_SECONDS = 1800
 SETTINGS = {
     "CUDA_VISIBLE_DEVICES": "",
     "DO_NOT_TRACK": "1",
@@ -252,14 +252,14 @@ class Nodes:
             process.wait()
         else:
             process.terminate()
-            if process.wait(PATIENCE_SECONDS) != 128 + signal.SIGTERM:
+            if process.wait(TIMEOUT_SECONDS) != 128 + signal.SIGTERM:
                 raise RuntimeError(self._output())
         read = self._read_by("b")
         (self.folder / "b.tokens").unlink()
         return read
 
     def _wait(self, processes: list[subprocess.Popen], is_done: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while not is_done():
             if any(process.poll() for process in processes) or time.monotonic() > deadline:
                 raise RuntimeError(self._output())

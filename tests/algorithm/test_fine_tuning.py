@@ -168,7 +168,7 @@ def factors(*nodes):
         model["a"] += 1
         model["b"] += 1
         if model is world.nodes[0].training.model:
-            seen.append(world.nodes[0].learner.outlook().rate_factor)
+            seen.append(world.nodes[0].learner.run_state().rate_factor)
 
     async def live(node, start, stop):
         await asyncio.sleep(start)

@@ -33,7 +33,7 @@ def train(step_seconds, move, *, seconds=90, scaling=None, algorithm=SUM, batche
         scales = scaling is None or index < scaling
 
         def change(model, step):
-            factor = node.learner.outlook().rate_factor if scales else 1.0
+            factor = node.learner.run_state().rate_factor if scales else 1.0
             for values in model.values():
                 values[:] += move(values, factor, step * step_time / seconds)
 

@@ -119,8 +119,8 @@ def paused(folder, group=None):
                 others = torch.nn.ParameterList(torch.zeros(100) for _ in range(4))
                 with gm.Session(others, folder, learner_id="busy", carry=1, **QUICK) as busy:
                     count_up(others, busy, 9)
-                host = session._member
-                while len(host.handoff.arrivals) < 4:
+                host = session._worker
+                while len(host.shared_state.arrivals) < 4:
                     time.sleep(0.01)
             if group is not None:
                 torch.distributed.barrier(group)
@@ -146,8 +146,8 @@ def filling_the_gpu(group=None, **options):
         with gm.Session(model, gm.MemoryMailbox(), **options) as session:
             count_up(model, session, 2)
             if group is None or not group.rank():
-                host = session._member
-                while not host.handoff.arrivals:
+                host = session._worker
+                while not host.shared_state.arrivals:
                     time.sleep(0.01)
             if group is not None:
                 torch.distributed.barrier(group)

@@ -28,7 +28,7 @@ def requests():
 @pytest.mark.one_case
 def test_all_learners_end_at_the_same_round(when, latency):
     async def life(node):
-        while node.learner.rounds_seen < (node.handoff.stop_round or 10**9):
+        while node.learner.rounds_seen < (node.shared_state.stop_round or 10**9):
             await node.train(1)
         await node.train(3)
         await node.close()

@@ -42,7 +42,7 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
         training = asyncio.gather(*(node.train(10_000) for node in nodes))
         await asyncio.sleep(30)
         own = next(
-            member for member in nodes if bool(member.node.closer.claim) == (role == "closer")
+            member for member in nodes if bool(member.node.aggregator.claim) == (role == "closer")
         )
         if is_old := "0.4.0" in role:
             watch = own.node.watch
@@ -59,9 +59,9 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
             assert all(
                 {x["learner"] for x in record["participants"]} == expected for record in later
             )
-            stopping = [member for member in nodes if member.learner.outlook().stopping]
+            stopping = [member for member in nodes if member.learner.run_state().stopping]
             assert stopping == ([] if cancel or is_old else [own])
-            assert cancel or own.node.closer.claim is None
+            assert cancel or own.node.aggregator.claim is None
         assert not happened(own, gm.events.LearnerMissing) or is_old
         assert not any(happened(member, gm.events.TrainsWithout) for member in nodes)
         training.cancel()

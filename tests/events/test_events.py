@@ -9,7 +9,7 @@ import pytest
 from gradientmail import events
 from gradientmail.events import Event, LearnerLeft, LearnerLost, RoundClaimed, log_events, reporting
 from gradientmail.events.base import shown_bytes, together
-from gradientmail.events.reporting import Announcer
+from gradientmail.events.reporting import EventEmitter
 
 
 def example(kind, flag):
@@ -97,13 +97,13 @@ def test_callbacks_are_called_in_order_even_after_one_raises(
         calls.append(("bad", event))
         raise ValueError("mine")
 
-    announce = Announcer(
+    emit = EventEmitter(
         (lambda event: calls.append(("first", event)), bad, lambda e: calls.append(("last", e)))
     )
     first = RoundClaimed(round=1, claim=1)
     second = RoundClaimed(round=2, claim=1)
-    announce(first)
-    announce(second)
+    emit(first)
+    emit(second)
     assert calls == [
         (name, event) for event in (first, second) for name in ("first", "bad", "last")
     ]
@@ -123,9 +123,9 @@ def test_callbacks_are_called_in_order_even_after_one_raises(
 )
 def test_repetitions_reach_callbacks_but_do_not_flood_the_log(make, caplog):
     heard = []
-    announce = reporting.Announcer((events.log_events, heard.append, lambda _: 1 / 0))
+    emit = reporting.EventEmitter((events.log_events, heard.append, lambda _: 1 / 0))
     for number in range(100):
-        announce(make(number))
+        emit(make(number))
     assert (len(heard), len(caplog.records)) == (100, 2 * 7)
     assert caplog.messages[-2] == f"{make(63)} (31 similar lines omitted)"
 

@@ -234,17 +234,17 @@ def test_lightning_restores_shards_without_reading_the_whole_checkpoint(tmp_path
 
 def restart_on_a_gpu(folder):
     """There is no GPU, so the trainer's arguments name one only while the callback resumes."""
-    from gradientmail.integrations.transformers.restorer import TransformersResuming
+    from gradientmail.integrations.transformers.restorer import TransformersRestorer
 
     become_rank(folder)
-    restore = TransformersResuming.restore
+    restore = TransformersRestorer.restore
 
     def with_gpu(*arguments, **options):
         with patch("transformers.TrainingArguments.device", torch.device("cuda", dist.get_rank())):
             restore(*arguments, **options)
 
     transformers(WithAdam(dies_at=12), size=1)
-    with whole_reads() as reads, patch.object(TransformersResuming, "restore", with_gpu):
+    with whole_reads() as reads, patch.object(TransformersRestorer, "restore", with_gpu):
         second = transformers(WithAdam(), size=1)
     return second.adam_steps[0], [read for read in reads if read[0] != "scheduler.pt"]
 

@@ -12,7 +12,7 @@ from gradientmail import events
 from gradientmail.backend import NumpyBackend
 from gradientmail.events.reporting import logger
 from gradientmail.integrations.launch import trainings
-from gradientmail.session.session import member_of
+from gradientmail.session.session import worker_of
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def test_set_takes_the_options_of_a_node_beside_those_of_the_run(launch):
     node = "poll_interval=7 billed=true scratch=spill threads=3 backend=NumpyBackend"
     launch("--total-samples", "10", "--set", "outer_lr=0.5", *node.split())
     with trainings.make_callback(join, []) as session:
-        settings = member_of(session).node.settings
+        settings = worker_of(session).node.settings
     assert session.algorithm.outer_lr == 0.5
     assert (settings.poll_interval, settings.is_billed, settings.threads) == (7, True, 3)
     assert settings.scratch == Path("spill").absolute()

@@ -11,7 +11,7 @@ from tests.patterns.waiting import keys, started, until
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.session.session import member_of
+from gradientmail.session.session import worker_of
 
 EXACT = gm.DiLoCo(10, 2, overlap_steps=0, outer_lr=1.0, outer_momentum=0.0)
 
@@ -167,7 +167,7 @@ def test_a_unit_whose_steps_the_commits_have_dropped_is_given_out_again():
             slow.step(samples=1)
         with (quick := Node(box, "quick", run)).session:
             quick.train(20)
-        until(lambda: member_of(slow).handoff.arrivals)
+        until(lambda: worker_of(slow).shared_state.arrivals)
         slow.step(samples=1)  # the others' commit replaces these steps
         assert next(units) == 1
         for _ in range(40):

@@ -19,7 +19,7 @@ from tests.processes.chaos_node import keep, live, open_store
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox
 
-PATIENCE_SECONDS = 90.0
+TIMEOUT_SECONDS = 90.0
 LEARNERS = ("a", "b", "c", "d")
 BODIES = (b"", b"{}", b"[" * 90_000, b"\xff" * 300, b"null", b'{"learner":7}')
 EXCUSES = ("No space left on device (injected)", "LearnerReplaced", "PayloadCorrupt")
@@ -157,7 +157,7 @@ class Chaos:
         return found
 
     def _persist[T](self, act: Callable[[], T]) -> T:
-        ends = time.monotonic() + PATIENCE_SECONDS
+        ends = time.monotonic() + TIMEOUT_SECONDS
         while True:
             try:
                 return act()
@@ -172,7 +172,7 @@ class Chaos:
         while (rounds := self.rounds()) < count:
             if rounds > newest:
                 newest = rounds
-                ends = time.monotonic() + PATIENCE_SECONDS
+                ends = time.monotonic() + TIMEOUT_SECONDS
             assert time.monotonic() < ends, f"{rounds} rounds, expected {count}"
             self.look_after()
             time.sleep(0.25)
@@ -243,7 +243,7 @@ class Chaos:
 
     def _take_store_away(self) -> None:
         """Not while a node is opening it: what is no folder then would be a new run."""
-        ends = time.monotonic() + PATIENCE_SECONDS
+        ends = time.monotonic() + TIMEOUT_SECONDS
         while not all("joined" in process.stdout for process in self.alive):
             assert time.monotonic() < ends, "a node does not join"
             time.sleep(0.1)

@@ -119,7 +119,7 @@ def test_a_state_saved_in_the_step_of_a_commit_has_the_carried_steps() -> None:
     with session:
         count(model, session, 15)
         box.is_open = True
-        while not (session._member.handoff.arrivals and session._member.handoff.news):
+        while not (session._worker.shared_state.arrivals and session._worker.shared_state.news):
             time.sleep(0.005)
         count(model, session, 1)
         state = session.state_dict()

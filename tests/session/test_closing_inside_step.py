@@ -46,13 +46,13 @@ def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
             gm.Session(model, box, algorithm=algorithm, poll_interval=0.002) as session,
             Handles(line, partial(close_unless_allocating, session)) as signal,
         ):
-            while signal.left > 0 and session._member.learner.rounds_seen < 0:
+            while signal.left > 0 and session._worker.learner.rounds_seen < 0:
                 model["w"] += 1
-                session._member.learner.step(1)
+                session._worker.learner.step(1)
         newest = {"w": np.zeros(2, np.float32)}
         gm.align(newest, box)
         assert model["w"].tolist() == newest["w"].tolist(), line
-        assert session._member.handoff.anchors == [], line
+        assert session._worker.shared_state.anchors == [], line
         if signal.left > 0:
             break
     assert line > 200

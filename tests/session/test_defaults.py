@@ -9,7 +9,7 @@ import pytest
 import gradientmail as gm
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.timing import polls
-from gradientmail.session.session import member_of
+from gradientmail.session.session import worker_of
 
 
 def model():
@@ -31,7 +31,7 @@ def test_a_short_run_keeps_all_steps_and_logs_little(tmp_path, caplog, monkeypat
     assert len([record for record in caplog.records if record.levelno == logging.INFO]) <= 4
     assert "left the run after 30 steps" in caplog.messages[-1]
     # That line no longer shows the merged share, so the counts say that it is 100%.
-    assert member_of(session).learner.counts.merged_share() == 1
+    assert worker_of(session).learner.counts.merged_share() == 1
     with gm.Session(model(), tmp_path) as late:
         assert late.samples_seen == 120
 

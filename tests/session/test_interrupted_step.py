@@ -21,7 +21,7 @@ def test_a_step_that_was_interrupted_can_be_followed_by_others(
     session = gm.Session(
         model, algorithm=algorithm, mailbox=gm.MemoryMailbox(), callbacks=[], **QUICK
     )
-    whole = getattr(session._member.parameters, where)
+    whole = getattr(session._worker.parameters, where)
     left = [3]
 
     def interrupted(*args: Any, **kwargs: Any) -> Any:
@@ -31,7 +31,7 @@ def test_a_step_that_was_interrupted_can_be_followed_by_others(
             raise KeyboardInterrupt
         return done
 
-    monkeypatch.setattr(session._member.parameters, where, interrupted)
+    monkeypatch.setattr(session._worker.parameters, where, interrupted)
     interrupts: list[int] = []
 
     def train() -> None:

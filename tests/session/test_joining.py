@@ -225,7 +225,7 @@ def test_a_failed_join_does_not_end_a_live_session_with_the_same_id(
         train_until(live, model, 2)
         mailbox: gm.Mailbox = Listening(box)
         if changes.get("model") == "spoiled":
-            last = layout.round_key(live._member.learner.snapshots.last_round)
+            last = layout.round_key(live._worker.learner.snapshots.last_round)
             until(lambda: asyncio.run(box.get(last)))  # and no later commit can replace it
             key = json.loads(asyncio.run(box.get(last)) or b"")["theta"]["key"]
             changes = {"model": model}
@@ -605,4 +605,4 @@ def test_the_default_id_is_host_and_process() -> None:
 
 def test_beats_come_at_half_the_lease_timeout_at_least() -> None:
     with session(MemoryMailbox(), lease_every=60.0, lease_timeout=4.0) as joined:
-        assert joined._member.node.settings.lease_every == 2.0
+        assert joined._worker.syncer.settings.lease_every == 2.0

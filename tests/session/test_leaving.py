@@ -157,7 +157,7 @@ def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
 
         def train(rounds: int) -> None:
             train_until(session, ours, rounds)
-            sent = session._member.learner.snapshots.last_round  # which an event tells later
+            sent = session._worker.learner.snapshots.last_round  # which an event tells later
             until(lambda: heard.of(events.RoundCommitted)[-1].round >= sent)
 
         train(2)
@@ -206,9 +206,9 @@ def test_closing_says_when_the_store_does_not_tell_of_newer_commits(
         model, algorithm=ALGORITHM, mailbox=box, learner_id="a", callbacks=[seen], **QUICK
     ) as session:
         train_until(session, model, 4)
-        sent = session._member.learner.snapshots.last_round  # perhaps not in the mailbox yet
+        sent = session._worker.learner.snapshots.last_round  # perhaps not in the mailbox yet
         until(lambda: seen.of(events.RoundCommitted)[-1].round >= sent)
-        until(lambda: session._member.learner.take_news() or session.rounds_seen >= sent)
+        until(lambda: session._worker.learner.take_news() or session.rounds_seen >= sent)
         box.hang = True
     fetch, lease = seen.of(events.TaskFailed)
     assert (fetch.task, lease.task) == ("fetch", "lease")
@@ -247,9 +247,9 @@ def test_closing_waits_for_a_commit_that_takes_long_to_fetch(
         )
         slow = True
         train_until(session, ours, 3)
-    settle = other._member.learner.settle  # comes after the fetch, and before the last words
+    settle = other._worker.learner.settle  # comes after the fetch, and before the last words
     monkeypatch.setattr(gradientmail.session.main_worker, "LEAVE_SECONDS", SOON)
-    monkeypatch.setattr(other._member.learner, "settle", lambda: monkeypatch.undo() or settle())
+    monkeypatch.setattr(other._worker.learner, "settle", lambda: monkeypatch.undo() or settle())
     other.close()
     newest = net()
     assert gm.align(newest, mailbox=box) == session.rounds_seen == other.rounds_seen
@@ -298,19 +298,19 @@ def test_a_commit_that_was_left_out_is_tried_again_when_closing(
         other = gm.Session(
             model, algorithm=ALGORITHM, mailbox=Damaged(box), callbacks=[seen], **seldom
         )
-        learner = other._member.learner
+        learner = other._worker.learner
         numbers = list[int]()
         settle = learner.settle
 
         def settling() -> None:
-            numbers.extend(version.number for version in other._member.handoff.anchors)
+            numbers.extend(version.number for version in other._worker.shared_state.anchors)
             settle()
 
         monkeypatch.setattr(learner, "settle", settling)
         train_until(session, ours, 5)
-        sent = session._member.learner.snapshots.last_round  # which an event tells later
+        sent = session._worker.learner.snapshots.last_round  # which an event tells later
         until(lambda: max((e.round for e in seen.of(events.RoundSeen)), default=-1) >= sent)
-        until(lambda: other._member.node.fetcher._left_out)
+        until(lambda: other._worker.syncer.fetcher._left_out)
         damaged = not mended
         if mended:
             other.close()
@@ -617,7 +617,7 @@ def test_a_model_that_was_never_finite_has_shared_nothing() -> None:
             other.step(samples=6)
             time.sleep(0.005)
     (event,) = heard.of(events.NothingShared)
-    assert (event.steps, event.fragments) == (sick._member.learner.counts.step, 2)
+    assert (event.steps, event.fragments) == (sick._worker.learner.counts.step, 2)
 
 
 SCRIPT = textwrap.dedent(
@@ -904,10 +904,10 @@ def paused_for(rounds, steps):
         for _ in range(steps):
             pausing.step(samples=1)
         with pytest.raises(KeyError), gm.Session(net(), box, learner_id="b", **QUICK) as other:  # noqa: PT012
-            while other._member.learner.snapshots.last_round < rounds - 1:  # and no later one
+            while other._worker.learner.snapshots.last_round < rounds - 1:  # and no later one
                 other.step(samples=1)
                 time.sleep(0.02)
-            posted = pausing._member.handoff.arrivals
+            posted = pausing._worker.shared_state.arrivals
             until(lambda: any(arrival.record.round == rounds - 1 for arrival in tuple(posted)))
             raise KeyError  # so that it does not flush
     return heard
@@ -927,7 +927,7 @@ def closed_in_flight(**options):
     class Held(WrappedMailbox):
         async def around(self, call, act):
             while call.key.startswith("blobs/rounds/0"):
-                if session._member.learner.snapshots.is_flushing:
+                if session._worker.learner.snapshots.is_flushing:
                     break
                 await asyncio.sleep(0.01)
             return await act()
@@ -993,7 +993,7 @@ def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, droppe
         for _ in range(8 + meanwhile + 1):
             session.step(samples=1)
         released.set()
-        until(lambda: session._member.handoff.arrivals)
+        until(lambda: session._worker.shared_state.arrivals)
         session.step(samples=1)
     assert [(event.steps, event.of) for event in heard.of(events.StepsDropped)] == dropped
 

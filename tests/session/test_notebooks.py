@@ -69,7 +69,7 @@ def test_a_copying_step_finishes_when_another_thread_takes_the_model_over(
     model = net()
     later = list[gm.Session]()
     first = session(box, model, learner_id="a")
-    capture = first._member.parameters.capture
+    capture = first._worker.parameters.capture
 
     def capturing(arrays: Any) -> Callable[[], None]:
         if not later:
@@ -80,7 +80,7 @@ def test_a_copying_step_finishes_when_another_thread_takes_the_model_over(
             taking.join(60)
         return capture(arrays)
 
-    monkeypatch.setattr(first._member.parameters, "capture", capturing)
+    monkeypatch.setattr(first._worker.parameters, "capture", capturing)
     while not later:
         first.step(samples=1)
     with pytest.raises(gm.SessionClosed, match="another Session was made with its model"):
@@ -141,7 +141,7 @@ def test_another_model_under_the_same_id_replaces_the_old_session_at_once() -> N
             train(first, model, 10**6)
         assert len(heard.of(events.LeaseLost)) == 1
         ends = time.monotonic() + 90
-        while not first._member.node.presence.tasks._finite[0][
+        while not first._worker.syncer.connection.tasks._finite[0][
             0
         ].done():  # a commit may be under way
             assert time.monotonic() < ends, "it does not leave its work"

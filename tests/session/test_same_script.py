@@ -11,7 +11,7 @@ from tests.session.ranks.launch import on_ranks, until
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.events import RunResumed, SameBatches, StopIgnored
-from gradientmail.session.session import member_of
+from gradientmail.session.session import worker_of
 
 
 @pytest.fixture(autouse=True)
@@ -73,7 +73,7 @@ def test_a_node_that_resumes_is_told_of_the_same_batches_if_the_other_lives():
         session, _, events = node(name=name)
         if resumes:
             session.load_state_dict(state)
-        member_of(session).companions.first_batches.add_digest("the same")
+        worker_of(session).data_services.first_batches.add_digest("the same")
         return session, events
 
     first, _ = repeat("a", resumes=False)

@@ -74,7 +74,7 @@ def test_a_signal_flushes_even_a_run_that_does_not(earlier):
 
 
 def test_others_merge_the_last_steps_of_a_node_that_could_not_wait(monkeypatch):
-    monkeypatch.setattr(running_node, "HURRIED_SECONDS", 1e9)
+    monkeypatch.setattr(running_node, "AFTER_SIGNAL_SECONDS", 1e9)
     box = gm.MemoryMailbox()
     model = arrays()
     other = arrays()
@@ -83,7 +83,7 @@ def test_others_merge_the_last_steps_of_a_node_that_could_not_wait(monkeypatch):
     def end_the_wait(event):
         heard(event)
         if len(heard.of(gm.events.SnapshotPublished)) == FRAGMENTS:
-            monkeypatch.setattr(running_node, "HURRIED_SECONDS", 0.0)
+            monkeypatch.setattr(running_node, "AFTER_SIGNAL_SECONDS", 0.0)
 
     with joined(box, "b", other, algorithm=gm.DiLoCo(400, FRAGMENTS, quorum_size=2)) as stays:
         with joined(box, "a", model, stop_on=[TERM], callbacks=[end_the_wait]) as session:
@@ -98,7 +98,7 @@ def test_others_merge_the_last_steps_of_a_node_that_could_not_wait(monkeypatch):
 
 
 def test_a_signal_ends_a_step_that_waits(monkeypatch):
-    monkeypatch.setattr(running_node, "HURRIED_SECONDS", 0.0)
+    monkeypatch.setattr(running_node, "AFTER_SIGNAL_SECONDS", 0.0)
     box = gm.MemoryMailbox()
     model = arrays()
     algorithm = gm.DiLoCo(1, 1, overlap_steps=0, quorum_size=2)

@@ -28,7 +28,7 @@ from gradientmail.node.learner.aligner import Aligner
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import Outgoing
 from gradientmail.node.run import Run
-from gradientmail.node.running_node import Lifecycle
+from gradientmail.node.running_node import RunningNode
 from gradientmail.node.syncer import best, deltas, last_round
 from gradientmail.node.syncer import round as round_module
 from gradientmail.node.syncer.aggregation import collector as collecting
@@ -41,7 +41,7 @@ from gradientmail.node.syncer.commits.whole import WholeCommits
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.polling import roster
 from gradientmail.node.syncer.polling.roster import Roster
-from gradientmail.node.syncer.polling.run_end import Ending
+from gradientmail.node.syncer.polling.run_end import RunEnd
 from gradientmail.node.syncer.publisher import Publisher
 from gradientmail.node.syncer.retention import Retention
 from gradientmail.node.timing.controller import capacity_of
@@ -99,7 +99,9 @@ def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Sweeper._known_keys
 
     async def known(self: Sweeper, closing: Any) -> list[str]:
-        before = self._context.watch.progress.history.get(closing.collector.round - self._fragments)
+        before = self._context.poller.commit_log.history.get(
+            closing.collector.round - self._fragments
+        )
         return [
             *await original(self, closing),
             *(ref.key for ref in (before.payloads if before else ())),
@@ -325,7 +327,7 @@ def never_takes_over(monkeypatch: pytest.MonkeyPatch) -> None:
     original = election.decide
 
     def decide(facts: election.ElectionFacts) -> election.Turn:
-        return original(facts._replace(is_vacant=False, closer_lives=True, waited=0.0))
+        return original(facts._replace(is_vacant=False, aggregator_lives=True, waited=0.0))
 
     monkeypatch.setattr(election, "decide", decide)
 
@@ -347,7 +349,7 @@ def measures_from_its_own_parameters(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def align(self: Aligner, arrival: Any) -> None:
         original(self, arrival)
-        for name, row in self._handoff.anchors[arrival.record.fragment].arrays.items():
+        for name, row in self._shared_state.anchors[arrival.record.fragment].arrays.items():
             row[0] += 1.0
             del name
 
@@ -426,16 +428,16 @@ def names_another_hash(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def leaves_before_the_last_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Lifecycle, "_await_last_round", _nothing)
+    monkeypatch.setattr(RunningNode, "_await_last_round", _nothing)
 
 
 def trusts_the_gate_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leaving node seals nothing, although a closer may not know that the end is due."""
 
-    async def seal(ending: Ending) -> None:
+    async def seal(ending: RunEnd) -> None:
         ending._note_barred(ending._progress.next_round)
 
-    monkeypatch.setattr(Ending, "seal", seal)
+    monkeypatch.setattr(RunEnd, "seal", seal)
 
 
 def never_waits_for_an_open_round(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -148,11 +148,11 @@ def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 def rebuilds_on_any_version(monkeypatch: pytest.MonkeyPatch) -> None:
     async def rebuilt(self: versions.Versions, record: Any) -> Payload | None:
         fragment = self._run.fragments[record.fragment]
-        update = await self._chains.payloads.fetch(record.update.payload, fragment.update)
+        update = await self._commit_reader.payloads.fetch(record.update.payload, fragment.update)
         if update is None:
             return None
-        buffer = self._chains._sum(fragment, self.held(fragment.index), update)
-        return self._chains.payloads.hold(record.theta, buffer, fragment.theta)
+        buffer = self._commit_reader._sum(fragment, self.held(fragment.index), update)
+        return self._commit_reader.payloads.hold(record.theta, buffer, fragment.theta)
 
     monkeypatch.setattr(versions.Versions, "_rebuilt", rebuilt)
 

@@ -28,8 +28,8 @@ def test_the_loop_sleeps_until_the_step_has_copied(steps):
     bench.sent()
     bench.arrive(0, 1.0, {"me": (2, 8)})
     queued = []
-    handoff = bench.handoff
-    handoff.wake = lambda: queued.append((len(handoff.events), len(handoff.outbox)))
+    shared_state = bench.shared_state
+    shared_state.wake = lambda: queued.append((len(shared_state.events), len(shared_state.outbox)))
     bench.steps(1)
     assert queued[0] == (1, 1 if steps else 0)
 
@@ -38,22 +38,22 @@ def test_the_loop_sleeps_until_the_step_has_copied(steps):
 @pytest.mark.parametrize(("copies", "waited"), [(0, 0), (0.03, 0.03), (60, 0.1)])
 def test_heavy_work_waits_for_the_step_but_not_for_long(monkeypatch, kind, copies, waited):
     with session_of() as session, monkeypatch.context() as patch:
-        thread = session._member.thread
-        handoff = session._member.handoff
+        thread = session._worker.thread
+        shared_state = session._worker.shared_state
         clock = threading.local()
-        thread.call(session._member.node.fetcher._snapshot_buffers.prepare())
+        thread.call(session._worker.syncer.fetcher._snapshot_buffers.prepare())
 
         def now():
             return getattr(clock, "seconds", 0)
 
         def sleep(seconds):
             clock.seconds = now() + seconds
-            handoff.is_copying = now() < copies
+            shared_state.is_copying = now() < copies
 
         patch.setattr(loop_thread, "time", SimpleNamespace(monotonic=now, sleep=sleep))
-        handoff.is_copying = copies > 0
+        shared_state.is_copying = copies > 0
         assert thread.call(getattr(thread, kind)(now)) == pytest.approx(waited, abs=0.005)
-        handoff.is_copying = False
+        shared_state.is_copying = False
 
 
 def test_the_next_buffer_is_warm_before_the_delta_is_computed(monkeypatch):
@@ -62,7 +62,7 @@ def test_the_next_buffer_is_warm_before_the_delta_is_computed(monkeypatch):
     make_delta = publisher.make_delta
 
     def noting(*args, **options):
-        found.append(list(session._member.handoff.snapshot_buffers))
+        found.append(list(session._worker.shared_state.snapshot_buffers))
         computed.set()
         return make_delta(*args, **options)
 

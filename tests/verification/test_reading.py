@@ -18,7 +18,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 from gradientmail.verification import verify
 from gradientmail.verification.reading import AT_ONCE, FrozenMailbox
@@ -178,6 +178,6 @@ def test_the_payloads_of_a_record_that_comes_back_are_checked(times):
 
 @pytest.mark.parametrize("on_get", [rotten(*range(50)), rotten(NEWEST, NEWEST - 1, times=20)])
 def test_joining_skips_unreadable_old_records_and_waits_for_needed_ones(on_get):
-    progress = Progress(Exchange(retrying(Store(on_get))), 2)
+    progress = CommitLog(Exchange(retrying(Store(on_get))), 2)
     run_virtual(progress.catch_up, limit_seconds=3600)
     assert progress.latest.round == NEWEST

@@ -8,7 +8,7 @@ from typing import Any
 from gradientmail.algorithm import option_codec
 from gradientmail.algorithm.diloco import DiLoCo, with_warmups
 from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum
-from gradientmail.algorithm.rules import Rules, rules_of
+from gradientmail.algorithm.rules import OuterRules, rules_of
 from gradientmail.utils.schema import Schema
 
 logger = logging.getLogger("gradientmail")
@@ -20,7 +20,7 @@ class ResolvedOptions:
 
     options: DiLoCo
     """Every option has the run's value, also the warmups and what ``DiLoCo.auto`` left open."""
-    rules: Rules
+    rules: OuterRules
     exact_buffers: bool
     """Whether the changes of averaged buffers stay in F32, whatever the run's dtypes."""
 

@@ -22,7 +22,7 @@ STEPS_TO_FOLLOW = 48
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class OuterRules:
     """One field for each rule. The defaults are the published design."""
 
     first_lr: float
@@ -40,7 +40,7 @@ class Rules:
     grows_horizon: bool = False
     """Whether the momentum's horizon, 1 / (1 − β), grows linearly in the warmup, instead of β."""
     guard: bool = False
-    """Whether the closer scales down or leaves out harmful deltas."""
+    """Whether the aggregator scales down or leaves out harmful deltas."""
     awaits_slow_links: bool = False
     """Whether rounds stay open longer for learners whose uploads are slow."""
     ends_with_mean: bool = False
@@ -86,7 +86,7 @@ class Rules:
         return usual + (1 - usual) * early
 
 
-def rules_of(options: DiLoCo, generation: Generation) -> Rules:
+def rules_of(options: DiLoCo, generation: Generation) -> OuterRules:
     """Return the rules of a run with these options."""
     rules = _rules_of_generation(options, generation)
     if not isinstance(options.merge, Sum):
@@ -95,13 +95,13 @@ def rules_of(options: DiLoCo, generation: Generation) -> Rules:
     return replace(rules, first_lr=lr, lr=lr, ends_with_mean=False, sums=True)
 
 
-def _rules_of_generation(options: DiLoCo, generation: Generation) -> Rules:
+def _rules_of_generation(options: DiLoCo, generation: Generation) -> OuterRules:
     if generation is Generation.PUBLISHED:
-        return Rules(
+        return OuterRules(
             first_lr=options.outer_lr, lr=options.outer_lr, keep_every=options.keep_every or 0
         )
     is_auto = generation is Generation.AUTO
-    return Rules(
+    return OuterRules(
         first_lr=1.0 if options.outer_lr == OUTER_LR else options.outer_lr,
         lr=options.outer_lr,
         keep_every=options.keep_every,

@@ -14,7 +14,7 @@ from gradientmail.commands.base import (
     customer_key,
 )
 from gradientmail.events import log_events
-from gradientmail.events.reporting import Announcer, logger
+from gradientmail.events.reporting import EventEmitter, logger
 from gradientmail.mailbox.urls import open_with_key
 from gradientmail.node.dedicated_aggregator import merge
 from gradientmail.node.syncer.memory.scratch.machine import cores
@@ -63,7 +63,7 @@ async def run(arguments: argparse.Namespace) -> int:
         await merge(
             store,
             backend,
-            Announcer((log_events,)),
+            EventEmitter((log_events,)),
             threads,
             billed=billed,
             max_requests_per_minute=arguments.max_requests_per_minute,

@@ -187,7 +187,7 @@ BLOCKED_SECONDS = 0.2
 """A callback counts as blocked if it has not returned after this many seconds."""
 
 
-class Announcer:
+class EventEmitter:
     """Calls the callbacks. If one raises, the error is logged and the others still run."""
 
     def __init__(self, callbacks: tuple[Callback, ...]) -> None:

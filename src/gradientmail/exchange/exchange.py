@@ -160,9 +160,9 @@ class Exchange:
         raise ProtocolError(f"{key} can neither be created nor read")
 
     async def snapshot(self, number: int, learner: str) -> bytes | None:
-        """The raw snapshot record of a learner; the closer decodes and judges it.
+        """The raw snapshot record of a learner; the aggregator decodes and judges it.
 
-        An oversized object reads as empty, which the closer rejects.
+        An oversized object reads as empty, which the aggregator rejects.
         """
         return await self._read_small(layout.snapshot_key(number, learner))
 

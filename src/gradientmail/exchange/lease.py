@@ -12,7 +12,7 @@ Beat numbers alone do not show which process is newer. Suppose that A is paused,
 leaves, and C starts. B has deleted all beats, so C begins at 1, below A's number. When A wakes, it
 finds its last beat gone and stops. If C sees A's higher beat number, C continues above that number.
 
-A killed process leaves its beats behind. A closer sweeps them once they have not changed for
+A killed process leaves its beats behind. An aggregator sweeps them once they have not changed for
 ``kept_seconds``. A process that was only paused for that long continues with its next beat. It must
 not mistake the sweep for a replacement. So a sweep first writes a *note* of the highest number that
 it deletes, and new leases begin above the note.

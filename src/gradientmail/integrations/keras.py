@@ -92,7 +92,7 @@ class _Fit:
     """The optimizer steps that this node would take alone; −1 if unknown."""
     steps_done: int = 0
     """The planned steps that lie before ``initial_epoch``."""
-    session: planned_session.TrainerSession | None = None
+    session: planned_session.PlannedSession | None = None
     """The session that receives validation results, the last of them after ``close``."""
     step_samples: int = 0
     """The samples in a full step; 0 before the first batch."""
@@ -152,7 +152,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._learning_rate = learning_rate
         self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
-        self.session: planned_session.TrainerSession | None = None
+        self.session: planned_session.PlannedSession | None = None
         """The open session; None before and after training."""
         self.stop_signal: int | None = None
         """The ``stop_on`` signal that ended the last ``fit`` call, if any."""
@@ -198,7 +198,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         elif self._learning_rate is not None:
             self.model.optimizer.learning_rate = float(self._learning_rate(0.0))
 
-    def _join(self, step_samples: int) -> planned_session.TrainerSession:
+    def _join(self, step_samples: int) -> planned_session.PlannedSession:
         fit = self._fit
         options = self._options
         if options.get("group") is None:  # before a run with other names exists
@@ -214,7 +214,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             done=fit.steps_done,
             epochs=self.params["epochs"],
         )
-        session = planned_session.TrainerSession(
+        session = planned_session.PlannedSession(
             self.model, self._mailbox, options, plan, describe=lambda _: self._job(plan)
         )
         self.session = session
@@ -356,7 +356,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             "the model's train_step counts no samples: pass batch_size= to GradientMailCallback"
         )
 
-    def _set_rate(self, session: planned_session.TrainerSession) -> None:
+    def _set_rate(self, session: planned_session.PlannedSession) -> None:
         if self._learning_rate is None:
             return
         if not session.job.total_samples:
@@ -432,7 +432,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._leave(publish=True)
         fit.commit_checksum = self._checksum()
         job = session.job
-        if job.node.outlook.is_finished and job.has_end(fit.steps) and not epoch.is_last:
+        if job.worker.run_state.is_finished and job.has_end(fit.steps) and not epoch.is_last:
             logger.warning(
                 "the run ended in this node's epoch %d of %d, because fit counts only this node's "
                 "batches. So do validation_freq and LearningRateScheduler; for a schedule that "

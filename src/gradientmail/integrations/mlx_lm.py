@@ -18,8 +18,8 @@ from mlx_lm.tuner.trainer import evaluate
 
 from gradientmail.events.reporting import STORY, logger
 from gradientmail.integrations.common.planned_session import (
+    PlannedSession,
     TotalSamples,
-    TrainerSession,
     with_total,
 )
 from gradientmail.integrations.common.trainer_reports import pass_evaluation
@@ -83,7 +83,7 @@ class _Training(TrainingCallback):
             steps=args.iters // args.grad_accumulation_steps,
             step_samples=args.batch_size * args.grad_accumulation_steps,
         )
-        self.session = TrainerSession(
+        self.session = PlannedSession(
             given["model"],
             mailbox,
             with_total(options, total_samples),
@@ -94,7 +94,7 @@ class _Training(TrainingCallback):
             _scale_rate(part)
         self._follow_run()
 
-    def _job(self, session: TrainerSession) -> Job:
+    def _job(self, session: PlannedSession) -> Job:
         """Describe the data, the optimizers and the adapters, so a finished run knows its job."""
         data = self._given["train_dataset"]
         examples = [data[index] for index in spread(range(len(data)))]

@@ -49,7 +49,7 @@ class _RefusalsAsOutages(WrappedMailbox):
         return answer
 
 
-class Store:
+class BlockingMailbox:
     """A retrying mailbox, and the thread that drives it."""
 
     def __init__(self, mailbox: Mailbox, name: str, slow_prefixes: tuple[str, ...] = ()) -> None:

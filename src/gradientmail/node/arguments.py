@@ -108,15 +108,15 @@ def options_for(parameters: Parameters, wanted: DiLoCo | None = None) -> DiLoCo:
 
 
 def store_at(
-    mailbox: Mailbox | str | Path, *, create: bool = True, announce: Callback = log_events
+    mailbox: Mailbox | str | Path, *, create: bool = True, emit: Callback = log_events
 ) -> Mailbox:
     """Return ``mailbox`` if it is a store, or open it if it is an address; else ``TypeError``.
 
-    If opening hangs, as on a mount whose server is down, ``announce`` gets ``StoreOverdue``.
+    If opening hangs, as on a mount whose server is down, ``emit`` gets ``StoreOverdue``.
     """
     if isinstance(mailbox, str | Path):
         with reported_if_overdue(
-            lambda seconds: announce(StoreOverdue(operation="open", seconds=seconds))
+            lambda seconds: emit(StoreOverdue(operation="open", seconds=seconds))
         ):
             return open_mailbox(mailbox, create=create)
     if isinstance(mailbox, type):
@@ -129,16 +129,14 @@ def store_at(
     return mailbox
 
 
-def reopened(store: Mailbox, *, create: bool = True, announce: Callback = log_events) -> Mailbox:
+def reopened(store: Mailbox, *, create: bool = True, emit: Callback = log_events) -> Mailbox:
     """Return ``store``, or reopen it if it is a folder that has been deleted.
 
     The old mailbox would mistake the deletion for an outage, and wait forever.
     """
     if type(store) is not FilesystemMailbox:
         return store
-    with reported_if_overdue(
-        lambda seconds: announce(StoreOverdue(operation="open", seconds=seconds))
-    ):
+    with reported_if_overdue(lambda seconds: emit(StoreOverdue(operation="open", seconds=seconds))):
         return FilesystemMailbox(store.path, create=create) if store.was_deleted() else store
 
 

@@ -56,7 +56,7 @@ class Costs:
 
     @property
     def is_thin(self) -> bool:
-        """Whether the closer keeps the outer state, and its own delta, out of the store."""
+        """Whether the aggregator keeps the outer state, and its own delta, out of the store."""
         return bool(self.options.full_every)
 
     def payloads(self, part: Sizes) -> list[tuple[int, float]]:
@@ -66,11 +66,11 @@ class Costs:
         return [(nbytes, 1) for nbytes in (part.update, part.theta, part.outer) if nbytes]
 
     def stored(self, part: Sizes) -> float:
-        """The bytes that the closer uploads for a commit, on average."""
+        """The bytes that the aggregator uploads for a commit, on average."""
         return sum(nbytes * share for nbytes, share in self.payloads(part))
 
     def moved(self, part: Sizes, nodes: int) -> tuple[float, int]:
-        """The bytes that all nodes upload and download in a round, if one of them is the closer."""
+        """The bytes that all nodes upload and download in a round, if one of them is the aggregator."""
         followers = max(nodes - 1, 0)
         uploaders = followers if self.is_thin else nodes
         uploaded = uploaders * part.delta + self.stored(part)
@@ -94,7 +94,7 @@ class Costs:
     ) -> Limit:
         """The period with which this many nodes begin, given the links, polls and steps of one.
 
-        With ``over_ssh``, the closer has the mailbox on its disk, and the others share its link.
+        With ``over_ssh``, the aggregator has the mailbox on its disk, and the others share its link.
         """
         options = self.options
         traffic = self.traffic

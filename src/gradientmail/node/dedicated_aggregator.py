@@ -6,22 +6,22 @@ from gradientmail.events import Callback, Closed, Event, RoundClaimed, RoundSeen
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.joiner import Joiner
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.run import read_run
-from gradientmail.node.running_node import Machine
+from gradientmail.node.running_node import Executors
 from gradientmail.node.syncer.run_discovery import find_manifest
 from gradientmail.node.syncer.settings import QUICK_POLL, Settings
-from gradientmail.node.syncer.syncer import Node
+from gradientmail.node.syncer.syncer import Syncer
 from gradientmail.utils.pool import Pool
 
 BEAT_SECONDS = 10.0
-"""The heartbeat interval. It is short because a closer hands over only at a new heartbeat."""
+"""The heartbeat interval. It is short because an aggregator hands over only at a new heartbeat."""
 LEAVE_SECONDS = 50.0
 TURNS = 4
 """A merger exits after missing this many turns in a row, since each may have stalled the run."""
 
 
-class Merger:
+class DedicatedAggregator:
     """Waits for a run to appear in ``store``, and then merges its rounds."""
 
     def __init__(
@@ -29,19 +29,19 @@ class Merger:
         store: Mailbox,
         settings: Settings,
         backend: Backend,
-        machine: Machine,
-        announce: Callback,
+        executors: Executors,
+        emit: Callback,
     ) -> None:
-        self._announce = announce
-        self._clock = machine.clock
+        self._emit = emit
+        self._clock = executors.clock
         self._settings = settings
-        self._handoff = Handoff(wake=lambda: None)
-        self._joiner = Joiner(store, settings, backend, self._handoff, machine, self._note)
-        self._node: Node | None = None
+        self._shared_state = SharedState(wake=lambda: None)
+        self._joiner = Joiner(store, settings, backend, self._shared_state, executors, self._note)
+        self._syncer: Syncer | None = None
         self._missed = list[float]()
         """The times at which other nodes closed rounds that this node should have closed.
 
-        They are at least two heartbeats apart, so that the closer had a chance to hand over in
+        They are at least two heartbeats apart, so that the aggregator had a chance to hand over in
         between.
         """
         self._has_turn = False
@@ -50,7 +50,7 @@ class Merger:
     def _note(self, event: Event) -> None:
         """Count the turns that this node misses, and pass the event on."""
         is_later = not self._missed or self._clock.now() - self._missed[-1] > 2 * BEAT_SECONDS
-        latest = self._node.watch.progress.latest if self._node else None
+        latest = self._syncer.poller.commit_log.latest if self._syncer else None
         if isinstance(event, RoundClaimed | TookOver):
             self._has_turn = True
         elif isinstance(event, RoundSeen) and latest and latest.merger:
@@ -58,40 +58,40 @@ class Merger:
             self._missed = list[float]()
         elif isinstance(event, RoundSeen) and is_later and self._has_turn:
             self._missed.append(self._clock.now())
-        self._announce(event)
+        self._emit(event)
 
     async def run(self) -> None:
         """Run until cancelled or removed. The caller then calls ``leave`` or ``abandon``."""
-        while (manifest := await find_manifest(self._joiner.presence.exchange)) is None:
+        while (manifest := await find_manifest(self._joiner.connection.exchange)) is None:
             await self._clock.sleep(self._settings.poll_interval)
-        self._node = await self._joiner.join_without_model(read_run(manifest))
-        while self._handoff.failure is None and len(self._missed) < TURNS:
-            if self._node.watch.roster.is_out:
+        self._syncer = await self._joiner.join_without_model(read_run(manifest))
+        while self._shared_state.failure is None and len(self._missed) < TURNS:
+            if self._syncer.poller.roster.is_out:
                 return
             await self._clock.sleep(self._settings.poll_interval)
-        raise self._handoff.failure or GradientMailError(
+        raise self._shared_state.failure or GradientMailError(
             "this node cannot merge rounds in time, so it leaves them to the others. Fix the "
             "errors above, or start it on a faster machine or network"
         )
 
     async def leave(self) -> None:
         """Finish a commit that is under way, and delete the lease."""
-        if self._node is None:
-            await self._joiner.presence.leave(patience=LEAVE_SECONDS, finish=False)
+        if self._syncer is None:
+            await self._joiner.connection.leave(max_wait=LEAVE_SECONDS, finish=False)
             return
-        await self._node.leave(patience=LEAVE_SECONDS, finish=self._handoff.failure is None)
-        last_round = self._node.watch.next_round - 1
-        self._announce(Closed(learner=self._settings.learner, rounds_seen=last_round, clean=True))
+        await self._syncer.leave(max_wait=LEAVE_SECONDS, finish=self._shared_state.failure is None)
+        last_round = self._syncer.poller.next_round - 1
+        self._emit(Closed(learner=self._settings.learner, rounds_seen=last_round, clean=True))
 
     async def abandon(self) -> None:
         """Cancel all tasks at once, as if the process were killed."""
-        await self._joiner.presence.abandon()
+        await self._joiner.connection.abandon()
 
 
 async def merge(
     store: Mailbox,
     backend: Backend,
-    announce: Callback,
+    emit: Callback,
     threads: int,
     *,
     billed: bool | None = None,
@@ -108,8 +108,8 @@ async def merge(
         is_billed=billed,
         max_requests_per_minute=max_requests_per_minute,
     )
-    machine = Machine(offload=Pool(threads, f"gradientmail-{name}").offload)
-    merger = Merger(store, settings, backend, machine, announce)
+    executors = Executors(offload=Pool(threads, f"gradientmail-{name}").offload)
+    merger = DedicatedAggregator(store, settings, backend, executors, emit)
     try:
         await merger.run()
     finally:

@@ -1,6 +1,6 @@
 """How a node joins or creates a run. Shared by sessions, the merger and the simulator.
 
-``join`` runs on the training thread, and awaits only ``Machine.call``. In a session that call
+``join`` runs on the training thread, and awaits only ``Executors.call``. In a session that call
 blocks, so the training thread needs no event loop.
 """
 
@@ -43,7 +43,7 @@ from gradientmail.node.diagnostics.old_run import resumed_state
 from gradientmail.node.learner.checkpoint import Checkpoint, differs
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.length import Length
-from gradientmail.node.learner.shared_state import Handoff, SnapshotBuffer, rounds_held
+from gradientmail.node.learner.shared_state import SharedState, SnapshotBuffer, rounds_held
 from gradientmail.node.run import (
     Fragment,
     Run,
@@ -53,9 +53,9 @@ from gradientmail.node.run import (
     planned,
     read_run,
 )
-from gradientmail.node.running_node import Lifecycle, Machine
-from gradientmail.node.syncer.commit_reader import Chains
-from gradientmail.node.syncer.connection import NodePresence
+from gradientmail.node.running_node import Executors, RunningNode
+from gradientmail.node.syncer.commit_reader import CommitReader
+from gradientmail.node.syncer.connection import NodeConnection
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.facts import Observe
 from gradientmail.node.syncer.first_upload import FirstUpload
@@ -63,7 +63,7 @@ from gradientmail.node.syncer.measurements import Measurements
 from gradientmail.node.syncer.memory.base import Memory
 from gradientmail.node.syncer.memory.scratch.budget import Budget
 from gradientmail.node.syncer.memory.scratch.folder import open_scratch
-from gradientmail.node.syncer.polling.run_poller import Listeners, Watch
+from gradientmail.node.syncer.polling.run_poller import Listeners, RunPoller
 from gradientmail.node.syncer.run_creation import (
     Counting,
     Draft,
@@ -74,7 +74,7 @@ from gradientmail.node.syncer.run_creation import (
 )
 from gradientmail.node.syncer.run_discovery import download_versions, useful_keys
 from gradientmail.node.syncer.settings import Settings
-from gradientmail.node.syncer.syncer import Node, TrainingNode
+from gradientmail.node.syncer.syncer import Syncer, TrainingSyncer
 from gradientmail.node.syncer.versions import Versions
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec
@@ -85,16 +85,16 @@ def _do_nothing() -> None:
 
 
 class Joiner:
-    """Sets up one node. If that fails or is cancelled, call ``presence.leave`` to clean up."""
+    """Sets up one node. If that fails or is cancelled, call ``connection.leave`` to clean up."""
 
     def __init__(
         self,
         store: Mailbox,
         settings: Settings,
         backend: Backend,
-        handoff: Handoff,
-        machine: Machine,
-        announce: Callable[[Event], None],
+        shared_state: SharedState,
+        executors: Executors,
+        emit: Callable[[Event], None],
     ) -> None:
         """``backend`` is that of the model. Nothing is read or written yet."""
         self._store = store
@@ -102,22 +102,22 @@ class Joiner:
         self._settings = settings
         self._backend = backend
         self._pool = backend.pool()
-        self._handoff = handoff
-        self._machine = machine
-        self._clock = machine.clock
-        self._announce = announce
-        self.presence = NodePresence(
+        self._shared_state = shared_state
+        self._executors = executors
+        self._clock = executors.clock
+        self._emit = emit
+        self.connection = NodeConnection(
             store,
             settings,
-            handoff,
-            clock=machine.clock,
-            random=machine.random,
-            hashing=machine.hashing,
+            shared_state,
+            clock=executors.clock,
+            random=executors.random,
+            hashing=executors.hashing,
             take=self._pool.take,
-            announce=announce,
+            emit=emit,
         )
-        self._exchange = self.presence.exchange
-        self._payloads = self.presence.payloads
+        self._exchange = self.connection.exchange
+        self._payloads = self.connection.payloads
         self._memory = Memory(self._pool.take)
         self._overflow = self._memory
         self.has_created = False
@@ -136,7 +136,7 @@ class Joiner:
         counting: Counting | None = None,
         close_other_sessions: Callable[[], object] = _do_nothing,
         make_learner: Callable[..., Learner] = Learner,
-    ) -> Lifecycle:
+    ) -> RunningNode:
         """Create the run, or load its newest commits into the model. Return the running node.
 
         An existing run is checked before any write, and before the model's other sessions are
@@ -168,50 +168,50 @@ class Joiner:
                 draft = self._draft(parameters, fragments, wanted, counting or Counting())
                 run = matching(await self._on_loop(self._create(await draft)))
                 for warning in cost_warnings(self._store, run):
-                    self._announce(warning)
+                    self._emit(warning)
 
         parameters = taking_slices(parameters, self._backend, run.specs)
         context = await self._read_run(run, parameters)
         close_other_sessions()
-        await self._on_loop(self.presence.hold_lease())
-        await self._on_loop(context.watch.ending.poll())
+        await self._on_loop(self.connection.hold_lease())
+        await self._on_loop(context.poller.ending.poll())
         if existing is not None:
             self._tell_if_resumed(parameters, context)
-        for version in self._handoff.anchors:
+        for version in self._shared_state.anchors:
             parameters.apply(parameters.stage(version.arrays))
-        starting = inline(TrainingNode, self.presence, context, self._handoff, parameters)
-        node = await self._on_loop(starting)
-        await self._on_loop(node.evaluations.recall())
+        starting = inline(TrainingSyncer, self.connection, context, self._shared_state, parameters)
+        syncer = await self._on_loop(starting)
+        await self._on_loop(syncer.evaluations.recall())
         learner = make_learner(
             parameters,
             run,
-            self._handoff,
+            self._shared_state,
             name=self._settings.learner,
             make_buffer=partial(SnapshotBuffer.of, backend=self._backend, take=self._pool.take),
             carry=self._settings.carry,
             poll_interval=self._settings.shortest_poll,
         )
-        checkpoint = Checkpoint(run, learner, self._handoff.anchors, parameters, self._backend)
-        return Lifecycle(node, learner, self._handoff, checkpoint, self._machine)
+        checkpoint = Checkpoint(run, learner, self._shared_state.anchors, parameters, self._backend)
+        return RunningNode(syncer, learner, self._shared_state, checkpoint, self._executors)
 
-    async def join_without_model(self, run: Run) -> Node:
+    async def join_without_model(self, run: Run) -> Syncer:
         """Join an existing run only to close its rounds. Return the running node."""
         await self._prepare(run.fragments, run.algorithm)
         context = await self._read_run(run, None)
-        await self._on_loop(self.presence.hold_lease())
-        node = await self._on_loop(inline(Node, self.presence, context, self._handoff))
-        self._handoff.anchors.clear()  # no learner would ever replace them
-        return node
+        await self._on_loop(self.connection.hold_lease())
+        syncer = await self._on_loop(inline(Syncer, self.connection, context, self._shared_state))
+        self._shared_state.anchors.clear()  # no learner would ever replace them
+        return syncer
 
     def _on_loop[T](self, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        return self._machine.call(work, None)
+        return self._executors.call(work, None)
 
     # Before the first write
 
     async def _prepare(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
         """Check that this node supports the run's dtypes, and choose its scratch folder."""
         self._check_formats(fragments, algorithm)
-        if not self._machine.has_disk:
+        if not self._executors.has_disk:
             return
         threads = self._settings.threads or 1
         costs = costs_of(fragments, algorithm)
@@ -219,8 +219,8 @@ class Joiner:
             Budget.of_run(costs, threads, self._pool.footprint, ranks=self._settings.local_ranks),
             self._settings.scratch,
             memory=self._pool.take,
-            gives_way=lambda: self._handoff.is_copying,
-            announce=self._announce,
+            gives_way=lambda: self._shared_state.is_copying,
+            emit=self._emit,
         )
         self._memory, self._overflow = await self._on_loop(opening)
 
@@ -240,14 +240,14 @@ class Joiner:
         """
         search = Search(max(fragment.theta.nbytes for fragment in fragments))
         upload = None
-        await self._on_loop(self.presence.hold_lease())
+        await self._on_loop(self.connection.hold_lease())
         while True:
-            finding = find_run(self._exchange, self._clock, self._settings, search, self._announce)
+            finding = find_run(self._exchange, self._clock, self._settings, search, self._emit)
             found = await self._on_loop(finding)
             if isinstance(found, Wanted):
                 poll = self._settings.poll_interval
                 upload = FirstUpload(
-                    self._exchange, self._payloads, found.init, self._clock, poll, self._announce
+                    self._exchange, self._payloads, found.init, self._clock, poll, self._emit
                 )
                 for fragment in fragments:
                     if await self._contribute(upload, parameters, fragment):
@@ -293,7 +293,7 @@ class Joiner:
         if nearby:
             detail = f"this session creates a new run in {folder}, although {nearby}"
             advice = "pass the address of the existing run, or an empty folder for a new one"
-            self._announce(MailboxCaution(subject="address", detail=detail, advice=advice))
+            self._emit(MailboxCaution(subject="address", detail=detail, advice=advice))
         buffers: list[memoryview] = []
         arrays: dict[TensorSpec, Array] = {}
         for fragment in fragments:
@@ -316,7 +316,7 @@ class Joiner:
     async def _create(self, draft: Draft) -> Manifest:
         """Create the run and return its manifest, which is another node's if that won the race."""
         stored, payloads = await create_run(
-            self._exchange, self._payloads, draft, self._settings, self._clock, self._announce
+            self._exchange, self._payloads, draft, self._settings, self._clock, self._emit
         )
         self._at_hand = dict(enumerate(payloads))
         # The learner id alone does not identify the creator, since a restarted node reuses it.
@@ -331,10 +331,10 @@ class Joiner:
                 asked=asked if asked > made else 0,
                 mailbox=shown_address(self._store),
             )
-            self._announce(event)
+            self._emit(event)
             if draft.is_fine_tuning is not None:
                 merge = type(draft.algorithm.merge).__name__
-                self._announce(JobClassified(fine_tuning=draft.is_fine_tuning, merge=merge))
+                self._emit(JobClassified(fine_tuning=draft.is_fine_tuning, merge=merge))
         return stored
 
     # Once there is a run
@@ -350,84 +350,86 @@ class Joiner:
             run,
             self._settings,
             self._clock,
-            self._announce,
+            self._emit,
             mailbox=self._description.folder or shown_address(self._store),
             cloud=self._description.provider() if self._settings.is_billed else "",
-            handoff=self._handoff,
+            shared_state=self._shared_state,
         )
-        watch = await self._on_loop(self._read_records(run, observe))
+        poller = await self._on_loop(self._read_records(run, observe))
         for fragment in run.fragments:
             initial = run.manifest.init[fragment.index]
             if parameters is not None and not self._payloads.held(initial):
-                keys = useful_keys(run, watch.progress, fragment.index)
+                keys = useful_keys(run, poller.commit_log, fragment.index)
                 await self._take_from_model(parameters, fragment, keys)
-        context = await self._on_loop(self._download(run, watch, arithmetic, observe))
+        context = await self._on_loop(self._download(run, poller, arithmetic, observe))
         self._at_hand.clear()  # the anchors keep them alive from here on
         return context
 
-    async def _read_records(self, run: Run, observe: Observe) -> Watch:
+    async def _read_records(self, run: Run, observe: Observe) -> RunPoller:
         """Find the run's latest records. Runs on the background thread."""
         self._exchange.run_id = run.manifest.run_id
-        listeners = Listeners(self._announce, observe, self.presence.renewer.look_for_own)
-        identity = self.presence.identity
-        paced = self.presence.paced
-        watch = Watch(self._exchange, self._clock, run, self._settings, identity, listeners, paced)
-        await watch.progress.find_end()
-        return watch
+        listeners = Listeners(self._emit, observe, self.connection.renewer.look_for_own)
+        identity = self.connection.identity
+        paced = self.connection.paced
+        poller = RunPoller(
+            self._exchange, self._clock, run, self._settings, identity, listeners, paced
+        )
+        await poller.commit_log.find_end()
+        return poller
 
     async def _download(
-        self, run: Run, watch: Watch, arithmetic: Backend, observe: Observe
+        self, run: Run, poller: RunPoller, arithmetic: Backend, observe: Observe
     ) -> Context:
-        """Download the latest parameters into the handoff. Runs on the background thread."""
-        chains = Chains(
-            run, self._exchange, self._payloads, lambda: arithmetic, self._machine.offload
+        """Download the latest parameters into the shared state. Runs on the background thread."""
+        commit_reader = CommitReader(
+            run, self._exchange, self._payloads, lambda: arithmetic, self._executors.offload
         )
         anchors = await download_versions(
-            chains,
-            watch.progress,
+            commit_reader,
+            poller.commit_log,
             self._backend,
             self._memory,
             clock=self._clock,
-            announce=self._announce,
+            emit=self._emit,
         )
-        held = watch.progress.history.get(rounds_held(anchors)) or watch.progress.latest
+        held = poller.commit_log.history.get(rounds_held(anchors)) or poller.commit_log.latest
         samples = run.manifest.samples if held is None else held.samples_so_far
-        self._handoff.begin(anchors, Length(run.algorithm.total_samples, samples))
-        self.presence.follow(watch)
+        self._shared_state.begin(anchors, Length(run.algorithm.total_samples, samples))
+        self.connection.follow(poller)
 
-        measurements = Measurements(run, watch, self._settings, self._clock.now)
+        measurements = Measurements(run, poller, self._settings, self._clock.now)
         payloads = replace(self._payloads, timed=measurements.downlink.timed)
-        offload = measurements.worker.timing(self._machine.offload)
+        offload = measurements.worker.timing(self._executors.offload)
         newest = [(anchor.number, anchor.payload) for anchor in anchors]
         return Context(
             settings=self._settings,
             run=run,
             exchange=self._exchange,
             payloads=payloads,
-            watch=watch,
+            poller=poller,
             measurements=measurements,
             versions=Versions(
-                replace(chains, payloads=payloads, offload=offload), newest, self._announce
+                replace(commit_reader, payloads=payloads, offload=offload), newest, self._emit
             ),
             backend=self._backend,
             arithmetic=arithmetic,
             clock=self._clock,
             offload=offload,
-            announce=self._announce,
+            emit=self._emit,
             observe=observe,
-            failures=self.presence.failures,
+            failures=self.connection.failures,
             memory=self._memory,
             overflow=self._overflow,
         )
 
     def _tell_if_resumed(self, parameters: Parameters, context: Context) -> None:
         run = context.run
-        anchors = self._handoff.anchors
+        anchors = self._shared_state.anchors
         model_differs = partial(differs, parameters, self._backend, run, anchors)
-        state = resumed_state(context.watch, context.learner, self._clock.wall(), model_differs)
+        state = resumed_state(context.poller, context.learner, self._clock.wall(), model_differs)
         if state:
             where = shown_address(self._store)
-            self._announce(RunResumed(mailbox=where, round=rounds_held(anchors), state=state))
+            self._emit(RunResumed(mailbox=where, round=rounds_held(anchors), state=state))
 
     # Parameters that need no download
 

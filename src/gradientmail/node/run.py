@@ -169,7 +169,7 @@ class Run:
         bounded: bool,
         rms: bool = False,
     ) -> Merge:
-        """Return the merge of a round, for its closer and for ``verify`` alike.
+        """Return the merge of a round, for its aggregator and for ``verify`` alike.
 
         The ``squares`` of the participants' deltas must be known. ``theta`` and ``commits`` are the
         fragment's before the round; ``mean``, ``bounded`` and ``rms`` are as in its record. The

@@ -1,6 +1,6 @@
 """A running node, and how it finishes its last rounds. Shared by sessions and the simulator.
 
-The coroutines here await only ``Machine.call`` and the ``wait`` argument of ``finish``. In a
+The coroutines here await only ``Executors.call`` and the ``wait`` argument of ``finish``. In a
 session both block, so the training thread needs no event loop.
 """
 
@@ -23,14 +23,14 @@ from gradientmail.events import (
 from gradientmail.node.learner.checkpoint import Checkpoint
 from gradientmail.node.learner.flush import Flush
 from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.syncer.run_discovery import report_pauses
-from gradientmail.node.syncer.syncer import TrainingNode
+from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.utils.clock import Clock, MonotonicClock, Offload, inline
 
-HURRIED_SECONDS = 20.0
+AFTER_SIGNAL_SECONDS = 20.0
 """After a signal, ``close`` waits this long for its rounds, unless there is a ``stop_timeout``."""
-HURRIED_CALL_SECONDS = 2.0
+AFTER_SIGNAL_CALL_SECONDS = 2.0
 """It then waits this long for the newest commits, and again for the deletion of the lease."""
 WARN_SHARE = 0.2
 """``close`` warns once it has spent this fraction of its timeout waiting for a commit."""
@@ -38,7 +38,7 @@ THREADED = cast("Offload", asyncio.to_thread)
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class Executors:
     """A node's clock, randomness and executors. Defaults to the caller's loop, in real time."""
 
     clock: Clock = field(default_factory=MonotonicClock)
@@ -50,59 +50,59 @@ class Machine:
     has_disk: bool = True
 
 
-class Lifecycle:
+class RunningNode:
     """A running node's learner and background part, as ``Joiner.join`` returns them."""
 
     def __init__(
         self,
-        node: TrainingNode,
+        syncer: TrainingSyncer,
         learner: Learner,
-        handoff: Handoff,
+        shared_state: SharedState,
         checkpoint: Checkpoint,
-        machine: Machine,
+        executors: Executors,
     ) -> None:
-        self.node = node
+        self.syncer = syncer
         self.learner = learner
-        self.handoff = handoff
+        self.shared_state = shared_state
         self.checkpoint = checkpoint
-        self.flush = Flush(learner, node.context.run, handoff)
+        self.flush = Flush(learner, syncer.context.run, shared_state)
         self.stops_early = False
         """Set before ``finish`` if the trainer stops early, before the run's end."""
         self.ends_run_at: float | None = None
         """If set, ``finish`` waits for the other nodes, and ends a run that they leave this far."""
-        self._machine = machine
+        self._executors = executors
         self._signalled_at = math.inf
 
-    def hurry(self, signal: int) -> None:
+    def note_stop_signal(self, signal: int) -> None:
         """Record a ``stop_on`` signal. The first one starts the ``stop_timeout``."""
-        if self.node.settings.stop_timeout:
-            self._signalled_at = min(self._signalled_at, self._machine.clock.now())
-        self.learner.hurry(signal)
+        if self.syncer.settings.stop_timeout:
+            self._signalled_at = min(self._signalled_at, self._executors.clock.now())
+        self.learner.note_stop_signal(signal)
 
     async def end_run(self) -> None:
         """Request the run's end, and wait until that is stored. After a long outage, only warn."""
-        call = self._machine.call
-        self.handoff.length.is_cut_short = True
-        task = await call(inline(self.node.end_run), None)
-        began = self._machine.clock.now()
+        call = self._executors.call
+        self.shared_state.length.is_cut_short = True
+        task = await call(inline(self.syncer.end_run), None)
+        began = self._executors.clock.now()
         while not task.done():
-            if self._machine.clock.now() - began > self.limited(self.handoff.patience):
-                self.handoff.announce(EndNotStored())
+            if self._executors.clock.now() - began > self.limited(self.shared_state.max_wait):
+                self.shared_state.emit(EndNotStored())
                 return
             await call(asyncio.wait([task], timeout=0.2), None)
 
-    def _hurried_seconds(self) -> tuple[float, float]:
+    def _seconds_after_signal(self) -> tuple[float, float]:
         """After a signal, the time for the rounds, and for each of the two calls that follow."""
-        stop_timeout = self.node.settings.stop_timeout
+        stop_timeout = self.syncer.settings.stop_timeout
         if stop_timeout is None:
-            return HURRIED_SECONDS, HURRIED_CALL_SECONDS
+            return AFTER_SIGNAL_SECONDS, AFTER_SIGNAL_CALL_SECONDS
         # Two calls, and half of one to spare, take a fifth of the timeout at most.
-        for_call = min(HURRIED_CALL_SECONDS, 0.08 * stop_timeout)
+        for_call = min(AFTER_SIGNAL_CALL_SECONDS, 0.08 * stop_timeout)
         return stop_timeout - 2.5 * for_call, for_call
 
     def limited(self, seconds: float) -> float:
         """Return the timeout for a call while leaving: ``seconds``, or less after a signal."""
-        _, for_call = self._hurried_seconds()
+        _, for_call = self._seconds_after_signal()
         return min(seconds, for_call) if self.learner.signal else seconds
 
     async def finish(
@@ -110,19 +110,21 @@ class Lifecycle:
     ) -> tuple[int, ...]:
         """Finish the last rounds and load their commits; return the rounds that timed out.
 
-        ``wait(seconds)`` must return when the handoff has news, or after that time.
+        ``wait(seconds)`` must return when the shared state has news, or after that time.
         """
         learner = self.learner
-        handoff = self.handoff
+        shared_state = self.shared_state
         failed = None
         gave_up = await self._finish_rounds(wait)
         if gave_up:
             warn(gave_up)
-        if not gave_up or handoff.unreadable >= 0:
+        if not gave_up or shared_state.unreadable >= 0:
             failed = await self._load_newest(warn)
-        is_ending = self.stops_early or handoff.length.is_reached or self.node.watch.ending.is_due
+        is_ending = (
+            self.stops_early or shared_state.length.is_reached or self.syncer.poller.ending.is_due
+        )
         is_ending |= self.ends_run_at is not None
-        if is_ending and not (gave_up or failed or learner.signal or handoff.is_out):
+        if is_ending and not (gave_up or failed or learner.signal or shared_state.is_out):
             await self._await_last_round(warn)
             failed = await self._load_newest(warn)
         learner.settle()
@@ -133,11 +135,11 @@ class Lifecycle:
     async def _load_newest(self, warn: Callback) -> Exception | None:
         """Write the newest commits into the model. Return the error of one that is unreadable."""
         failed = None
-        patience = self.limited(self.handoff.patience)
+        max_wait = self.limited(self.shared_state.max_wait)
         try:
-            failed = await self._machine.call(self.node.fetcher.bring_newest(), patience)
+            failed = await self._executors.call(self.syncer.fetcher.bring_newest(), max_wait)
         except TimeoutError:
-            error = f"they did not arrive within {patience:g} s"
+            error = f"they did not arrive within {max_wait:g} s"
             warn(TaskFailed(task="fetch", error=error, repeated=False))
         self.learner.take_news()
         return failed
@@ -145,11 +147,11 @@ class Lifecycle:
     async def _await_last_round(self, warn: Callback) -> None:
         """Wait until the run is over, unless commits stop arriving or a signal is received."""
         learner = self.learner
-        call = self._machine.call
-        now = self._machine.clock.now
-        ends_run = self.handoff.length.is_cut_short
+        call = self._executors.call
+        now = self._executors.clock.now
+        ends_run = self.shared_state.length.is_cut_short
         starting = inline(
-            self.node.see_run_out,
+            self.syncer.see_run_out,
             stops_early=self.stops_early,
             ends_run=ends_run,
             ends_run_at=self.ends_run_at,
@@ -158,8 +160,8 @@ class Lifecycle:
         seen = learner.rounds_seen
         last_commit_at = now()
         while not (task.done() or learner.signal):
-            if now() - last_commit_at > self.handoff.patience:
-                error = f"the run's end was not confirmed within {self.handoff.patience:g} s"
+            if now() - last_commit_at > self.shared_state.max_wait:
+                error = f"the run's end was not confirmed within {self.shared_state.max_wait:g} s"
                 warn(TaskFailed(task="end", error=error, repeated=False))
                 return
             await call(asyncio.wait([task], timeout=0.2), None)
@@ -170,8 +172,8 @@ class Lifecycle:
 
     async def _finish_rounds(self, wait: Callable[[float], Awaitable[object]]) -> GaveUp | None:
         learner = self.learner
-        handoff = self.handoff
-        now = self._machine.clock.now
+        shared_state = self.shared_state
+        now = self._executors.clock.now
         self.flush.begin_to_leave()
         last_commit_at = now()
         seen = learner.rounds_seen
@@ -183,24 +185,24 @@ class Lifecycle:
             seconds = now() - began
             if seconds >= report_at:
                 report_at = next(later for later in report_times if later > seconds)
-                handoff.announce(Closing(rounds_left=self.flush.rounds_left(), seconds=seconds))
+                shared_state.emit(Closing(rounds_left=self.flush.rounds_left(), seconds=seconds))
             if learner.signal:
                 self._signalled_at = min(self._signalled_at, now())
-            limit, _ = self._hurried_seconds()
+            limit, _ = self._seconds_after_signal()
             if now() > self._signalled_at + limit:
                 return GaveUp(rounds=rounds, waited_seconds=limit, signalled=True)
             if learner.rounds_seen != seen:
                 last_commit_at = now()
                 seen = learner.rounds_seen
             waited = now() - last_commit_at
-            patience = handoff.patience
-            unreadable = rounds[0] <= handoff.unreadable
-            if waited > patience:
-                return GaveUp(rounds=rounds, waited_seconds=patience, unreadable=unreadable)
-            if waited > WARN_SHARE * patience and not has_warned:
+            max_wait = shared_state.max_wait
+            unreadable = rounds[0] <= shared_state.unreadable
+            if waited > max_wait:
+                return GaveUp(rounds=rounds, waited_seconds=max_wait, unreadable=unreadable)
+            if waited > WARN_SHARE * max_wait and not has_warned:
                 has_warned = True
-                event = ClosingWaits(rounds=rounds, at_most_seconds=patience, unreadable=unreadable)
-                handoff.announce(event)
+                event = ClosingWaits(rounds=rounds, at_most_seconds=max_wait, unreadable=unreadable)
+                shared_state.emit(event)
             await wait(0.05 if learner.signal else 0.5)
             learner.take_news()
         return None

@@ -9,11 +9,11 @@ from contextlib import suppress
 from gradientmail.errors import GradientMailError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.node.syncer.polling.run_poller import Watch
+from gradientmail.node.syncer.polling.run_poller import RunPoller
 
 
 async def claim_seed(
-    exchange: Exchange, watch: Watch, learner: str, seed: int, saved_by: str
+    exchange: Exchange, poller: RunPoller, learner: str, seed: int, saved_by: str
 ) -> bool:
     """Claim ``seed``; return False if another live learner has saved or claimed it.
 
@@ -21,11 +21,11 @@ async def claim_seed(
     backs off.
     """
     own_key = layout.seed_key(seed, learner)
-    if saved_by in watch.roster.others:
+    if saved_by in poller.roster.others:
         return False
     await exchange.mailbox.put_if_absent(own_key, b"")
     keys = await exchange.keys(layout.SEEDS)
-    await watch.refresh_leases()  # after the listing, so that it shows the lease of each claimant
+    await poller.refresh_leases()  # after the listing, so that it shows the lease of each claimant
     is_free = True
     unneeded: list[str] = []
     for key in keys:
@@ -33,7 +33,7 @@ async def claim_seed(
         if claim is None or key == own_key:
             continue
         claimed_seed, claimant = claim
-        if claimant not in watch.roster.others:
+        if claimant not in poller.roster.others:
             unneeded.append(key)
         elif claimed_seed == seed:
             is_free = False

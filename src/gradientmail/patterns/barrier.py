@@ -14,7 +14,7 @@ from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger, shown_address
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.blocking import Store
+from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
     reopened,
     store_at,
@@ -128,7 +128,7 @@ class Barrier:
         layout.arrival_key(name, self._learner)  # raises for a wrong name
         wanted = count_of("parties", parties)
         seconds = math.inf if timeout is None else _checked_timeout(timeout)
-        store = Store(self._mailbox, f"gradientmail-barrier-{self._learner}")
+        store = BlockingMailbox(self._mailbox, f"gradientmail-barrier-{self._learner}")
         interval = self._poll_interval
         if self._follows_sessions:
             for session in open_sessions.all_open():
@@ -151,7 +151,7 @@ class Barrier:
             store.stop()
         raise TimeoutError(_timeout_message(meeting, seconds, store))
 
-    async def _meet(self, meeting: Meeting, store: Store, deadline: float) -> bool:
+    async def _meet(self, meeting: Meeting, store: BlockingMailbox, deadline: float) -> bool:
         """Choose the mailbox, and wait. Choosing looks at folders, so it may hang in a mount."""
         mailbox = await asyncio.to_thread(
             lambda: store_in_use(self._address) or reopened(self._mailbox)
@@ -180,7 +180,7 @@ def _checked_timeout(timeout: float) -> float:
     return math.inf if timeout > MOST_SECONDS else float(timeout)
 
 
-def _timeout_message(meeting: Meeting, seconds: float, store: Store) -> str:
+def _timeout_message(meeting: Meeting, seconds: float, store: BlockingMailbox) -> str:
     who = f" ({', '.join(sorted(meeting.arrived))})" if meeting.arrived else ""
     failure = ""
     if store.last_failure is not None:

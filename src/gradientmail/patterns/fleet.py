@@ -9,7 +9,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.lease_book import LeaseBook
 from gradientmail.exchange.records import BEAT_SECONDS, Beat
-from gradientmail.mailbox.blocking import Store
+from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.utils.open_sessions import OpenSession, process_tag
 
 
@@ -24,7 +24,7 @@ class Fleet:
     """The run's live nodes as of the last ``refresh``. Use it on the loop of ``store``."""
 
     def __init__(
-        self, store: Store, learner: str, session: Callable[[], OpenSession | None]
+        self, store: BlockingMailbox, learner: str, session: Callable[[], OpenSession | None]
     ) -> None:
         """``session`` returns the reader's session, if one is open in this process."""
         self._exchange = Exchange(store.mailbox)

@@ -27,7 +27,7 @@ from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
 from gradientmail.exchange import layout
 from gradientmail.exchange.layout import Marker, Note
-from gradientmail.mailbox.blocking import Store
+from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.patterns.claims import claim_next, claim_unit, is_held_by
 from gradientmail.patterns.fleet import Fleet, NodeIdentity
 from gradientmail.patterns.survey import QueueSurvey, survey
@@ -47,7 +47,9 @@ WAITING = "the queue is empty; waiting in case one of these nodes fails to finis
 class Ledger:
     """One reader's part in a queue. The coroutines run on the loop of ``store``."""
 
-    def __init__(self, store: Store, units: Iterable[str], learner: str, fleet: Fleet) -> None:
+    def __init__(
+        self, store: BlockingMailbox, units: Iterable[str], learner: str, fleet: Fleet
+    ) -> None:
         self._mailbox = store.mailbox
         self._clock = store.clock
         self._learner = learner

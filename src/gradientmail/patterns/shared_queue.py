@@ -19,14 +19,14 @@ from typing import Any, NoReturn, Self, override
 
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.blocking import STOP_SECONDS, Store
+from gradientmail.mailbox.blocking import STOP_SECONDS, BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at, store_in_use
 from gradientmail.patterns.fleet import Fleet
 from gradientmail.patterns.ledger import Ledger
 from gradientmail.utils import exiting, open_sessions
 from gradientmail.utils.checks import count_of
 from gradientmail.utils.loop_thread import WAKE_SECONDS
-from gradientmail.utils.open_sessions import Board, OpenSession, Peers
+from gradientmail.utils.open_sessions import OpenSession, Peers, RankBroadcast
 
 CLOSED = "this shared queue is closed; take items inside its `with` block"
 LOAD_SECONDS = 120.0
@@ -137,7 +137,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         """The units that were yielded since the last request for an item."""
         self._closed = False
         self._process_id = os.getpid()
-        self._store: Store | None = None
+        self._store: BlockingMailbox | None = None
         self._thread: threading.Thread | None = None
 
     @override
@@ -149,7 +149,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
             )
         name = f"gradientmail-queue-{self._learner}"
         self._mailbox = store_in_use(self._address) or self._mailbox
-        store = Store(self._mailbox, name)
+        store = BlockingMailbox(self._mailbox, name)
         self._store = store
         self._opened_on = threading.current_thread()
         session = self._find_session()
@@ -305,7 +305,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
             return self._session
         sessions = open_sessions.all_open()
         in_mailbox = [session for session in sessions if self._shares_mailbox_with(session)]
-        groups = [session for session in sessions if session.board is not None]
+        groups = [session for session in sessions if session.broadcast is not None]
         for session in in_mailbox + groups:
             if session.learner_id == self._learner:
                 return session
@@ -320,10 +320,15 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
 
     def _join_group(self, session: OpenSession | None) -> None:
         """If the queue has a group's id, only the first rank claims from now on."""
-        if session and session.board and session.learner_id == self._learner and not self._group:
+        if (
+            session
+            and session.broadcast
+            and session.learner_id == self._learner
+            and not self._group
+        ):
             self._session = session
             leads = session.peers is not None
-            self._group = _Group(session.board, self._units, self._has_ended, leads=leads)
+            self._group = _Group(session.broadcast, self._units, self._has_ended, leads=leads)
             if not leads:
                 self._submit(self._ledger.leave(failed=False))
 
@@ -422,13 +427,18 @@ class _Group:
     """Passes the first rank's units to the others: those it loads, and those it yields."""
 
     def __init__(
-        self, board: Board, ids: Collection[str], has_ended: Callable[[], bool], *, leads: bool
+        self,
+        broadcast: RankBroadcast,
+        ids: Collection[str],
+        has_ended: Callable[[], bool],
+        *,
+        leads: bool,
     ) -> None:
         self.leads = leads
         self._unit: str | None = ""
-        self._yielded = board.share(ids, iter(lambda: self._unit, None), has_ended)
+        self._yielded = broadcast.share(ids, iter(lambda: self._unit, None), has_ended)
         self._claimed: list[Iterator[str]] = []
-        self._loaded = board.share(ids, chain.from_iterable(self._claimed), has_ended)
+        self._loaded = broadcast.share(ids, chain.from_iterable(self._claimed), has_ended)
         if leads:
             self.lead("")  # shows the others that the queue is open
 

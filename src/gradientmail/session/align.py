@@ -14,7 +14,7 @@ from gradientmail.exchange.layout import BLOBS
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.blocking import Store
+from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.mailbox.description import description_of
 from gradientmail.node.arguments import (
     arithmetic_for,
@@ -27,9 +27,9 @@ from gradientmail.node.arguments import (
 from gradientmail.node.diagnostics.model import model_warnings
 from gradientmail.node.learner.shared_state import rounds_held
 from gradientmail.node.run import matching_run, payload_arrays
-from gradientmail.node.syncer.commit_reader import Chains
+from gradientmail.node.syncer.commit_reader import CommitReader
 from gradientmail.node.syncer.memory.base import Memory
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.node.syncer.run_discovery import download_versions, find_manifest
 from gradientmail.session.ranks.process_group import connect
 from gradientmail.utils import open_sessions
@@ -90,7 +90,7 @@ def align_to(
             backend.pool().trim()  # otherwise the pool would keep a model's worth of memory
 
     rank = leader or follower
-    return load() if rank is None else rank.meet("align", load)
+    return load() if rank is None else rank.run_collective("align", load)
 
 
 def _load(
@@ -106,7 +106,7 @@ def _load(
             "this model is in an open session, which already loads the run's weights into it. "
             "Align a copy (copy.deepcopy), or close the session first"
         )
-    store = Store(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
+    store = BlockingMailbox(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
     try:
         exchange = Exchange(store.mailbox)
         manifest = store.call(find_manifest(exchange))
@@ -117,27 +117,27 @@ def _load(
             parameters, lambda: matching_run(manifest, parameters.schema, None, parameters.averaged)
         )
         exchange.run_id = manifest.run_id
-        progress = Progress(exchange, len(run.fragments))
+        progress = CommitLog(exchange, len(run.fragments))
         store.call(progress.find_end())
         arithmetic = arithmetic_for(backend, run.schema, run.algorithm)
         payloads = PayloadCache(store.mailbox, offload=store.hash, take=backend.pool().take)
-        chains = Chains(run, exchange, payloads, lambda: arithmetic, store.hash)
+        commit_reader = CommitReader(run, exchange, payloads, lambda: arithmetic, store.hash)
         if kept_round is not None:
             parameters = taking_slices(parameters, backend, run.specs)
             count = len(run.fragments)
             for number in range(kept_round + 1 - count, kept_round + 1):
                 record = store.call(exchange.round(number)) if number >= 0 else None
-                payload = store.call(chains.read(run.fragments[number % count], record))
+                payload = store.call(commit_reader.read(run.fragments[number % count], record))
                 parameters.apply(parameters.stage(payload_arrays(backend, payload)))
             return kept_round
         versions = store.call(
             download_versions(
-                chains,
+                commit_reader,
                 progress,
                 backend,
                 Memory(payloads.take),
                 clock=store.clock,
-                announce=log_events,
+                emit=log_events,
             )
         )
         for event in model_warnings(parameters, run, buffers):

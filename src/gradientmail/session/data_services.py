@@ -1,6 +1,6 @@
 """Optional features that run alongside the rounds: data sharding, queues and batch checks.
 
-The round protocol does not depend on any of them. A ``Host`` starts them after joining, and lets
+The round protocol does not depend on any of them. A ``MainWorker`` starts them after joining, and lets
 them write their final state once its last commits have arrived.
 """
 
@@ -12,15 +12,15 @@ from typing import Protocol, Self
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Callback
 from gradientmail.node.diagnostics.same_batches import FirstBatches
-from gradientmail.node.running_node import Lifecycle
-from gradientmail.session.data.shard_coordinator import Dealer
+from gradientmail.node.running_node import RunningNode
+from gradientmail.session.data.shard_coordinator import ShardCoordinator
 from gradientmail.session.queue_units import PendingUnits
 from gradientmail.session.start_comparison import StartComparison
 from gradientmail.utils.loop_thread import LoopThread
 from gradientmail.utils.open_sessions import Peers
 
 
-class Companion(Protocol):
+class DataService(Protocol):
     """A background task that records in the mailbox which data has been committed."""
 
     async def run(self) -> None:
@@ -33,37 +33,37 @@ class Companion(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Companions:
+class DataServices:
     """The companions of one process. Ranks other than the first have only ``first_batches``."""
 
     first_batches: FirstBatches
-    dealer: Dealer | None = None
+    coordinator: ShardCoordinator | None = None
     """Claims the node's share of the data."""
     peers: Peers | None = None
     """The interface through which shared queues and barriers talk to the node."""
-    tasks: tuple[Companion, ...] = ()
+    tasks: tuple[DataService, ...] = ()
 
     @classmethod
     def start(
         cls,
-        life: Lifecycle,
+        node: RunningNode,
         thread: LoopThread,
         own: Parameters,
         *,
-        announce: Callback,
+        emit: Callback,
         has_resumed: Callable[[], bool],
         has_ranks: bool,
     ) -> Self:
         """Create and start the companions. ``own`` is this process's part of the model."""
-        units = PendingUnits(life, thread.notify)
-        dealer = Dealer(life.node, life.handoff, Random(), thread.notify)
-        tasks = (units, dealer)
+        units = PendingUnits(node, thread.notify)
+        coordinator = ShardCoordinator(node.syncer, node.shared_state, Random(), thread.notify)
+        tasks = (units, coordinator)
         for task in tasks:
             thread.submit(task.run())
-        comparison = StartComparison(life.node, thread, own, announce, has_resumed)
+        comparison = StartComparison(node.syncer, thread, own, emit, has_resumed)
         idle = None if has_ranks else units.idle
-        peers = Peers(is_ending=life.handoff.will_stop, has_read=units.add, idle=idle)
-        return cls(comparison.first_batches, dealer, peers, tasks)
+        peers = Peers(is_ending=node.shared_state.will_stop, has_read=units.add, idle=idle)
+        return cls(comparison.first_batches, coordinator, peers, tasks)
 
     async def settle(self) -> None:
         """Let each task write its final state."""

@@ -9,55 +9,57 @@ from gradientmail.events.reporting import logger
 from gradientmail.session.data.assignments import Assignments, StepCounter
 from gradientmail.session.data.contents import example_hashes
 from gradientmail.session.data.generators import shift_global_seeds
-from gradientmail.session.data.loader_shard import Feed, FeedOptions, undealt_pairing
-from gradientmail.session.data.loaders import feed_for, until_stopping
+from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions, undealt_pairing
+from gradientmail.session.data.loaders import shard_for, until_stopping
 from gradientmail.session.data.pairs import Pairing
 from gradientmail.session.data.reader import Reader
-from gradientmail.session.worker import Member
+from gradientmail.session.worker import Worker
 
-_neighbors = WeakKeyDictionary[Member, list[Assignments]]()
+_neighbors = WeakKeyDictionary[Worker, list[Assignments]]()
 
 
-def open_feed(
-    member: Member, loader: object, options: FeedOptions, accumulation: int | None = None
-) -> Feed:
+def open_shard(
+    worker: Worker, loader: object, options: ShardOptions, accumulation: int | None = None
+) -> LoaderShard:
     """Begin to read ``loader``, on all ranks. Only a trainer passes its ``accumulation``."""
-    outlook = member.outlook
-    shift_global_seeds(outlook.seed + outlook.samples_seen)  # a node that resumes has its old seed
+    run_state = worker.run_state
+    shift_global_seeds(
+        run_state.seed + run_state.samples_seen
+    )  # a node that resumes has its old seed
     reader = Reader(
-        dealer=member.companions.dealer,
-        board=member.board,
-        seed=outlook.seed,
-        samples_seen=outlook.samples_seen,
-        steps=StepCounter(member.count_steps, member.thread_id),
-        has_run_ended=lambda: _has_run_ended(member),
-        neighbors=_neighbors.setdefault(member, []),
+        coordinator=worker.data_services.coordinator,
+        broadcast=worker.broadcast,
+        seed=run_state.seed,
+        samples_seen=run_state.samples_seen,
+        steps=StepCounter(worker.count_steps, worker.thread_id),
+        has_run_ended=lambda: _has_run_ended(worker),
+        neighbors=_neighbors.setdefault(worker, []),
         is_trainer=accumulation is not None,
         accumulation=accumulation or 1,
-        is_too_late=outlook.is_finished,
+        is_too_late=run_state.is_finished,
     )
-    return feed_for(loader, reader, options)
+    return shard_for(loader, reader, options)
 
 
-def _has_run_ended(member: Member) -> bool:
+def _has_run_ended(worker: Worker) -> bool:
     """Whether the run has ended. Several ranks can agree on that only during a step."""
-    peers = member.companions.peers
-    if member.board is None and peers is not None and peers.is_ending():
+    peers = worker.data_services.peers
+    if worker.broadcast is None and peers is not None and peers.is_ending():
         return True
-    return member.outlook.stopping
+    return worker.run_state.stopping
 
 
-def note_batch(member: Member, batch: object, feed: Feed | None) -> None:
+def note_batch(worker: Worker, batch: object, loader_shard: LoaderShard | None) -> None:
     """Record a batch, so that the node's first examples are compared with other nodes'."""
-    first = member.companions.first_batches
-    if first.wants_examples and member.companions.dealer is not None:
-        if feed is not None:
-            first.cursor = feed.name
-            first.advice = feed.advice
+    first = worker.data_services.first_batches
+    if first.wants_examples and worker.data_services.coordinator is not None:
+        if loader_shard is not None:
+            first.cursor = loader_shard.name
+            first.advice = loader_shard.advice
         first.add_examples(example_hashes(batch))
 
 
-class Readings:
+class LoaderReaders:
     """Implements ``Session.batches``, and tracks what its calls on one session share."""
 
     def __init__(self) -> None:
@@ -68,9 +70,9 @@ class Readings:
 
     def batches[T](
         self,
-        member: Callable[[], Member],
+        worker: Callable[[], Worker],
         loader: Iterable[T],
-        options: FeedOptions,
+        options: ShardOptions,
         is_stopping: Callable[[], bool],
     ) -> Iterator[T]:
         """Yield the node's batches, epoch after epoch, until ``is_stopping``."""
@@ -84,9 +86,9 @@ class Readings:
                 self._warn_of_empty_epoch()
                 return
             beside = replace(options, waiting=tuple(self._waiting.values()))
-            with closing(open_feed(member(), loader, beside)) as feed:
-                for batch in until_stopping(feed, is_stopping):
-                    note_batch(member(), batch, feed)
+            with closing(open_shard(worker(), loader, beside)) as loader_shard:
+                for batch in until_stopping(loader_shard, is_stopping):
+                    note_batch(worker(), batch, loader_shard)
                     yield batch
             self._has_read_to_end = True
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.blocking import Store
+from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at
 
 
@@ -14,7 +14,7 @@ def read_run[T](
     mailbox: Mailbox | str | Path, read: Callable[[Exchange], Coroutine[Any, Any, T]]
 ) -> T:
     """Return what ``read`` finds in the run, without joining it."""
-    store = Store(reopened(store_at(mailbox)), "gradientmail-manifest")
+    store = BlockingMailbox(reopened(store_at(mailbox)), "gradientmail-manifest")
     try:
         return store.call(read(Exchange(store.mailbox)))
     finally:

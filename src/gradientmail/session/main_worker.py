@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 from gradientmail.backend import backend_for
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Closed, Event, HungUp, NeverClosed, TaskFailed
-from gradientmail.events.reporting import Announcer, in_words, logger
+from gradientmail.events.reporting import EventEmitter, in_words, logger
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.records import LoopState
 from gradientmail.exchange.speedups import speedup_of
-from gradientmail.mailbox.blocking import Store
+from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
     average_statistics,
     bound,
@@ -25,25 +25,25 @@ from gradientmail.node.arguments import (
     store_at,
 )
 from gradientmail.node.causes import HUNG_UP, UNCLOSED, Cause, cause_of_error, cause_of_stop
-from gradientmail.node.departures import DepartureNews, Farewell
+from gradientmail.node.departures import DepartureReporter, DepartureWriter
 from gradientmail.node.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.node.diagnostics.model import model_warnings
 from gradientmail.node.diagnostics.optimizers import OptimizerWatch
 from gradientmail.node.diagnostics.progress import MeanSpeeds
 from gradientmail.node.joiner import Joiner
-from gradientmail.node.learner.learner import Learner, Outlook
-from gradientmail.node.learner.shared_state import Handoff
-from gradientmail.node.running_node import Machine
+from gradientmail.node.learner.learner import Learner, RunState
+from gradientmail.node.learner.shared_state import SharedState
+from gradientmail.node.running_node import Executors
 from gradientmail.node.seeds import claim_seed
 from gradientmail.node.states import CLOSED, StopReason
 from gradientmail.node.syncer.memory.scratch.machine import cores, spare_cores
 from gradientmail.node.syncer.settings import Settings
-from gradientmail.node.syncer.syncer import TrainingNode
-from gradientmail.session.data_services import Companions
+from gradientmail.node.syncer.syncer import TrainingSyncer
+from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.comparison import NodeSettings, compare_while_training
-from gradientmail.session.job.job_worker import Terms
+from gradientmail.session.job.job_worker import JoinResult
 from gradientmail.session.ranks.process_group import suggest_group
-from gradientmail.session.worker import NOTHING_SAVED, Member, Request
+from gradientmail.session.worker import NOTHING_SAVED, SessionArguments, Worker
 from gradientmail.utils import open_sessions
 from gradientmail.utils.clock import at_once, inline
 from gradientmail.utils.loop_thread import LoopThread, is_background_thread
@@ -65,19 +65,19 @@ EVALUATION_SECONDS = 10.0
 """Seconds that a closed session waits for the store to take an evaluation."""
 
 
-class Host(Member):
-    """The ``Member`` that runs a node, and owns its threads. Used on the training thread."""
+class MainWorker(Worker):
+    """The ``Worker`` that runs a node, and owns its threads. Used on the training thread."""
 
     least_samples = 1
     _optimizers: OptimizerWatch | None = None
 
-    def __init__(self, request: Request, leader: "Leader | None" = None) -> None:
+    def __init__(self, arguments: SessionArguments, leader: "Leader | None" = None) -> None:
         """Start nothing yet. With a ``leader``, the model spans all ranks of its group."""
-        self._request: Request | None = request
+        self._arguments: SessionArguments | None = arguments
         self._leader = leader
-        self._announce = Announcer(request.callbacks)
-        self._news = DepartureNews(self._announce)
-        self.identity = frozenset({id(request.model)})
+        self._emit = EventEmitter(arguments.callbacks)
+        self._news = DepartureReporter(self._emit)
+        self.identity = frozenset({id(arguments.model)})
         self._is_running = False
         self.thread_id = threading.get_ident()
         self._has_joined = False
@@ -85,79 +85,81 @@ class Host(Member):
 
     # Joining
 
-    def join(self) -> Terms:
+    def join(self) -> JoinResult:
         """Create the run, or load its newest commits into the model."""
-        request = self._request
-        self._request = None  # a closed session must not hold the model
-        if request is None:
+        arguments = self._arguments
+        self._arguments = None  # a closed session must not hold the model
+        if arguments is None:
             raise RuntimeError("a host joins once")
-        joiner = self._start(request)
+        joiner = self._start(arguments)
         joining = joiner.join(
             self.parameters,
-            request.algorithm,
-            counting=request.counting,
+            arguments.algorithm,
+            counting=arguments.counting,
             close_other_sessions=partial(open_sessions.give_way_to, self.identity),
         )
-        life = at_once(joining)
-        self._life = life
-        self._speeds = MeanSpeeds(life.handoff)
-        self._farewell = Farewell(life.node, life.handoff)
+        node = at_once(joining)
+        self._node = node
+        self._speeds = MeanSpeeds(node.shared_state)
+        self._departure_writer = DepartureWriter(node.syncer, node.shared_state)
         self._has_joined = True
-        self._news.node = life.node
-        self.thread.notify(self._farewell.take_place)
-        self.companions = Companions.start(
-            life,
+        self._news.syncer = node.syncer
+        self.thread.notify(self._departure_writer.take_place)
+        self.data_services = DataServices.start(
+            node,
             self.thread,
             self.parameters if self._leader is None else self._leader.part.own,
-            announce=self._announce,
+            emit=self._emit,
             has_resumed=lambda: self._has_resumed,
             has_ranks=self._leader is not None,
         )
-        run = life.node.context.run
-        if joiner.has_created and run.averaged and request.buffers is None:
+        run = node.syncer.context.run
+        if joiner.has_created and run.averaged and arguments.buffers is None:
             logger.info('the new run averages the statistics of batch norm, unless buffers="local"')
-        for event in model_warnings(self.parameters, run, request.buffers):
-            life.handoff.announce(event)
+        for event in model_warnings(self.parameters, run, arguments.buffers):
+            node.shared_state.emit(event)
         self._optimizers = OptimizerWatch(
-            self.identity, request.names, life.handoff.announce, self.companions.first_batches
+            self.identity, arguments.names, node.shared_state.emit, self.data_services.first_batches
         )
-        settings = life.node.settings
+        settings = node.syncer.settings
         manifest = run.manifest
-        return Terms(
+        return JoinResult(
             settings.learner, run.algorithm, settings.steady_poll, manifest.unit, manifest.samples
         )
 
-    def _start(self, request: Request) -> Joiner:
+    def _start(self, arguments: SessionArguments) -> Joiner:
         """Check the arguments, bind the model, and start the background thread."""
         leader = self._leader
-        announce = self._announce
-        check_algorithm(request.algorithm)
-        settings = self._settings(request.options)
-        store = reopened(store_at(request.mailbox, announce=announce), announce=announce)
+        emit = self._emit
+        check_algorithm(arguments.algorithm)
+        settings = self._settings(arguments.options)
+        store = reopened(store_at(arguments.mailbox, emit=emit), emit=emit)
         self.store = store
         if leader is None:
-            backend = backend_for(request.model)
-            self.parameters = bound(backend, request.model, request.buffers)
-            suggest_group(request.model)
+            backend = backend_for(arguments.model)
+            self.parameters = bound(backend, arguments.model, arguments.buffers)
+            suggest_group(arguments.model)
         else:
             backend, self.parameters = leader.bind()
-        if request.buffers is None:
+        if arguments.buffers is None:
             average_statistics(self.parameters)
         if not settings.stage_on_device:
             self.parameters.spare_device()
         self.identity |= self.parameters.identity
         thread = LoopThread(f"gradientmail-{settings.learner}", settings.threads or 1)
-        handoff = Handoff(
-            wake=lambda: thread.notify(self.node.woken.set),
-            tell_here=announce if leader is None else leader.parameters.announce,
+        shared_state = SharedState(
+            wake=lambda: thread.notify(self.syncer.woken.set),
+            emit_here=emit if leader is None else leader.parameters.emit,
         )
         self.thread = thread
-        self.handoff = handoff
-        thread.gives_way = lambda: handoff.is_copying
+        self.shared_state = shared_state
+        thread.gives_way = lambda: shared_state.is_copying
         call = partial(inline, thread.call)
-        machine = Machine(offload=thread.offload, hashing=thread.hash, call=call)
-        joiner = Joiner(store, for_store(settings, store), backend, handoff, machine, self._news)
-        self._presence = joiner.presence
+        executors = Executors(offload=thread.offload, hashing=thread.hash, call=call)
+        joiner = Joiner(
+            store, for_store(settings, store), backend, shared_state, executors, self._news
+        )
+        self._connection = joiner.connection
         self._pool = backend.pool()
         self._is_running = True
         return joiner
@@ -189,12 +191,12 @@ class Host(Member):
     @property
     def learner(self) -> Learner:
         """The part of the node that runs on the training thread."""
-        return self._life.learner
+        return self._node.learner
 
     @property
-    def node(self) -> TrainingNode:
+    def syncer(self) -> TrainingSyncer:
         """The part of the node that runs on the background thread."""
-        return self._life.node
+        return self._node.syncer
 
     @property
     def step(self) -> Callable[[int], None]:
@@ -208,62 +210,62 @@ class Host(Member):
 
     def count_steps(self) -> int:
         """The learner's steps."""
-        return self.handoff.counts.step
+        return self.shared_state.counts.step
 
     @property
-    def outlook(self) -> Outlook:
+    def run_state(self) -> RunState:
         """The state of the run now."""
-        return self.learner.outlook()
+        return self.learner.run_state()
 
-    def announce(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         """Send an event to the callbacks. Once the node has left, they run on this thread."""
         if self._is_running:
-            self.handoff.announce(event)
+            self.shared_state.emit(event)
         else:
-            self._announce.unless_blocked(event)
+            self._emit.unless_blocked(event)
 
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Store evaluations in the background. After leaving, wait for the store."""
         if self._is_running:
-            self.thread.notify(partial(self.node.evaluations.add, evaluations))
+            self.thread.notify(partial(self.syncer.evaluations.add, evaluations))
         elif self.store is not None:
-            store = Store(self.store, "gradientmail-evaluation")
+            store = BlockingMailbox(self.store, "gradientmail-evaluation")
             try:
-                log = EvaluationLog(store.mailbox, self.node.exchange.run_id)
+                log = EvaluationLog(store.mailbox, self.syncer.exchange.run_id)
                 store.call(log.append(evaluations), EVALUATION_SECONDS)
             except Exception as error:  # the program may not have saved its model yet
-                self._announce(TaskFailed(task="evaluation", error=in_words(error), repeated=False))
+                self._emit(TaskFailed(task="evaluation", error=in_words(error), repeated=False))
             finally:
                 store.stop()
 
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
-        return self._undisturbed(self._life.checkpoint.save)
+        return self._undisturbed(self._node.checkpoint.save)
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state, taking into account the commits made since it was saved."""
-        checkpoint = self._life.checkpoint
+        checkpoint = self._node.checkpoint
 
         def load() -> None:
             adopted = checkpoint.adopted(state)
-            history = self.thread.call(self.node.history(checkpoint.replacing(adopted)))
+            history = self.thread.call(self.syncer.history(checkpoint.replacing(adopted)))
             seed = adopted.get("seed")
             if seed is not None:  # states of 0.2.0 have none
                 is_free = self.thread.call(
                     claim_seed(
-                        self.node.exchange,
-                        self.node.watch,
+                        self.syncer.exchange,
+                        self.syncer.poller,
                         self.learner.name,
                         seed,
                         adopted["learner"],
                     )
                 )
                 adopted = {**adopted, "seed": seed if is_free else self.learner.seed}
-            self.handoff.announce(checkpoint.restore(adopted, history))
+            self.shared_state.emit(checkpoint.restore(adopted, history))
             self._has_resumed = True
-            self._speeds = MeanSpeeds(self.handoff)  # the count of samples has jumped
+            self._speeds = MeanSpeeds(self.shared_state)  # the count of samples has jumped
             if warning := checkpoint.outdated(adopted):
-                self.handoff.announce(warning)
+                self.shared_state.emit(warning)
 
         if state is not NOTHING_SAVED:
             self._undisturbed(load)
@@ -282,7 +284,7 @@ class Host(Member):
 
     def check_lease(self) -> None:
         """Schedule a check that no other session has taken over this learner id."""
-        self.thread.notify(self._presence.renewer.check)
+        self.thread.notify(self._connection.renewer.check)
 
     # Leaving
 
@@ -290,22 +292,22 @@ class Host(Member):
         """Report the ``rate_factor`` with each snapshot from now on."""
         self.learner.snapshots.rate_factor.is_applied = True
 
-    def hurry(self, signal: int) -> None:
+    def note_stop_signal(self, signal: int) -> None:
         """Record a ``stop_on`` signal."""
-        self._life.hurry(signal)
+        self._node.note_stop_signal(signal)
 
     def hang_up(self) -> None:
         """Record that SIGHUP ends this process, and delete the lease. For a signal handler."""
         if not self._is_running:
             return
-        patience = ABANDON_SECONDS + FAILURE_SECONDS
+        max_wait = ABANDON_SECONDS + FAILURE_SECONDS
 
         async def leave() -> None:
-            await self._farewell.leave(HUNG_UP, patience=patience, finish=False)
-            self._announce(HungUp(learner=self.learner.name))
+            await self._departure_writer.leave(HUNG_UP, max_wait=max_wait, finish=False)
+            self._emit(HungUp(learner=self.learner.name))
 
         leaving = self.thread.submit(leave())
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + max_wait
         while not leaving.done() and time.monotonic() < deadline:
             with suppress(BaseException):  # a DataLoader's handler raises as its workers die too
                 time.sleep(0.01)
@@ -313,27 +315,29 @@ class Host(Member):
     def end_run(self, *, waits: bool = False) -> None:
         """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
         if waits and not is_background_thread():  # a callback would wait for its own thread
-            at_once(self._life.end_run())
+            at_once(self._node.end_run())
         else:
-            self.handoff.length.is_cut_short = True
-            self.thread.notify(self.node.end_run)
+            self.shared_state.length.is_cut_short = True
+            self.thread.notify(self.syncer.end_run)
 
     def stop_early(self) -> None:
         """Record that the trainer is stopping early, before it closes the session."""
-        self._life.stops_early = True
+        self._node.stops_early = True
 
     def compare(self, settings: NodeSettings) -> None:
         """From now on, warn of nodes that train with other ``settings``."""
-        comparing = partial(compare_while_training, self.node.context, self.handoff, settings)
-        self.thread.notify(lambda: self._presence.tasks.start_endless(comparing()))
+        comparing = partial(
+            compare_while_training, self.syncer.context, self.shared_state, settings
+        )
+        self.thread.notify(lambda: self._connection.tasks.start_endless(comparing()))
 
     def report_loop(self, state: LoopState) -> None:
         """Let the next snapshots tell the other nodes of this state of the training loop."""
-        self.handoff.loop = state
+        self.shared_state.loop = state
 
     def await_others(self, least_progress: float) -> None:
         """Make ``close`` wait for the other nodes, and end the run if they leave it this far."""
-        self._life.ends_run_at = least_progress
+        self._node.ends_run_at = least_progress
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
@@ -344,41 +348,41 @@ class Host(Member):
         if not self._is_running:  # a signal handler has closed the session just now
             return
         learner = self.learner
-        run = self.node.context.run
+        run = self.syncer.context.run
         self.parameters.end_training()
         self.parameters.check()  # so that no commit goes into tensors that the model has dropped
-        moved_unseen = self._life.checkpoint.has_moved_unseen()
-        wait = partial(inline, self.handoff.wait)
-        given_up = at_once(self._life.finish(wait, self._announce.unless_blocked))
+        moved_unseen = self._node.checkpoint.has_moved_unseen()
+        wait = partial(inline, self.shared_state.wait)
+        given_up = at_once(self._node.finish(wait, self._emit.unless_blocked))
         with suppress(Exception):  # at worst, some data is trained on twice
-            patience = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
-            self.thread.call(self.companions.settle(), patience)
+            max_wait = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
+            self.thread.call(self.data_services.settle(), max_wait)
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
-        if event and not learner.outlook().is_finished and not self._is_left_out():
-            self._announce.unless_blocked(event)
-        warning = run_unfinished(learner.outlook(), learner.counts)
-        if warning and not self._life.stops_early:
-            self._announce.unless_blocked(warning)
+        if event and not learner.run_state().is_finished and not self._is_left_out():
+            self._emit.unless_blocked(event)
+        warning = run_unfinished(learner.run_state(), learner.counts)
+        if warning and not self._node.stops_early:
+            self._emit.unless_blocked(warning)
         self._stop(self._cause(None), clean=True)
 
     def _is_left_out(self) -> bool:
         """Whether ``stop --node`` or the guard drops this node's steps. Both warn separately."""
-        records = self.handoff.records
+        records = self.shared_state.records
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
-        return self.handoff.is_out or any(part.scale == 0 for part in parts)
+        return self.shared_state.is_out or any(part.scale == 0 for part in parts)
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
         """Leave at once, without publishing or waiting for a round."""
         if not self._is_running:
             return
         if isinstance(error, SessionClosed):
-            self.handoff.fail(error)  # in case a step waits
+            self.shared_state.fail(error)  # in case a step waits
         if never_closed:
-            self.handoff.events.append(NeverClosed(learner=self.learner.name))
+            self.shared_state.events.append(NeverClosed(learner=self.learner.name))
         elif self._has_joined and isinstance(error, SystemExit | GeneratorExit):
             learner = self.learner
-            run = self.node.context.run
-            self.handoff.events.extend(skipped_flush(learner.name, run, learner.counts))
+            run = self.syncer.context.run
+            self.shared_state.events.extend(skipped_flush(learner.name, run, learner.counts))
         cause = self._cause(error, never_closed=never_closed)
         self._stop(cause, clean=False, at_exit=error is None)
 
@@ -391,14 +395,16 @@ class Host(Member):
         reason = self._reason()
         if never_closed and reason is StopReason.PROGRAM:
             return UNCLOSED
-        return cause_of_stop(reason, self.handoff.signal)
+        return cause_of_stop(reason, self.shared_state.signal)
 
     def withdraw(self, error: SessionClosed) -> None:
         """Make ``step`` raise ``error``, and start to delete the lease. Safe on any thread."""
         if self._is_running:
-            self.handoff.fail(error)
+            self.shared_state.fail(error)
             cause = self._cause(None)
-            leave = partial(self._farewell.leave, cause, patience=LEAVE_SECONDS, finish=False)
+            leave = partial(
+                self._departure_writer.leave, cause, max_wait=LEAVE_SECONDS, finish=False
+            )
             self.thread.notify(lambda: self.thread.loop.create_task(leave()))
 
     def _stop(self, cause: Cause, *, clean: bool, at_exit: bool = False) -> None:
@@ -408,10 +414,10 @@ class Host(Member):
         self._is_running = False
         self._optimizers = None
         try:
-            patience = self._life.limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS
+            max_wait = self._node.limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS
             if not clean and cause.reason == "failed" and self._has_joined:
-                patience += FAILURE_SECONDS
-            self._sign_off(cause, patience, finish=clean)
+                max_wait += FAILURE_SECONDS
+            self._sign_off(cause, max_wait, finish=clean)
         except (KeyboardInterrupt, SystemExit):  # a signal ends the wait; delete the lease anyway
             self._sign_off(cause, ABANDON_SECONDS, finish=False)
             raise
@@ -422,37 +428,37 @@ class Host(Member):
                 self._release()
 
     def _say_goodbye(self, *, clean: bool, at_exit: bool) -> None:
-        """Announce the last events. A callback that hangs must not keep the program from ending."""
+        """Emit the last events. A callback that hangs must not keep the program from ending."""
 
-        def announce() -> None:
+        def emit() -> None:
             last = list[Event]()
-            while self.handoff.events:
-                last.append(self.handoff.events.popleft())
+            while self.shared_state.events:
+                last.append(self.shared_state.events.popleft())
             if self._has_joined:
                 last.append(self._closed(clean=clean))
-            self._announce.unless_blocked(*last)
+            self._emit.unless_blocked(*last)
 
         if not at_exit:
-            announce()
+            emit()
             return
         with suppress(TimeoutError):
-            self.thread.call(inline(announce), ABANDON_SECONDS)
+            self.thread.call(inline(emit), ABANDON_SECONDS)
 
     def _closed(self, *, clean: bool) -> Closed:
-        handoff = self.handoff
-        counts = handoff.counts
+        shared_state = self.shared_state
+        counts = shared_state.counts
         speed, own_speed = self._speeds.read()
-        run = self.node.context.run
+        run = self.syncer.context.run
         steps = counts.step - counts.resumed_at
-        speedup = speedup_of(handoff.records, run.manifest, run.algorithm.total_samples)
+        speedup = speedup_of(shared_state.records, run.manifest, run.algorithm.total_samples)
         return Closed(
-            learner=self.node.settings.learner,
-            rounds_seen=handoff.rounds_seen,
+            learner=self.syncer.settings.learner,
+            rounds_seen=shared_state.rounds_seen,
             clean=clean,
             merged_share=counts.merged_share(),
             steps=steps,
             reason=self._reason().value if clean else "",
-            progress=handoff.progress(),
+            progress=shared_state.progress(),
             samples_per_second=speed,
             own_samples_per_second=own_speed,
             unit=run.manifest.unit_name,
@@ -461,28 +467,28 @@ class Host(Member):
 
     def _reason(self) -> StopReason:
         """Why the session has closed."""
-        by_script = StopReason.EARLY if self._life.stops_early else StopReason.PROGRAM
-        return self.handoff.stop_reason() or by_script
+        by_script = StopReason.EARLY if self._node.stops_early else StopReason.PROGRAM
+        return self.shared_state.stop_reason() or by_script
 
-    def _sign_off(self, cause: Cause, patience: float, *, finish: bool) -> None:
+    def _sign_off(self, cause: Cause, max_wait: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out
             # If joining has failed, the session raises that error, and reports no other.
             if self._has_joined:
-                leaving = self._farewell.leave(cause, patience=patience, finish=finish)
+                leaving = self._departure_writer.leave(cause, max_wait=max_wait, finish=finish)
             else:
-                leaving = self._presence.leave(patience=patience, finish=finish)
-            self.thread.call(leaving, patience + BLOCKED_SECONDS)
+                leaving = self._connection.leave(max_wait=max_wait, finish=finish)
+            self.thread.call(leaving, max_wait + BLOCKED_SECONDS)
 
     def _release(self) -> None:
         """Free the payloads now, because the session object outlives its ``with`` block."""
         self.thread.stop(BLOCKED_SECONDS)
         if self._has_joined:
-            self.node.release()
-        self.handoff.release()
+            self.syncer.release()
+        self.shared_state.release()
         if not self._has_joined:
-            self.handoff.anchors.clear()
+            self.shared_state.anchors.clear()
         elif self.thread.was_made_here():
             self.learner.release()
         else:  # the training thread may be in a step
-            self.handoff.fail(SessionClosed(CLOSED))
+            self.shared_state.fail(SessionClosed(CLOSED))
         self._pool.trim()

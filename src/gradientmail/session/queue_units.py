@@ -12,7 +12,7 @@ from functools import partial
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.layout import Marker, Note
-from gradientmail.node.running_node import Lifecycle
+from gradientmail.node.running_node import RunningNode
 
 LOOKAHEAD_STEPS = 2
 """A trainer prefetches, so it trains on a unit's last batch up to this many steps later."""
@@ -31,18 +31,18 @@ class PendingUnits:
     there.
     """
 
-    def __init__(self, life: Lifecycle, notify: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, node: RunningNode, notify: Callable[[Callable[[], None]], None]) -> None:
         """``notify`` schedules a function on the background thread."""
-        node = life.node
-        self._life = life
-        self._mailbox = node.exchange.mailbox
-        self._settings = node.settings
-        self._clock = node.context.clock
-        self._handoff = life.handoff
-        self._counts = life.handoff.counts
+        syncer = node.syncer
+        self._node = node
+        self._mailbox = syncer.exchange.mailbox
+        self._settings = syncer.settings
+        self._clock = syncer.context.clock
+        self._shared_state = node.shared_state
+        self._counts = node.shared_state.counts
         self._notify = notify
-        self._joined_at = life.handoff.rounds_seen
-        self._prefix = layout.notes_prefix(node.settings.learner, node.token)
+        self._joined_at = node.shared_state.rounds_seen
+        self._prefix = layout.notes_prefix(syncer.settings.learner, syncer.token)
         self._last_steps: dict[Marker, int] = {}
         """For each unit, the last step that may train on it."""
         self._steps: dict[Marker, tuple[int, int]] = {}
@@ -54,8 +54,8 @@ class PendingUnits:
 
     def _note_queue(self) -> None:
         """Record that a queue feeds this node, so that all its steps must be committed."""
-        self._handoff.needs_all_steps = True
-        self._handoff.shares_data = True
+        self._shared_state.needs_all_steps = True
+        self._shared_state.shares_data = True
 
     def add(self, marker: Marker) -> None:
         """Record that the training thread has finished reading a unit."""
@@ -79,11 +79,11 @@ class PendingUnits:
 
     def idle(self, reader: str | None) -> None:
         """Publish all steps while ``reader`` waits at its queue's end. None ends the wait."""
-        self._handoff.is_idle = reader is not None
-        if reader is not None and not self._life.learner.has_left:
+        self._shared_state.is_idle = reader is not None
+        if reader is not None and not self._node.learner.has_left:
             self._note_queue()
             self._notify(partial(self._end_units, reader, self._counts.step))
-            self._life.flush.publish_ahead()
+            self._node.flush.publish_ahead()
 
     def _end_units(self, reader: str, step: int) -> None:
         for marker, last_step in self._last_steps.items():
@@ -100,16 +100,18 @@ class PendingUnits:
         due = 0.0
         while True:
             await clock.sleep(
-                max(settings.steady_poll, 0 if self._handoff.needs_all_steps else 0.1)
+                max(settings.steady_poll, 0 if self._shared_state.needs_all_steps else 0.1)
             )
-            if self._handoff.failure is not None:  # the mailbox may hold another run
+            if self._shared_state.failure is not None:  # the mailbox may hold another run
                 return
             with suppress(Exception):  # the next turn retries, and other tasks report the store
                 now = clock.now()
                 if counts.step != listed_step and now >= due:
                     began = began or now
                     listed_step = counts.step
-                    pause = (now - began) * (LISTING_SHARE if self._handoff.needs_all_steps else 1)
+                    pause = (now - began) * (
+                        LISTING_SHARE if self._shared_state.needs_all_steps else 1
+                    )
                     due = now + min(pause, settings.lease_every)
                     await self._list()
                 await self._settle()
@@ -125,7 +127,7 @@ class PendingUnits:
             for marker, last_step in self._last_steps.items()
             if last_step == just_now and marker not in noted
         }
-        if not self._handoff.is_stopping():
+        if not self._shared_state.is_stopping():
             ended |= {note.reader for note in self._notes if note.state == "idle"}
         for reader in ended:
             self._end_units(reader, self._counts.step)
@@ -149,11 +151,11 @@ class PendingUnits:
         A fork continues counting from its round's samples. If it reread that step's unit, it would
         reach its length before the last units.
         """
-        for record in self._handoff.records:
+        for record in self._shared_state.records:
             part = record.part_of(self._settings.learner)
             if part and record.round > self._joined_at and part.local_step >= step:
                 return record.round
-        return self._handoff.rounds_seen
+        return self._shared_state.rounds_seen
 
     async def _settle(self) -> None:
         """Mark units as finished or free, then delete their obsolete markers and notes."""

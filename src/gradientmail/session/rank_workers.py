@@ -1,4 +1,4 @@
-"""The ``Member`` classes for a node with several ranks. Most of their calls are collective."""
+"""The ``Worker`` classes for a node with several ranks. Most of their calls are collective."""
 
 import threading
 from collections.abc import Callable, Mapping
@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from gradientmail.node.causes import HUNG_UP, UNCLOSED
 from gradientmail.node.diagnostics.same_batches import FirstBatches
-from gradientmail.node.learner.learner import Outlook
-from gradientmail.session.data_services import Companions
-from gradientmail.session.job.job_worker import Terms
-from gradientmail.session.main_worker import Host
-from gradientmail.session.worker import Member, Request
+from gradientmail.node.learner.learner import RunState
+from gradientmail.session.data_services import DataServices
+from gradientmail.session.job.job_worker import JoinResult
+from gradientmail.session.main_worker import MainWorker
+from gradientmail.session.worker import SessionArguments, Worker
 from gradientmail.utils import open_sessions
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from gradientmail.session.ranks.rank import Rank
 
 
-class _RankMember(Member):
+class _RankWorker(Worker):
     """What all ranks of a process group do alike."""
 
     least_samples = 0
@@ -34,9 +34,9 @@ class _RankMember(Member):
         return self._rank.part.note
 
     @property
-    def outlook(self) -> Outlook:
+    def run_state(self) -> RunState:
         """The state of the run as of the last synchronization, which is the same on all ranks."""
-        return self._rank.outlook
+        return self._rank.run_state
 
     def count_steps(self) -> int:
         return self._rank.steps
@@ -46,34 +46,34 @@ class _RankMember(Member):
         self._rank.release_model()
 
 
-class FollowingMember(_RankMember):
+class FollowerWorker(_RankWorker):
     """The member on any rank but the first. It only executes the leader's commands."""
 
-    def __init__(self, request: Request, rank: "Rank") -> None:
+    def __init__(self, arguments: SessionArguments, rank: "Rank") -> None:
         self._rank = rank
-        self.identity = frozenset({id(request.model)})
-        self.board = rank.board
+        self.identity = frozenset({id(arguments.model)})
+        self.broadcast = rank.broadcast
         self.thread_id = threading.get_ident()
 
-    def join(self) -> Terms:
+    def join(self) -> JoinResult:
         """Load the run's newest commits into this rank's part of the model."""
-        terms: Terms = self._rank.meet("Session", _nothing)
+        join_result: JoinResult = self._rank.run_collective("Session", _nothing)
         self.identity |= self._rank.part.own.identity
-        self.companions = Companions(FirstBatches(self._rank.part.own, lambda *_: None))
+        self.data_services = DataServices(FirstBatches(self._rank.part.own, lambda *_: None))
         open_sessions.give_way_to(self.identity)
-        return terms
+        return join_result
 
     def save(self) -> dict[str, Any]:
         """Send this rank's part of the state to the leader."""
-        self._rank.meet("state_dict", _nothing)
+        self._rank.run_collective("state_dict", _nothing)
         return {}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Receive this rank's part of the leader's state."""
         del state
-        self._rank.meet("load_state_dict", _nothing)
+        self._rank.run_collective("load_state_dict", _nothing)
 
-    def hurry(self, signal: int) -> None:
+    def note_stop_signal(self, signal: int) -> None:
         """Record a stop signal, which the leader collects with its next ping."""
         self._rank.part.signal = signal
 
@@ -83,7 +83,7 @@ class FollowingMember(_RankMember):
 
     def close(self) -> None:
         """Take part in the leader's last rounds."""
-        self._rank.meet("close", _nothing)
+        self._rank.run_collective("close", _nothing)
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
         """Disconnect. The other ranks report ``error`` as the reason."""
@@ -92,37 +92,37 @@ class FollowingMember(_RankMember):
         self._disconnect(error)
 
 
-class LeadingMember(_RankMember, Host):
-    """The member on the first rank: a ``Host`` for the parameters of all ranks."""
+class LeaderWorker(_RankWorker, MainWorker):
+    """The member on the first rank: a ``MainWorker`` for the parameters of all ranks."""
 
-    def __init__(self, request: Request, rank: "Leader") -> None:
-        super().__init__(request, rank)
+    def __init__(self, arguments: SessionArguments, rank: "Leader") -> None:
+        super().__init__(arguments, rank)
         self._rank = rank
         self._lead = rank.lead
-        self.board = rank.board
+        self.broadcast = rank.broadcast
 
-    def join(self) -> Terms:
+    def join(self) -> JoinResult:
         """Create the run, or load its newest commits into the models of all ranks."""
-        return self._rank.meet("Session", self._join_and_lead)
+        return self._rank.run_collective("Session", self._join_and_lead)
 
-    def _join_and_lead(self) -> Terms:
-        terms = super().join()
+    def _join_and_lead(self) -> JoinResult:
+        join_result = super().join()
         self._lead(self.learner, self.withdraw)
-        return terms
+        return join_result
 
     def save(self) -> dict[str, Any]:
-        """Gather the whole model's state. Returning it from ``meet`` would broadcast it."""
+        """Gather the whole model's state. Returning it from ``run_collective`` would broadcast it."""
         state: dict[str, Any] = {}
-        self._rank.meet("state_dict", lambda: state.update(Host.save(self)))
+        self._rank.run_collective("state_dict", lambda: state.update(MainWorker.save(self)))
         return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume all ranks from a saved state."""
-        self._rank.meet("load_state_dict", partial(super().restore, state))
+        self._rank.run_collective("load_state_dict", partial(super().restore, state))
 
     def close(self) -> None:
         """Finish this node's rounds, and leave the run."""
-        self._rank.meet("close", super().close)
+        self._rank.run_collective("close", super().close)
 
     def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
         """Leave at once. The lease is deleted first, as ``torchrun`` kills all ranks on exit."""
@@ -133,4 +133,4 @@ class LeadingMember(_RankMember, Host):
 
 
 def _nothing() -> Any:
-    """The ``work`` that a follower passes to ``meet``, which only the leader runs."""
+    """The ``work`` that a follower passes to ``run_collective``, which only the leader runs."""

@@ -1,4 +1,4 @@
-"""``Session``, the main entry point. It validates calls and delegates them to a ``Member``."""
+"""``Session``, the main entry point. It validates calls and delegates them to a ``Worker``."""
 
 import gc
 import sys
@@ -31,20 +31,20 @@ from gradientmail.node.learner.length import ALMOST
 from gradientmail.node.states import CLOSED, REFUSALS, SessionState
 from gradientmail.node.syncer.run_creation import Counting
 from gradientmail.session import loader_readers
-from gradientmail.session.data.loader_shard import FeedOptions
+from gradientmail.session.data.loader_shard import ShardOptions
 from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.exit_hook import ExitHook
 from gradientmail.session.job.checks import check_job
 from gradientmail.session.job.description import Job
-from gradientmail.session.job.job_worker import Terms
+from gradientmail.session.job.job_worker import JoinResult
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
 from gradientmail.session.loop.loop_stopped import LoopStopped
-from gradientmail.session.main_worker import Host
-from gradientmail.session.rank_workers import FollowingMember, LeadingMember
+from gradientmail.session.main_worker import MainWorker
+from gradientmail.session.rank_workers import FollowerWorker, LeaderWorker
 from gradientmail.session.ranks.process_group import connect
-from gradientmail.session.worker import NOTHING_SAVED, Member, Request
+from gradientmail.session.worker import NOTHING_SAVED, SessionArguments, Worker
 from gradientmail.utils import open_sessions, stop_signals
 from gradientmail.utils.loop_thread import is_background_thread
 from gradientmail.utils.open_sessions import OpenSession
@@ -145,7 +145,7 @@ class Session:
     _has_told_of_rate = False
     _entry: OpenSession | None = None
     _loop: "TrainingLoop | None" = None
-    _deferred: tuple[Request, object, frozenset[int]] | None = None
+    _deferred: tuple[SessionArguments, object, frozenset[int]] | None = None
     """The arguments of ``_join``, until a session with an optimizer is first used."""
     _epoch_loop: "EpochLoop | None" = None
     _exit_hook: ExitHook | None = None
@@ -199,7 +199,7 @@ class Session:
             "max_requests_per_minute": max_requests_per_minute,
         }
 
-        request = Request(
+        arguments = SessionArguments(
             model=model,
             mailbox=mailbox,
             algorithm=algorithm,
@@ -211,27 +211,29 @@ class Session:
         )
         signals = stop_signals.checked(stop_on)
         self._model = model  # held so that no other object gets its id
-        self._readings = loader_readers.Readings()
+        self._readings = loader_readers.LoaderReaders()
         self._step: Callable[[Any], None]
         if optimizer is None:
             if scheduler is not None or ema is not None:
                 raise TypeError("scheduler= and ema= need optimizer= too")
-            self._join(request, group, signals)
+            self._join(arguments, group, signals)
             return
         from gradientmail.session.loop.training_loop import SessionCalls, TrainingLoop
 
         check_algorithm(algorithm)
         calls = SessionCalls(
-            node=lambda: self._member,
+            worker=lambda: self._worker,
             begin_job=self._begin_job,
-            has_joined=lambda: "_terms" in vars(self),
+            has_joined=lambda: "_join_result" in vars(self),
             may_have_run=self._may_have_run,
             has_block=lambda: self._has_block,
             rate_factor=lambda: self.rate_factor,
-            open_feed=lambda loader, options: loader_readers.open_feed(
-                self._member, loader, options
+            open_shard=lambda loader, options: loader_readers.open_shard(
+                self._worker, loader, options
             ),
-            note_batch=lambda batch, feed: loader_readers.note_batch(self._member, batch, feed),
+            note_batch=lambda batch, loader_shard: loader_readers.note_batch(
+                self._worker, batch, loader_shard
+            ),
             leave=self._finish,
         )
         self._loop = TrainingLoop(
@@ -243,31 +245,31 @@ class Session:
             ema_decay=ema_decay,
         )
         self._step = self._loop.report
-        self._deferred = request, group, signals
+        self._deferred = arguments, group, signals
 
     @cached_property
-    def _member(self) -> Member:
+    def _worker(self) -> Worker:
         """``_join`` sets this attribute and the next. Reading one before that joins the run."""
         self._join_deferred()
-        return self._member
+        return self._worker
 
     @cached_property
-    def _terms(self) -> Terms:
+    def _join_result(self) -> JoinResult:
         self._join_deferred()
-        return self._terms
+        return self._join_result
 
     def _join_deferred(self) -> None:
         loop = self._loop
         if loop is None or self._deferred is None:
             raise SessionClosed(CLOSED)
-        request, group, signals = self._deferred
+        arguments, group, signals = self._deferred
         self._plan = self._plan or loop.planner()
         with loop.joining():
-            self._join(request, group or loop.default_group(), signals)
+            self._join(arguments, group or loop.default_group(), signals)
 
     def _begin_job(self, plan: JobPlan, job: Job) -> JobProgress:
         self._plan = plan
-        progress = JobProgress(self._member, self._terms, plan)
+        progress = JobProgress(self._worker, self._join_result, plan)
         try:
             check_job(progress, job)
         except BaseException as error:
@@ -279,38 +281,38 @@ class Session:
         """Whether the mailbox holds a run. Ranks cannot agree on that before they have joined."""
         return self._deferred is None or _has_ranks() or bool(run_id_in(self._deferred[0].mailbox))
 
-    def _join(self, request: Request, group: object, signals: frozenset[int]) -> None:
+    def _join(self, arguments: SessionArguments, group: object, signals: frozenset[int]) -> None:
         self._deferred = None
         try:
             if self._plan is not None:
-                algorithm, counting = self._plan.for_new_run(request.algorithm)
-                request = replace(request, algorithm=algorithm, counting=counting)
-            self._member = _member_for(request, group)
-            self._terms = self._member.join()
+                algorithm, counting = self._plan.for_new_run(arguments.algorithm)
+                arguments = replace(arguments, algorithm=algorithm, counting=counting)
+            self._worker = _worker_for(arguments, group)
+            self._join_result = self._worker.join()
             self._state = self._state.changed_to(SessionState.OPEN)
             if self._loop is None:
-                self._step = self._member.step
-            self._register(request.mailbox)
-            stop_signals.listen(self._member.hurry, signals)
-            stop_signals.before_hangup(self._member.hurry, self._member.hang_up)
+                self._step = self._worker.step
+            self._register(arguments.mailbox)
+            stop_signals.listen(self._worker.note_stop_signal, signals)
+            stop_signals.before_hangup(self._worker.note_stop_signal, self._worker.hang_up)
         except BaseException as error:  # also Ctrl-C: the caller gets no session to close
             self._end(error)
             raise
 
     def _register(self, address: object) -> None:
         self._entry = OpenSession(
-            identity=self._member.identity,
-            learner_id=self._terms.learner_id,
+            identity=self._worker.identity,
+            learner_id=self._join_result.learner_id,
             address=address,
-            store=self._member.store,
-            peers=self._member.companions.peers,
-            board=self._member.board,
-            poll_interval=self._terms.poll_interval,
+            store=self._worker.store,
+            peers=self._worker.data_services.peers,
+            broadcast=self._worker.broadcast,
+            poll_interval=self._join_result.poll_interval,
             is_stopping=lambda: self._state in REFUSALS or self.stopping,
             give_way=lambda: self._end(
                 SessionClosed(REFUSALS[SessionState.REPLACED]), SessionState.REPLACED
             ),
-            check_lease=self._member.check_lease,
+            check_lease=self._worker.check_lease,
             disown=lambda: self._refuse_from_now(SessionState.FORKED),
         )
         self._exit_hook = ExitHook(self._end_at_exit)
@@ -376,7 +378,7 @@ class Session:
         """
         if self._state is not SessionState.ENDED_BY_LOOP:
             self._check_open()
-        options = FeedOptions(deal=checked_deal(deal), reshuffle=reshuffle)
+        options = ShardOptions(deal=checked_deal(deal), reshuffle=reshuffle)
         return self._epochs_for("shard").shard(loader, options, epochs, steps, accumulation)
 
     def steps(
@@ -410,13 +412,13 @@ class Session:
 
         return step_numbers(loop, total, every, samples)
 
-    def _loop_for(self, member: str) -> "TrainingLoop":
+    def _loop_for(self, worker: str) -> "TrainingLoop":
         if self._loop is None:
-            raise TypeError(f"session.{member} needs gm.Session(..., optimizer=optimizer)")
+            raise TypeError(f"session.{worker} needs gm.Session(..., optimizer=optimizer)")
         return self._loop
 
-    def _epochs_for(self, member: str) -> "EpochLoop":
-        loop = self._loop_for(member)
+    def _epochs_for(self, worker: str) -> "EpochLoop":
+        loop = self._loop_for(worker)
         from gradientmail.session.loop.epoch_loop import EpochLoop
 
         self._epoch_loop = self._epoch_loop or EpochLoop(loop)
@@ -453,8 +455,8 @@ class Session:
             self._check_open()
             return self.stopping
 
-        options = FeedOptions(deal=checked_deal(deal), reshuffle=reshuffle)
-        batches = self._readings.batches(lambda: self._member, loader, options, is_stopping)
+        options = ShardOptions(deal=checked_deal(deal), reshuffle=reshuffle)
+        batches = self._readings.batches(lambda: self._worker, loader, options, is_stopping)
         return batches if self._loop is None else self._loop.counted(batches, loader)
 
     def step(
@@ -490,15 +492,15 @@ class Session:
         if type(samples) is not int or not 0 < samples <= MOST_SAMPLES:
             samples = self._checked_samples(samples)
         if (loss is not None or metrics is not None) and not self._is_ended_by_loop:
-            self._member.note(numbers_of(loss, metrics))
+            self._worker.note(numbers_of(loss, metrics))
             if loss is not None:
-                self._member.companions.first_batches.add_loss(loss)
+                self._worker.data_services.first_batches.add_loss(loss)
         self._step(samples)
 
     def _checked_samples(self, samples: object) -> int | None:
         if samples is None and self._loop is not None:
             return None
-        return positive_integer(samples, least=self._member.least_samples)
+        return positive_integer(samples, least=self._worker.least_samples)
 
     def log_evaluation(self, metrics: Mapping[str, object], *, commit: int | None = None) -> None:
         """Store the results of an evaluation for ``gradientmail status`` and ``report``.
@@ -522,22 +524,22 @@ class Session:
             for name, value in values_of(metrics).items()
         ]
         if evaluations:
-            self._member.log(evaluations)
+            self._worker.log(evaluations)
 
     @property
     def learner_id(self) -> str:
         """This node's name in the run."""
-        return self._terms.learner_id
+        return self._join_result.learner_id
 
     @property
     def algorithm(self) -> DiLoCo:
         """The run's options."""
-        return self._terms.algorithm
+        return self._join_result.algorithm
 
     @property
     def rounds_seen(self) -> int:
         """The newest committed round that the model holds, −1 in a fresh run."""
-        return self._member.outlook.rounds_seen
+        return self._worker.run_state.rounds_seen
 
     @property
     def global_step(self) -> int:
@@ -556,7 +558,7 @@ class Session:
     def samples_seen(self) -> int:
         """The number of samples, from all nodes, in the commits that the model has loaded."""
         self._note_progress_read()
-        return self._member.outlook.samples_seen
+        return self._worker.run_state.samples_seen
 
     @property
     def seed(self) -> int:
@@ -565,7 +567,7 @@ class Session:
         It is below 2³¹, and the same on all ranks of a group. ``load_state_dict`` restores it,
         unless another live node has saved or loaded the same seed.
         """
-        return self._member.outlook.seed
+        return self._worker.run_state.seed
 
     @property
     def progress(self) -> float | None:
@@ -575,7 +577,7 @@ class Session:
         late. It is 1 in a run that was ended early.
         """
         self._note_progress_read()
-        progress = self._member.outlook.progress
+        progress = self._worker.run_state.progress
         clock = None if self._loop is None else self._loop.clock
         if clock is None or progress is None or self._state is not SessionState.OPEN:
             return progress
@@ -597,12 +599,12 @@ class Session:
         A loop that reads this value must apply it. If a loop never reads it, the merge of a
         fine-tuning job makes up for the missing factor.
         """
-        self._member.note_rate_applied()
-        factor = self._member.outlook.rate_factor
+        self._worker.note_rate_applied()
+        factor = self._worker.run_state.rate_factor
         if factor != 1 and not self._has_told_of_rate:
             self._has_told_of_rate = True
             option = self.algorithm.rate_factor
-            self._member.announce(RateScaled(factor=option if isinstance(option, float) else None))
+            self._worker.emit(RateScaled(factor=option if isinstance(option, float) else None))
         return factor
 
     @property
@@ -616,18 +618,18 @@ class Session:
         If the loop continues, ``step`` still works. Those steps are merged until some node has left
         with the finished run's result. Later steps are discarded, with a warning.
         """
-        return self._member.outlook.stopping
+        return self._worker.run_state.stopping
 
     @property
     def stop_signal(self) -> int | None:
         """The ``stop_on`` signal that was received, if any. It stays readable after ``close``."""
-        return self._member.outlook.signal
+        return self._worker.run_state.signal
 
     @property
     def batch_size(self) -> int | None:
         """``⌈global_batch_size / live nodes⌉``; None without a ``global_batch_size``."""
-        whole = self._terms.algorithm.global_batch_size
-        return None if whole is None else -(-whole // self._member.outlook.live)
+        whole = self._join_result.algorithm.global_batch_size
+        return None if whole is None else -(-whole // self._worker.run_state.live)
 
     # Stopping and starting again
 
@@ -650,7 +652,7 @@ class Session:
         self._check_open()
         if self._loop is not None:
             self._loop.count_step()
-        return self._member.save()
+        return self._worker.save()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved ``state_dict``, as if this node had only been paused.
@@ -669,13 +671,13 @@ class Session:
         """
         self._check_open()
         if self._loop is None:
-            self._member.restore(state)
+            self._worker.restore(state)
             return
         is_empty = isinstance(state, Mapping) and not state
         if is_empty and not _has_ranks():  # of several ranks, only the first knows
             return
-        if not self._member.outlook.is_finished:
-            self._member.restore(NOTHING_SAVED if is_empty else state)
+        if not self._worker.run_state.is_finished:
+            self._worker.restore(NOTHING_SAVED if is_empty else state)
 
     # Leaving
 
@@ -696,7 +698,7 @@ class Session:
         """
         if not self._is_ended_by_loop:
             self._check_open()
-            self._member.end_run(waits=True)
+            self._worker.end_run(waits=True)
             if self._loop is not None:
                 self._loop.has_ended_run = True
 
@@ -722,7 +724,7 @@ class Session:
         if self._state is SessionState.FORKED:
             self._check_open()
         if self._state not in REFUSALS:
-            self._member.check_closable()
+            self._worker.check_closable()
             self._leave()
         if self._loop is not None:
             self._loop.close()
@@ -738,9 +740,9 @@ class Session:
                 self._loop.end()  # calls ``_finish`` if the loop has reached its end
                 if self._is_ended_by_loop:
                     return
-            member = self._member
+            worker = self._worker
             self._refuse_from_now(SessionState.CLOSED)
-            member.close()
+            worker.close()
             self._holds_commit = True
         except BaseException as error:
             self._end(error)
@@ -764,12 +766,12 @@ class Session:
         self._deferred = None
         if self._loop is not None and (error is not None or not self._is_ended_by_loop):
             self._loop.close()
-        if "_member" not in vars(self):
+        if "_worker" not in vars(self):
             return
         try:
-            self._member.abort(error, never_closed=never_closed)
+            self._worker.abort(error, never_closed=never_closed)
         finally:
-            stop_signals.forget(self._member.hurry)
+            stop_signals.forget(self._worker.note_stop_signal)
 
     def _end_at_exit(self, error: BaseException | None) -> None:
         """Do what a ``with`` block would have done. ``error`` is what ends the program, if any."""
@@ -827,16 +829,16 @@ class Session:
         return None
 
 
-def member_of(session: Session) -> Member:
-    """Return the ``Member`` behind ``session``, for the trainers' callbacks."""
-    return session._member  # noqa: SLF001
+def worker_of(session: Session) -> Worker:
+    """Return the ``Worker`` behind ``session``, for the trainers' callbacks."""
+    return session._worker  # noqa: SLF001
 
 
-def _member_for(request: Request, group: object) -> Member:
-    leader, follower = connect(request.model, group, request.buffers, request.callbacks)
+def _worker_for(arguments: SessionArguments, group: object) -> Worker:
+    leader, follower = connect(arguments.model, group, arguments.buffers, arguments.callbacks)
     if leader is not None:
-        return LeadingMember(request, leader)
-    return Host(request) if follower is None else FollowingMember(request, follower)
+        return LeaderWorker(arguments, leader)
+    return MainWorker(arguments) if follower is None else FollowerWorker(arguments, follower)
 
 
 def _has_ranks() -> bool:

@@ -9,7 +9,7 @@ from gradientmail.backend.base import Parameters
 from gradientmail.events import Callback
 from gradientmail.exchange.records import Start
 from gradientmail.node.diagnostics.same_batches import Description, FirstBatches, compare
-from gradientmail.node.syncer.syncer import Node
+from gradientmail.node.syncer.syncer import Syncer
 from gradientmail.utils.loop_thread import LoopThread
 
 
@@ -18,35 +18,37 @@ class StartComparison:
 
     def __init__(
         self,
-        node: Node,
+        syncer: Syncer,
         thread: LoopThread,
         own: Parameters,
-        announce: Callback,
+        emit: Callback,
         has_resumed: Callable[[], bool],
     ) -> None:
-        self._node = node
+        self._syncer = syncer
         self._thread = thread
-        self._announce = announce
+        self._emit = emit
         self._has_resumed = has_resumed
         self._has_warned = False
         self.first_batches = FirstBatches(own, self._begin)
 
     def _begin(self, described: Description) -> None:
-        node = self._node
+        syncer = self._syncer
         has_resumed = self._has_resumed()
         cursor = self.first_batches.cursor
         advice = self.first_batches.advice
 
         def counts(other: str) -> bool:  # a node that resumes may repeat its earlier process
-            return not has_resumed or node.watch.roster.lives(other)
+            return not has_resumed or syncer.poller.roster.lives(other)
 
         async def work() -> None:
             losses = await self._thread.offload(lambda: [float(loss) for loss in described.losses])
             finite = tuple(filter(math.isfinite, losses))
-            own = Start(node.settings.learner, described.digest, finite, described.examples, cursor)
-            event = await compare(node.exchange, own, counts)
+            own = Start(
+                syncer.settings.learner, described.digest, finite, described.examples, cursor
+            )
+            event = await compare(syncer.exchange, own, counts)
             if event and not self._has_warned:
                 self._has_warned = True
-                self._announce(replace(event, advice=advice))
+                self._emit(replace(event, advice=advice))
 
-        self._thread.notify(partial(node.advise, work))
+        self._thread.notify(partial(syncer.advise, work))

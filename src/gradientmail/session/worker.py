@@ -1,7 +1,7 @@
-"""``Member``, the base class to which a ``Session`` delegates its calls.
+"""``Worker``, the base class to which a ``Session`` delegates its calls.
 
-A single-process node uses a ``Host``. In a group of ranks, the first uses its subclass
-``LeadingMember``, and the others use a ``FollowingMember`` (``rank_workers.py``).
+A single-process node uses a ``MainWorker``. In a group of ranks, the first uses its subclass
+``LeaderWorker``, and the others use a ``FollowerWorker`` (``rank_workers.py``).
 """
 
 from abc import abstractmethod
@@ -16,15 +16,15 @@ from gradientmail.events import Callback
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.syncer.run_creation import Counting
-from gradientmail.session.data_services import Companions
-from gradientmail.session.job.job_worker import JobNode, Terms
+from gradientmail.session.data_services import DataServices
+from gradientmail.session.job.job_worker import JobWorker, JoinResult
 
 NOTHING_SAVED: Mapping[str, Any] = MappingProxyType({})
 """Stands for the empty state that a session with an optimizer saves once it has closed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class SessionArguments:
     """The arguments of a ``Session``. The host checks them, so that all ranks raise together."""
 
     model: object
@@ -40,22 +40,22 @@ class Request:
     """The arguments that become the node's ``Settings``, by name."""
 
 
-class Member(JobNode):
+class Worker(JobWorker):
     """This process's role in a node. Used on the training thread; call ``join`` first.
 
-    As in ``JobNode``, the methods that are not abstract do nothing except on the first rank.
+    As in ``JobWorker``, the methods that are not abstract do nothing except on the first rank.
     """
 
     identity: frozenset[int]
     """The ``id`` of the model and of each parameter."""
-    companions: Companions
+    data_services: DataServices
     thread_id: int
     """The thread that has made the session."""
     least_samples: int
     """The fewest samples that a step may have in this process."""
 
     @abstractmethod
-    def join(self) -> Terms:
+    def join(self) -> JoinResult:
         """Create the run, or load its newest commits into the model."""
 
     @abstractmethod
@@ -77,7 +77,7 @@ class Member(JobNode):
         """Note that the training loop multiplies its learning rate by the ``rate_factor``."""
 
     @abstractmethod
-    def hurry(self, signal: int) -> None:
+    def note_stop_signal(self, signal: int) -> None:
         """Record a ``stop_on`` signal. It only sets a flag, so a signal handler may call it."""
 
     @abstractmethod

@@ -17,8 +17,8 @@ from gradientmail.algorithm.schedule import Schedule
 from gradientmail.events import Event, TaskFailed
 from gradientmail.exchange.compression import require_zstandard
 from gradientmail.exchange.lease_book import kept_seconds
-from gradientmail.node.dedicated_aggregator import Merger
-from gradientmail.node.running_node import Machine
+from gradientmail.node.dedicated_aggregator import DedicatedAggregator
+from gradientmail.node.running_node import Executors
 from gradientmail.testing.faults import INJECTED
 from gradientmail.testing.simulation.lives import BUFFERS, MOST_A_STEP, Life
 from gradientmail.testing.simulation.plans import (
@@ -186,8 +186,10 @@ class Simulation:
             case "merger":
                 settings = self.plan.settings(f"merge--{len(self.store.views)}", fault.node)
                 view = self.store.view(life.own.connection)
-                machine = Machine(VirtualClock(), Random(0), inline, inline, has_disk=False)
-                merger = Merger(view, settings, VectorBackend(), machine, self._check_merger)
+                executors = Executors(VirtualClock(), Random(0), inline, inline, has_disk=False)
+                merger = DedicatedAggregator(
+                    view, settings, VectorBackend(), executors, self._check_merger
+                )
                 with suppress(TimeoutError):
                     await asyncio.wait_for(merger.run(), fault.seconds)
                 await merger.abandon()
@@ -298,13 +300,13 @@ class Simulation:
             await running[0].ended()
 
     def _check_old_beats(self) -> None:
-        """Check that a long-running closer has swept the beats of long-dead learners."""
+        """Check that a long-running aggregator has swept the beats of long-dead learners."""
         newest = len(self.recording.records) - 1
         for life in self.lives:
-            closer = life.node.node.closer if life.node is not None else None
+            closer = life.node.node.aggregator if life.node is not None else None
             if closer is None or closer.claim != (newest + 1, 1) or life.healthy_since is None:
                 continue
-            # Allow for the closer's clock rate, and for the time between its listings.
+            # Allow for the aggregator's clock rate, and for the time between its listings.
             long_ago = self._now() - 1.5 * kept_seconds(self.plan.lease_timeout)
             if life.healthy_since < long_ago:
                 for key in self.recording.beats_before(long_ago):

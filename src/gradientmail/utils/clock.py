@@ -137,7 +137,7 @@ class Signal:
     def next(self) -> Flag:
         """The flag that the next call of ``set`` will set.
 
-        Get it before reading the state that the signal announces, so that no change is missed.
+        Get it before reading the state that the signal emits, so that no change is missed.
         """
         return self._flag
 

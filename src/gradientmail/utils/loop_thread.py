@@ -148,12 +148,12 @@ class LoopThread:
         with suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(callback)
 
-    def stop(self, patience: float) -> None:
-        """Cancel all tasks, end the loop, and wait up to ``patience`` seconds for its thread."""
+    def stop(self, max_wait: float) -> None:
+        """Cancel all tasks, end the loop, and wait up to ``max_wait`` seconds for its thread."""
         if is_finalizing():  # no other thread runs any more
             return
         self.notify(self._cancel_all)
-        self._thread.join(patience)
+        self._thread.join(max_wait)
         computing = (self._pool.first, self._pool.others, self._hashes)
         executors = (*computing, self._blocking)
         for executor in executors:

@@ -29,7 +29,7 @@ class Peers:
     thread may call it. It is None in a group, which cannot flush."""
 
 
-class Board(Protocol):
+class RankBroadcast(Protocol):
     """Passes a queue's units, or positions of data, from a group's first rank to the others."""
 
     ranks: int
@@ -54,7 +54,7 @@ class OpenSession:
     """The mailbox that the session has opened; None on a rank that uses none."""
     peers: Peers | None
     """What a queue may ask of this node; None on a rank that uses no mailbox."""
-    board: Board | None
+    broadcast: RankBroadcast | None
     """Passes values from the first rank to the others; None outside a group."""
     poll_interval: float
     is_stopping: Callable[[], bool]

@@ -111,7 +111,7 @@ class Arithmetic:
     ) -> Iterator[str]:
         """Recompute the outer step from ``old`` and ``merged``, and describe how ``new`` differs.
 
-        A closer of an earlier version moves every buffer from its master. That result is accepted.
+        An aggregator of an earlier version moves every buffer from its master. That result is accepted.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
         before = old.arrays(self._backend)
@@ -294,7 +294,7 @@ class Arithmetic:
                 yield "the recorded digest does not match theta"
             return
         found = payload_arrays(backend, new.theta)
-        for spec in fragment.specs:  # clamp the tensors that the closer has clamped
+        for spec in fragment.specs:  # clamp the tensors that the aggregator has clamped
             if not backend.is_finite(theta[spec.name]) and backend.is_finite(found[spec.name]):
                 backend.clamp(theta[spec.name], LARGEST[spec.dtype])
         if update is not None and sha256_hex(buffer) != digest:

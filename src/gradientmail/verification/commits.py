@@ -127,7 +127,7 @@ class CommitChecker:
         self.counts["consistent" if merged is None else "recomputed"] += 1
         if merged is not None:
             report("commits", arithmetic.step_faults(record, old, new, merged))
-        # Run this check too: recomputing uses the closer's code, and would repeat its bugs.
+        # Run this check too: recomputing uses the aggregator's code, and would repeat its bugs.
         report("commits", arithmetic.trace_faults(record, old, new))
         return new
 

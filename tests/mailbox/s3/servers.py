@@ -23,7 +23,7 @@ import pytest
 KEY = "testing"
 SECRET = "testing-secret"
 REGION = "us-east-1"
-PATIENCE_SECONDS = 100.0
+TIMEOUT_SECONDS = 100.0
 
 
 PORTS = range(20_000, 30_000)
@@ -136,7 +136,7 @@ def die_with_parent() -> None:
 
 
 def await_answer(endpoint: str, process: "subprocess.Popen[bytes]", log: Path) -> None:
-    ends = time.monotonic() + PATIENCE_SECONDS
+    ends = time.monotonic() + TIMEOUT_SECONDS
     while True:
         try:
             urllib.request.urlopen(endpoint, timeout=5).close()

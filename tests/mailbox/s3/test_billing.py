@@ -7,7 +7,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.mailbox.description import StoreDescription
-from gradientmail.session.session import member_of
+from gradientmail.session.session import worker_of
 
 PRIVATE = ["127.0.0.1:9000", "[::1]", "10.1.2.3", "100.64.0.7", "localhost", "minio", "nas.local"]
 
@@ -20,7 +20,7 @@ def test_a_server_is_known_by_its_address(host):
 
 def is_billed(store, **options):
     with gm.Session({"w": np.ones(3, np.float32)}, store, **options) as session:
-        return member_of(session).node.context.settings.is_billed
+        return worker_of(session).node.context.settings.is_billed
 
 
 @pytest.mark.full_size

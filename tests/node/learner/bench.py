@@ -13,7 +13,7 @@ from gradientmail.exchange.records import Manifest, Participant, Ref
 from gradientmail.exchange.sealing import Payload
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.length import Length
-from gradientmail.node.learner.shared_state import Arrival, Handoff, SnapshotBuffer, Version
+from gradientmail.node.learner.shared_state import Arrival, SharedState, SnapshotBuffer, Version
 from gradientmail.node.run import arrays_over, planned, read_run
 from gradientmail.utils.buffers import BufferPool
 
@@ -30,22 +30,22 @@ class Bench:
         self.fragments = planned(self.parameters.schema, algorithm)
         self.schedule = Schedule(algorithm.sync_every, len(self.fragments))
         self.woken = 0
-        self.handoff = Handoff(wake=self._wake)
+        self.shared_state = SharedState(wake=self._wake)
         self.now = 0.0
         anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
-        self.handoff.begin(anchors, Length(algorithm.total_samples, committed=0))
+        self.shared_state.begin(anchors, Length(algorithm.total_samples, committed=0))
         manifest = Manifest(
             schema=self.parameters.schema,
             plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in self.fragments),
             algorithm=algorithm.to_json(),
-            init=tuple(anchor.payload.ref for anchor in self.handoff.anchors),
+            init=tuple(anchor.payload.ref for anchor in self.shared_state.anchors),
             created_by="me",
         )
         self.run = read_run(manifest)
         self.learner = Learner(
             self.parameters,
             self.run,
-            self.handoff,
+            self.shared_state,
             name="me",
             make_buffer=lambda fragment: self.blank(fragment.index),
             now=lambda: self.now,
@@ -90,8 +90,8 @@ class Bench:
             theta=ref,
             outer=ref,
         )
-        self.handoff.arrivals.append(Arrival(commit, version, version.arrays))
-        self.handoff.tell()
+        self.shared_state.arrivals.append(Arrival(commit, version, version.arrays))
+        self.shared_state.notify_learner()
 
     def steps(self, count: int, samples: int = 4) -> None:
         for _ in range(count):
@@ -99,6 +99,6 @@ class Bench:
 
     def sent(self) -> list[tuple[int, int, int, int]]:
         """Round, local step, steps and tokens of what was published since the last look."""
-        found = [(o.round, o.local_step, o.steps, o.tokens) for o in self.handoff.outbox]
-        self.handoff.outbox.clear()
+        found = [(o.round, o.local_step, o.steps, o.tokens) for o in self.shared_state.outbox]
+        self.shared_state.outbox.clear()
         return found

@@ -19,20 +19,20 @@ def commit(bench):
 
 
 def lost_snapshot(bench):
-    bench.handoff.repairs.append(Repair(0, 2, ()))
+    bench.shared_state.repairs.append(Repair(0, 2, ()))
     return 0
 
 
 def not_finite(bench):
-    bench.handoff.repairs.append(Repair(0, 2, (bench.fragments[0].specs[0].name,)))
+    bench.shared_state.repairs.append(Repair(0, 2, (bench.fragments[0].specs[0].name,)))
     return 0
 
 
 def stop_withdrawn(bench):
-    bench.handoff.stop_round = 0
+    bench.shared_state.stop_round = 0
     commit(bench)
     bench.steps(1)
-    bench.handoff.stop_round = None
+    bench.shared_state.stop_round = None
     return 1
 
 
@@ -55,7 +55,7 @@ def test_the_next_round_is_published_after_an_interrupt_at_any_line(news, step, 
         bench.steps(6)
         bench.sent()
         expected = news(bench)
-        bench.handoff.tell()
+        bench.shared_state.notify_learner()
         try:
             with Interrupts(line):
                 step(bench.learner)
@@ -64,7 +64,7 @@ def test_the_next_round_is_published_after_an_interrupt_at_any_line(news, step, 
             step(bench.learner)
             step(bench.learner)
         assert {row[0] for row in bench.sent()} == {expected}, line
-        assert not bench.handoff.is_copying, line
+        assert not bench.shared_state.is_copying, line
     assert line > 50
 
 

@@ -96,7 +96,7 @@ def test_rounds_are_published_when_due_and_in_flight_bounds_them() -> None:
 def test_a_snapshot_is_a_copy_of_its_moment_and_names_its_anchor() -> None:
     bench = Bench(DiLoCo(sync_every=2, fragments=1, in_flight=1))
     bench.steps(2)
-    (outgoing,) = bench.handoff.outbox
+    (outgoing,) = bench.shared_state.outbox
     outgoing.ready()
     assert outgoing.anchor.number == 0
     assert outgoing.rounds_seen == -1
@@ -128,7 +128,7 @@ def test_aligning_mixes_and_restarts_the_counters(mixing: float) -> None:
     kept_tokens = 4 * kept
     bench.steps(10)
     assert bench.sent() == [(1, 20, 7 + kept, 28 + kept_tokens)]
-    (event,) = [e for e in bench.handoff.events if isinstance(e, Aligned)]
+    (event,) = [e for e in bench.shared_state.events if isinstance(e, Aligned)]
     assert (event.round, event.version, event.steps_replaced) == (0, 1, left)
 
 
@@ -145,24 +145,24 @@ def test_counts_that_a_commit_does_not_hold_are_kept_by_mixing_alone() -> None:
 
 def test_a_round_about_to_close_is_published_early() -> None:
     bench = Bench(DiLoCo(sync_every=100, fragments=2, in_flight=2, quorum_size=3))
-    bench.handoff.live = 3
+    bench.shared_state.live = 3
     bench.now = 1.0
     for _ in range(5):
         bench.now += 1.0
         bench.steps(1)
     assert bench.sent() == []
-    assert bench.handoff.plan.round == 0  # due in 45 s, others may be quicker
-    bench.handoff.others = (0, 1)
-    bench.handoff.tell()
+    assert bench.shared_state.plan.round == 0  # due in 45 s, others may be quicker
+    bench.shared_state.others = (0, 1)
+    bench.shared_state.notify_learner()
     bench.steps(1)
     assert bench.sent() == []
-    bench.handoff.others = (0, 2)
-    bench.handoff.tell()
+    bench.shared_state.others = (0, 2)
+    bench.shared_state.notify_learner()
     bench.steps(1)
     assert bench.sent() == [(0, 7, 7, 28)]
     # Of another round they say nothing.
-    bench.handoff.others = (0, 2)
-    bench.handoff.tell()
+    bench.shared_state.others = (0, 2)
+    bench.shared_state.notify_learner()
     bench.steps(1)
     assert bench.sent() == []
 
@@ -170,8 +170,8 @@ def test_a_round_about_to_close_is_published_early() -> None:
 def test_a_failure_is_raised_by_every_step() -> None:
     bench = Bench(DiLoCo(sync_every=4, fragments=1, in_flight=1))
     error = RuntimeError("gone")
-    bench.handoff.fail(error)
-    bench.handoff.fail(RuntimeError("later"))
+    bench.shared_state.fail(error)
+    bench.shared_state.fail(RuntimeError("later"))
     for _ in range(2):
         with pytest.raises(RuntimeError, match="gone"):
             bench.steps(1)
@@ -186,12 +186,12 @@ def test_a_repair_puts_every_sick_fragment_back_at_once() -> None:
     with torch.no_grad():
         own[names[0][0]].view(-1)[0] = math.nan
         own[names[1][0]].view(-1)[0] = math.inf
-    bench.handoff.repairs.append(Repair(0, 5, (names[0][0],)))
-    bench.handoff.tell()
+    bench.shared_state.repairs.append(Repair(0, 5, (names[0][0],)))
+    bench.shared_state.notify_learner()
     bench.steps(1)
     for value in values(bench.model).values():
         assert torch.equal(value, torch.zeros_like(value))  # the anchors
-    assert not bench.handoff.repairs
+    assert not bench.shared_state.repairs
     # Round 0 is still open: it goes out again with the steps since the repair, which lasted until
     # now: that very step counts from the next.
     bench.steps(3)
@@ -204,16 +204,16 @@ def test_a_late_report_of_a_repaired_nan_drops_no_sound_steps() -> None:
     bench = Bench(DiLoCo(sync_every=4, fragments=2, in_flight=2))
     first, second = (fragment.specs[0].name for fragment in bench.fragments)
     bench.steps(4)
-    bench.handoff.repairs.append(Repair(0, 2, (first,)))
-    bench.handoff.tell()
+    bench.shared_state.repairs.append(Repair(0, 2, (first,)))
+    bench.shared_state.notify_learner()
     bench.steps(6)
     assert [row[0] for row in bench.sent()] == [0, 1, 0, 1]
     trained = bench.model.get_parameter(second).data.fill_(7.0)
-    bench.handoff.repairs.append(Repair(1, 4, (second,)))
-    bench.handoff.tell()
+    bench.shared_state.repairs.append(Repair(1, 4, (second,)))
+    bench.shared_state.notify_learner()
     bench.steps(1)
     assert trained.unique().tolist() == [7.0]
-    assert [event.round for event in bench.handoff.events] == [0]
+    assert [event.round for event in bench.shared_state.events] == [0]
 
 
 def test_every_round_that_is_asked_for_again_is_published_again() -> None:
@@ -222,15 +222,15 @@ def test_every_round_that_is_asked_for_again_is_published_again() -> None:
     bench.steps(6)
     assert [row[0] for row in bench.sent()] == [0, 1, 2]
     for number in (1, 0):
-        bench.handoff.repairs.append(Repair(number, 2 * number + 2, ()))
-    bench.handoff.tell()
+        bench.shared_state.repairs.append(Repair(number, 2 * number + 2, ()))
+    bench.shared_state.notify_learner()
     bench.steps(6)
     assert [row[0] for row in bench.sent()] == [0, 1, 2]
 
 
 def test_leaving_with_nothing_in_flight_is_immediate() -> None:
     bench = Bench(DiLoCo(sync_every=10, fragments=2, in_flight=2))
-    flush = Flush(bench.learner, bench.run, bench.handoff)
+    flush = Flush(bench.learner, bench.run, bench.shared_state)
     bench.steps(3)
     assert bench.learner.snapshots.in_flight() == ()
     assert flush.publish_last() == ()
@@ -248,16 +248,16 @@ def test_the_loop_knows_when_a_round_is_due() -> None:
     for _ in range(4):
         bench.now += 0.5
         bench.steps(1)
-    assert (bench.handoff.plan.round, bench.handoff.plan.due_seconds) == (0, 6 * 0.5)
+    assert (bench.shared_state.plan.round, bench.shared_state.plan.due_seconds) == (0, 6 * 0.5)
     for _ in range(6):
         bench.now += 0.5
         bench.steps(1)
     assert [row[0] for row in bench.sent()] == [0]
-    assert bench.handoff.plan.round is None
+    assert bench.shared_state.plan.round is None
 
 
 def test_news_at_a_first_step_does_not_put_off_a_round_that_is_due():
     bench = Bench(DiLoCo(sync_every=1, fragments=1))
     bench.learner.step(4, acts=False)
-    bench.handoff.tell()
+    bench.shared_state.notify_learner()
     assert bench.learner.needs_model()

@@ -77,7 +77,7 @@ def test_a_loss_keeps_no_graph() -> None:
         net(), algorithm=gm.DiLoCo(100, 1), mailbox=gm.MemoryMailbox(), callbacks=()
     ) as session:
         session.step(samples=1, loss=torch.ones(1, requires_grad=True).sum())
-        total, count = session._member.learner.snapshots._metrics["loss"]
+        total, count = session._worker.learner.snapshots._metrics["loss"]
         assert count == 1
         assert isinstance(total, torch.Tensor)
         assert not total.requires_grad

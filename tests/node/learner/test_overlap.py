@@ -5,7 +5,7 @@ from tests.node.learner.bench import Bench
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Aligned
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 
 
 class Waits:
@@ -14,16 +14,16 @@ class Waits:
     def __init__(self, bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
         self.bench = bench
         self.at: list[int] = []
-        monkeypatch.setattr(Handoff, "wait", self.wait)
+        monkeypatch.setattr(SharedState, "wait", self.wait)
 
     def wait(self, seconds: float) -> bool:
-        """What ``Handoff.wait`` does, with the next round's commit coming meanwhile."""
+        """What ``SharedState.wait`` does, with the next round's commit coming meanwhile."""
         assert seconds > 0
         self.at.append(self.bench.learner.counts.step)
         self.bench.now += 10.0
         number = self.bench.learner.rounds_seen + 1
         self.bench.arrive(number, 1.0, {"me": (1, 4)})
-        return self.bench.handoff.news
+        return self.bench.shared_state.news
 
 
 @pytest.mark.parametrize("overlap", [0, 1, 3, 9])
@@ -39,7 +39,7 @@ def test_step_waits_exactly_so_many_steps_after_publishing(
     bench.steps(1)
     assert waits.at == [10 + overlap]
     assert bench.learner.rounds_seen == 0
-    (event,) = [e for e in bench.handoff.events if isinstance(e, Aligned)]
+    (event,) = [e for e in bench.shared_state.events if isinstance(e, Aligned)]
     assert event.waited_seconds == 10.0
     # The next is due a gap after this one was published, and waits as long.
     bench.steps(10)
@@ -83,4 +83,4 @@ def test_the_time_waited_is_not_the_time_of_a_step(monkeypatch: pytest.MonkeyPat
         bench.now += 1.0
         bench.steps(1)
     assert waits.at == [6]
-    assert [o.step_seconds for o in bench.handoff.outbox] == [1.0, 1.0]
+    assert [o.step_seconds for o in bench.shared_state.outbox] == [1.0, 1.0]

@@ -93,11 +93,11 @@ def test_a_sessions_step_with_nothing_due_does_no_more_than_count() -> None:
     with gm.Session(net(), algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         for _ in range(9000):
             session.step(samples=1)
-            if session._member.handoff.others == (0, 0):
+            if session._worker.shared_state.others == (0, 0):
                 break
             time.sleep(0.01)
-        assert session._member.handoff.others == (0, 0)
-        session._member.thread.call(_nothing())  # it has raised the flag by now
+        assert session._worker.shared_state.others == (0, 0)
+        session._worker.thread.call(_nothing())  # it has raised the flag by now
         for _ in range(4):
             session.step(samples=1)
         calls = calls_of(lambda: session.step(samples=1), 1000)
@@ -159,12 +159,12 @@ def test_the_training_thread_waits_for_no_copy(monkeypatch: pytest.MonkeyPatch) 
     mailbox = gm.MemoryMailbox()
     with gm.Session(model, algorithm=algorithm, mailbox=mailbox, callbacks=(), **QUICK) as session:
         with monkeypatch.context() as patched:  # joining and leaving may do both
-            threads = Threads(session._member.parameters, patched)
+            threads = Threads(session._worker.parameters, patched)
             while session.rounds_seen < 6:
                 for array in model.values():
                     np.multiply(array, 0.99, out=array)
                 session.step(samples=1)
-        busy = {threading.get_ident(), session._member.thread._thread.ident}
+        busy = {threading.get_ident(), session._worker.thread._thread.ident}
         assert len(threads.waited) >= 7
         assert busy.isdisjoint(threads.waited)
         assert busy.isdisjoint(threads.staged)

@@ -155,7 +155,9 @@ def test_downloaded_payloads_are_merged_and_held_without_a_copy(
 
     def see(node: SimulatedNode) -> None:
         if node.settings.learner == "other":
-            held.update((anchor.payload.ref.key, anchor.arrays) for anchor in node.handoff.anchors)
+            held.update(
+                (anchor.payload.ref.key, anchor.arrays) for anchor in node.shared_state.anchors
+            )
 
     monkeypatch.setattr(Encoded, "whole", reads)
     closer, other = train(World(DiLoCo(sync_every=8, fragments=2)), see)

@@ -182,12 +182,12 @@ def test_leftover_leases_of_removed_machines_are_reported_once() -> None:
             world.archive.plant(f"leases/{spot}/0000000007.json", b'{"after":[],"token":"x"}')
         again = world.node("again", connection=LINK)
         await again.join()
-        assert again.handoff.live == 1
+        assert again.shared_state.live == 1
         await again.train(8)
         lives = spots[3]
         world.archive.plant(f"leases/{lives}/0000000008.json", b'{"after":[],"token":"x"}')
         await again.train(12)
-        assert again.handoff.live == 2
+        assert again.shared_state.live == 2
         await again.train(60)  # all leases run out
         (told,) = happened(again, LeasesLeftOver)
         assert list(told.learners) == spots

@@ -9,7 +9,7 @@ from tests.node.syncer.worlds import World
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
-from gradientmail.node.syncer.evaluation_writer import Evaluations
+from gradientmail.node.syncer.evaluation_writer import EvaluationWriter
 from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.utils.clock import Flag
 
@@ -24,7 +24,7 @@ def test_a_frequent_metric_leaves_a_file_a_minute_however_quick_the_polls():
         await node.close()  # its polls would only take time
         quick = replace(context, settings=replace(context.settings, poll_interval=0.02))
         leaving = Flag()
-        evaluations = Evaluations(quick, leaving)
+        evaluations = EvaluationWriter(quick, leaving)
         storing = asyncio.ensure_future(evaluations.run())
         files = {}
         for second in range(0, 1200, 2):

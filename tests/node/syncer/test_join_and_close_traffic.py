@@ -95,7 +95,7 @@ def test_the_last_deltas_go_up_before_any_commit(signalled):
         await node.join()
         await node.train(4)
         if signalled:
-            node.learner.hurry(signal.SIGTERM)
+            node.learner.note_stop_signal(signal.SIGTERM)
         closing = asyncio.ensure_future(node.close())
         await asyncio.sleep(17)
         assert len(happened(node, events.SnapshotPublished)) == 8

@@ -18,7 +18,7 @@ from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def is_stopping(node):
-    return lambda: node.learner.outlook().stopping
+    return lambda: node.learner.run_state().stopping
 
 
 async def finish(node):
@@ -60,7 +60,7 @@ def test_a_slower_node_hands_in_its_last_steps():
             await slow.close()
 
         await asyncio.gather(finish(quick), finish_later())
-        last = quick.node.watch.progress.latest
+        last = quick.node.poller.commit_log.latest
         assert last.part_of("b").local_step == slow.learner.counts.step
         assert same(model_of(quick), model_of(slow))
 
@@ -73,7 +73,7 @@ def test_a_lone_loop_that_overruns_keeps_its_training_until_it_closes():
         (node,) = await joined(world, "a")
         await node.train(200)
         await node.close()
-        assert node.node.watch.progress.latest.part_of("a").local_step == 200
+        assert node.node.poller.commit_log.latest.part_of("a").local_step == 200
         rounds = world.archive.rounds()
 
         (again,) = await joined(world, "a")
@@ -100,7 +100,7 @@ def test_one_node_ends_the_run_for_all(total):
         assert other.learner.counts.step < 40
         assert same(model_of(asking), model_of(other))
         (later,) = await joined(world, "c")
-        assert later.learner.outlook().stopping
+        assert later.learner.run_state().stopping
         await later.close()
 
     run_virtual(main)
@@ -133,14 +133,14 @@ def test_an_early_stop_ends_neither_the_other_nodes_nor_the_run():
         await asyncio.gather(first.train(20), second.train(20))
         first.life.stops_early = True
         await asyncio.gather(first.close(), second.train(20))
-        assert not second.learner.outlook().stopping
+        assert not second.learner.run_state().stopping
 
         second.life.stops_early = True
         await second.close()
         mark = layout.early_stop_key(world.archive.rounds())
         assert world.archive.now("leases/_") == [mark, request]
         (again,) = await joined(world, "a")
-        assert not again.learner.outlook().stopping
+        assert not again.learner.run_state().stopping
         await again.close()
 
     run_virtual(main)
@@ -158,7 +158,7 @@ def test_end_run_warns_in_an_outage_and_otherwise_returns_once_the_request_is_st
         assert len(happened(node, EndNotStored)) == 1
         await node.kill()
         (again,) = await joined(world, "a")
-        assert again.learner.outlook().stopping
+        assert again.learner.run_state().stopping
         await again.close()
 
     run_virtual(main)
@@ -168,7 +168,9 @@ def test_a_loop_is_warned_at_once_when_its_steps_can_no_longer_be_committed():
     async def main():
         world = World(gm.DiLoCo.auto(total_samples=400))
         first, second = await joined(world, "ab")
-        await asyncio.gather(finish(first), train_until(second, lambda: second.handoff.stands_by))
+        await asyncio.gather(
+            finish(first), train_until(second, lambda: second.shared_state.stands_by)
+        )
         await second.train(3)
         (warning,) = (event for event in second.events if isinstance(event, StopIgnored))
         assert warning.is_over

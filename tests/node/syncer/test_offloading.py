@@ -47,7 +47,7 @@ class Away:
             self.depth -= 1
 
 
-def watch[T](
+def poller[T](
     patched: pytest.MonkeyPatch, backend: type[Backend], where: Callable[[], T]
 ) -> dict[str, Counter[T]]:
     """By name of the work, how often it was done where: a backend's arithmetic, and hashing."""
@@ -131,7 +131,7 @@ def test_a_session_offloads_to_threads_of_its_own(monkeypatch: pytest.MonkeyPatc
                 for array in model.values():
                     np.multiply(array, 0.99, out=array)
                 session.step(samples=1)
-        own = session._member.thread._thread.name
+        own = session._worker.thread._thread.name
     print(found)
     assert {"subtract_squares", "nesterov"} <= found.keys()
     hashing = {thread for name in HASHING for thread in found.pop(name, ())}

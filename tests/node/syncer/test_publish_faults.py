@@ -13,7 +13,7 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.exchange import compression
-from gradientmail.node.learner.shared_state import Handoff, Outgoing
+from gradientmail.node.learner.shared_state import Outgoing, SharedState
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 
@@ -103,11 +103,11 @@ def test_a_snapshot_posted_twice_is_not_built_from_a_half_overwritten_buffer(
     turn: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ctrl-C right after it was posted, and then its delta fails halfway."""
-    post = Handoff.post
+    post = SharedState.post
     interrupted = list[int]()
 
-    def posting(handoff: Handoff, outgoing: Outgoing) -> None:
-        post(handoff, outgoing)
+    def posting(shared_state: SharedState, outgoing: Outgoing) -> None:
+        post(shared_state, outgoing)
         in_step = any(frame.name == "act" for frame in traceback.extract_stack())
         if in_step and outgoing.round not in interrupted:
             interrupted.append(outgoing.round)
@@ -115,7 +115,7 @@ def test_a_snapshot_posted_twice_is_not_built_from_a_half_overwritten_buffer(
 
     failing = failing_once(NumpyBackend.subtract_squares, turn)
     monkeypatch.setattr(NumpyBackend, "subtract_squares", failing)
-    monkeypatch.setattr(Handoff, "post", posting)
+    monkeypatch.setattr(SharedState, "post", posting)
     algorithm = replace(ALGORITHM, flush_on_close=True)
     heard = list[events.Event]()
     _, values, failed = train(algorithm=algorithm, steps=7, heard=heard)

@@ -112,7 +112,7 @@ def test_a_node_that_cannot_delete_its_lease_reports_the_consequence() -> None:
         await node.join()
         assert isinstance(node.mailbox, SimulatedMailbox)
         node.mailbox.connected = False
-        await node.node.leave(patience=3.0, finish=False)
+        await node.node.leave(max_wait=3.0, finish=False)
         assert str(happened(node, TaskFailed)[-1]) == (
             "this node could not delete its lease, which will expire by itself: "
             "the mailbox has not answered for 3 s"

@@ -181,10 +181,10 @@ def test_a_node_a_thousand_rounds_behind_catches_up_with_few_requests(
         if joins:
             await late.join()
         else:
-            watch = late.node.watch
-            assert watch is not None
-            while watch.next_round < rounds + 1000:
-                await watch.changed.next.wait()
+            poller = late.node.poller
+            assert poller is not None
+            while poller.next_round < rounds + 1000:
+                await poller.changed.next.wait()
             await asyncio.sleep(POLL)
         calls = counted(late)
         await late.train(1)

@@ -29,7 +29,7 @@ async def take_part(node, *, late=0.0, pause=0.0, most=10**9):
     """Train until the run's end. A ``pause`` follows every hundredth step."""
     await node.clock.sleep(late)
     await node.join()
-    while not node.learner.outlook().stopping and node.learner.counts.step < most:
+    while not node.learner.run_state().stopping and node.learner.counts.step < most:
         await node.train(1)
         if node.learner.counts.step % 100 == 0:
             await node.clock.sleep(pause)
@@ -102,7 +102,7 @@ def test_a_node_that_waits_for_every_round_loses_that_time():
             node.learner._busy += seconds
 
         node.learner.note_wait = noting
-        while not node.learner.outlook().stopping:
+        while not node.learner.run_state().stopping:
             await node.train(1)
         await node.close()
 

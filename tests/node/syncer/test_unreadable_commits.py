@@ -53,7 +53,7 @@ def wait(sessions: tuple[gm.Session, ...], number: int) -> None:
     while any(session.rounds_seen < number for session in sessions):
         assert time.monotonic() < ends
         for session in sessions:
-            session._member.learner.take_news()
+            session._worker.learner.take_news()
         time.sleep(0.01)
 
 
@@ -65,9 +65,9 @@ def test_a_fetched_commit_is_not_dropped_for_an_unreadable_one() -> None:
                 model["w"] += 1
                 a.step(samples=1)
             wait((a,), number)
-            a._member.learner._act_at = 0
+            a._worker.learner._act_at = 0
             ends = time.monotonic() + 60
-            while [arrival.record.round for arrival in b._member.handoff.arrivals] != list(
+            while [arrival.record.round for arrival in b._worker.shared_state.arrivals] != list(
                 range(number + 1)
             ):
                 assert time.monotonic() < ends
@@ -98,7 +98,7 @@ def test_no_step_counts_twice_after_a_round_that_was_passed_over(mixing: float) 
                 a.step(samples=1)
                 b.step(samples=1)
             wait((a, b), number)
-            a._member.learner._act_at = b._member.learner._act_at = 0
-            left.append(b._member.learner.counts.unmerged(0)[0])
+            a._worker.learner._act_at = b._worker.learner._act_at = 0
+            left.append(b._worker.learner.counts.unmerged(0)[0])
         # The four of round 0 are in it, though b cannot read it; of the others mixing keeps half.
         assert left == [0, int(4 * mixing)]

@@ -204,7 +204,7 @@ def test_the_first_rounds_after_a_restart_wait_like_those_of_a_new_run(names, ov
         nodes = [world.node(name, poll=1, step_seconds=0.05) for name in ids]
         for node in nodes:
             await node.join()
-        first = nodes[0].node.watch.next_round
+        first = nodes[0].node.poller.next_round
         await asyncio.gather(*map(life, nodes, (0, 0.5)))
         return [event.learners for event in happened(nodes[0], RoundSeen) if event.round >= first][
             :4
@@ -225,14 +225,14 @@ def beside_an_idle_one(algorithm, step_seconds, steps, idle_after):
         a, b, c = (world.node(name, step_seconds=step_seconds, poll=1.0) for name in "abc")
         await asyncio.gather(a.join(), b.join(), c.join())
         await asyncio.gather(a.train(steps), b.train(steps), c.train(idle_after))
-        patience = a.handoff.patience
+        max_wait = a.shared_state.max_wait
         began = a.clock.now()
         await asyncio.gather(a.close(), b.close())
         took = a.clock.now() - began
         await c.close()
         events = [event for node in (a, b, c) for event in node.events]
         graces = [record["grace_seconds"] for record in check_history(world.archive)]
-        return events, graces, patience, took
+        return events, graces, max_wait, took
 
     return run_virtual(main, limit_seconds=50_000)
 
@@ -254,8 +254,8 @@ def test_a_closer_that_waits_out_its_grace_is_not_replaced(idle_after):
 @pytest.mark.full_size
 def test_a_leaving_learner_waits_longer_than_any_grace(options, step_seconds, steps):
     algorithm = DiLoCo(flush_on_close=True, **options)
-    _, graces, patience, _ = beside_an_idle_one(algorithm, step_seconds, steps, steps - 2)
-    assert 150 < max(graces) < patience
+    _, graces, max_wait, _ = beside_an_idle_one(algorithm, step_seconds, steps, steps - 2)
+    assert 150 < max(graces) < max_wait
 
 
 @pytest.mark.full_size

@@ -27,7 +27,7 @@ def test_the_node_with_the_folder_merges(is_remote, delta_seconds, successors):
     heard = []
     for node, remote in zip(fleet.nodes, is_remote, strict=True):
         configure(node, is_remote=remote)
-        node.announce = heard.append
+        node.emit = heard.append
     fleet.run(60)
     handed = [event.successor for event in heard if isinstance(event, events.HandedOver)]
     assert handed == successors

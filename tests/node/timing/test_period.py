@@ -15,9 +15,9 @@ from gradientmail.commands.runs import links
 from gradientmail.commands.runs.bill import Workload
 from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, period_steps
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.node.dedicated_aggregator import Merger
+from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.diagnostics.lost_steps import lost_steps
-from gradientmail.node.running_node import Machine
+from gradientmail.node.running_node import Executors
 from gradientmail.node.syncer.aggregation.merge_step import compute
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.node.timing.period import MOST_OVERHEAD, Capacity, Traffic, choose
@@ -71,8 +71,10 @@ class Fleet:
     async def merger(self, connection, after):
         await asyncio.sleep(after)
         settings = Settings(f"merge--{after}", 0.25, lease_every=10.0)
-        machine = Machine(VirtualClock(), Random(after), inline, inline, has_disk=False)
-        merger = Merger(self.store.view(connection), settings, NumpyBackend(), machine, bool)
+        executors = Executors(VirtualClock(), Random(after), inline, inline, has_disk=False)
+        merger = DedicatedAggregator(
+            self.store.view(connection), settings, NumpyBackend(), executors, bool
+        )
         try:
             await merger.run()
         finally:

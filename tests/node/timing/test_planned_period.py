@@ -79,7 +79,7 @@ def test_a_leaving_closer_uploads_its_own_deltas_only_after_a_signal(signal, upl
         await node.train(2)
         await asyncio.sleep(10)
         if signal:
-            node.life.hurry(signal)
+            node.life.note_stop_signal(signal)
         began = node.clock.now()
         assert await node.close() == ()
         took.append(node.clock.now() - began)
@@ -160,7 +160,7 @@ def test_after_a_signal_in_close_the_kept_deltas_go_up_before_more_commits():
         await asyncio.sleep(10)
         closing = asyncio.ensure_future(node.close())
         await asyncio.sleep(1)
-        node.life.hurry(15)
+        node.life.note_stop_signal(15)
         await asyncio.sleep(6 * 2)  # for four deltas, and two commits that are merged already
         await node.kill()
         closing.cancel()

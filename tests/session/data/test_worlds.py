@@ -15,7 +15,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import RETAINED, read_cursor
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.session.data.committed_steps import cursors_at
-from gradientmail.session.data.grant_queue import PATIENCE_SECONDS, Source
+from gradientmail.session.data.grant_queue import TIMEOUT_SECONDS, Source
 from gradientmail.session.data.order import shuffled
 from gradientmail.testing.faults import FaultyMailbox
 from gradientmail.testing.simulation.store import Connection
@@ -61,10 +61,10 @@ class Loop:
         batch = self.source.per_batch
         await node.join()
         grant_queue = node.deal(self.source)
-        pieces = grant_queue.pieces(patience=0)
+        pieces = grant_queue.pieces(max_wait=0)
         ready = deque()
         is_granted = True
-        while not node.learner.outlook().stopping:
+        while not node.learner.run_state().stopping:
             await self.awake.wait()
             if not self.is_reading:
                 await node.train(1)
@@ -84,7 +84,7 @@ class Loop:
     async def wait_for(self, grant_queue, ahead):
         grant_queue.train_on(0, ahead)
         silent = 0.0
-        while silent < PATIENCE_SECONDS:
+        while silent < TIMEOUT_SECONDS:
             news = [grant_queue.grants.get() for _ in range(grant_queue.grants.qsize())]
             for span in filter(None, news):
                 grant_queue.grants.put(span)
@@ -178,7 +178,7 @@ def test_the_unread_examples_of_an_absent_node_are_dealt_again(fate, seed):
         rest = await fleet.unread_by(victim, "abc"[seed])
         assert len(rest) > 8
         if fate == "leaves":
-            victim.node.life.hurry(15)
+            victim.node.life.note_stop_signal(15)
         elif fate != "paused":
             await victim.kill()
         fleet.start("abc"[seed] if fate == "restarted" else "late")
@@ -223,7 +223,7 @@ def test_a_node_that_leaves_takes_no_data_with_it():
         await asyncio.sleep(30)
         leaving.is_reading = False
         await asyncio.sleep(5)
-        leaving.node.life.hurry(15)
+        leaving.node.life.note_stop_signal(15)
 
     covered, _ = (fleet := Fleet(1500, total_samples=1540)).run(story)
     assert covered == 1
@@ -255,11 +255,11 @@ def test_nodes_train_through_an_outage_and_are_dealt_to_again():
         await asyncio.sleep(60)
         for loop, read in zip(loops, before, strict=True):
             loop.view.connected = True
-            assert len(loop.read) - read >= 8 * (60 - PATIENCE_SECONDS - 1)
+            assert len(loop.read) - read >= 8 * (60 - TIMEOUT_SECONDS - 1)
         await asyncio.sleep(45)
         ungranted.extend(loop.ungranted for loop in loops)
         # With this seed, c comes back last, and claims a round that is long over.
-        latest = loops[0].node.node.watch.progress.latest
+        latest = loops[0].node.node.poller.commit_log.latest
         assert [part.learner for part in latest.participants] == ["a", "b", "c"]
 
     ungranted = []

@@ -17,7 +17,7 @@ from tests.session.loop.habits import Habits, Handover, Process, all_habits
 
 import gradientmail as gm
 from gradientmail.session.loop.loop_clock import PROBES
-from gradientmail.session.session import member_of
+from gradientmail.session.session import worker_of
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:Detected call of", "ignore:Seems like"),
@@ -259,7 +259,7 @@ def run_together(habits, store, *, is_late):
         is_due = not is_late or process.is_late or has_reached_handover(process)
         if is_due and process not in have_met:
             may_start.set()
-            wait_until(lambda: member_of(process.session).outlook.live == habits.nodes)
+            wait_until(lambda: worker_of(process.session).run_state.live == habits.nodes)
             have_met.add(process)
             wait_until(lambda: len(have_met) == habits.nodes)
 

@@ -104,8 +104,8 @@ def one_of_three(kind, number, folder, barrier):
     options = {"learner_id": f"node-{number}", "lease_every": 0.2}
     with training.session(folder, algorithm, **options) as session:
         if dist.get_rank() == 0:
-            host = session._member
-            until(lambda: host.handoff.live == 3)
+            host = session._worker
+            until(lambda: host.shared_state.live == 3)
         barrier.wait()
         training.train(session, 8)
         size = session.batch_size

@@ -28,7 +28,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.integrations.common.options import CallbackOptions
-from gradientmail.integrations.common.trainer_session import Membership, TrainerPlan
+from gradientmail.integrations.common.trainer_session import TrainerPlan, TrainerSession
 from gradientmail.session.ranks import link, rendezvous
 
 
@@ -150,7 +150,7 @@ def test_the_lease_is_deleted_though_sigterm_comes_while_the_session_leaves(tmp_
     session = Training("plain").session(tmp_path)
     with (
         patch.object(
-            session._member.node, "leave", Mock(wraps=session._member.node.leave)
+            session._worker.syncer, "leave", Mock(wraps=session._worker.syncer.leave)
         ) as leave,
         suppress(SystemExit),
         session,
@@ -177,11 +177,11 @@ def stays_away(folder, absent):
     session = joined(folder)
     logged = log()
     if dist.get_rank() == absent:
-        session._member._rank.link.broken.wait()
+        session._worker._rank.link.broken.wait()
     else:
         rendezvous.HINT_SECONDS = 0.5
-        session._member._rank.link.members = replace(
-            session._member._rank.link.members, timeout=4.0
+        session._worker._rank.link.members = replace(
+            session._worker._rank.link.members, timeout=4.0
         )
     with pytest.raises(gm.SessionClosed, match=r"waited 4 s.*to call step.*same number of batches"):
         step_on(session)
@@ -346,7 +346,7 @@ def test_spawn_reports_the_rank_that_failed_first(culprit, tmp_path, monkeypatch
 
 def a_trainer_of_rank_one_ends(folder, error):
     arguments = CallbackOptions.checked(folder, "samples", None, {"algorithm": lockstep(), **QUICK})
-    member = Membership(arguments, net(), TrainerPlan(10, 1, 1), ranks=2)
+    member = TrainerSession(arguments, net(), TrainerPlan(10, 1, 1), ranks=2)
     if dist.get_rank() == 0:
         step_on(member.session)
     if error is not None:
@@ -467,18 +467,18 @@ def test_a_transfer_may_take_longer_than_connecting(late):
     assert on_ranks(2, transfers_late, late) == [7, 7]
 
 
-def closes_in_a_meeting(folder):
+def closes_in_a_collective(folder):
     """As a signal handler would."""
     session = joined(folder)
     if dist.get_rank() == 0:
-        session._member.learner.act = session.close
+        session._worker.learner.act = session.close
     with pytest.raises((RuntimeError, gm.SessionClosed)) as raised, session:
         step_on(session)
     return str(raised.value)
 
 
 def test_a_call_that_interrupts_a_meeting_is_refused_on_all_ranks(tmp_path):
-    assert all("signal handler" in said for said in on_ranks(2, closes_in_a_meeting, tmp_path))
+    assert all("signal handler" in said for said in on_ranks(2, closes_in_a_collective, tmp_path))
     assert not leases(tmp_path)
 
 

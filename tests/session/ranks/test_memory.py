@@ -42,7 +42,7 @@ def passed_by(folder):
             other = replica()
             with gm.Session(other, folder, learner_id="busy", **options) as busy:
                 count_up(other, busy, 2 * FRAGMENTS + 1)
-            until(lambda: len(session._member.handoff.arrivals) == FRAGMENTS)
+            until(lambda: len(session._worker.shared_state.arrivals) == FRAGMENTS)
         dist.barrier()
         count_up(model, session, 1)
         return HOST._most, values(model), heard.of(gm.events.MemoryPlanned)

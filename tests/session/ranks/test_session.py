@@ -35,7 +35,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.records import Period
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
-from gradientmail.session.ranks.leader import steps_to_meeting
+from gradientmail.session.ranks.leader import steps_to_collective
 
 AVERAGING = {"outer_lr": 1.0, "outer_momentum": 0.0}
 
@@ -355,7 +355,7 @@ def test_a_signal_at_any_rank_stops_all_at_the_same_step(tmp_path, rank):
 def one_is_slow(folder):
     """The others leave on the error before it has read about it."""
     with gm.Session(zeros(), folder, **QUICK) as session:
-        channel = session._member._rank.link.training
+        channel = session._worker._rank.link.training
         if dist.get_rank() == 2:
             receive = channel.receive
             channel.receive = lambda awaited: time.sleep(1.2) or receive(awaited)
@@ -451,4 +451,4 @@ def test_refusals_reach_every_rank_with_their_messages(tmp_path):
 def test_the_steps_until_the_ranks_meet_follow_the_due_step_and_the_step_time(
     due_in, gap, step_seconds, steps
 ):
-    assert steps_to_meeting(due_in, gap, step_seconds) == steps
+    assert steps_to_collective(due_in, gap, step_seconds) == steps

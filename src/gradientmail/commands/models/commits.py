@@ -11,8 +11,8 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
 from gradientmail.node.run import Fragment, Run
-from gradientmail.node.syncer.commit_reader import Chains, Missing
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.commit_reader import CommitReader, Missing
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, is_spectral
 from gradientmail.utils.slices import byte_offset, whole_of
@@ -26,8 +26,8 @@ class CommittedModel:
         self._exchange = exchange
         self._run = run
         self._wanted = wanted
-        self._progress = Progress(exchange, len(run.fragments))
-        self._chains = Chains(
+        self._progress = CommitLog(exchange, len(run.fragments))
+        self._commit_reader = CommitReader(
             run, exchange, payloads_in(exchange.mailbox), cache(any_backend), inline
         )
         self.round = -1
@@ -98,7 +98,7 @@ class CommittedModel:
             raise ProtocolError(f"{layout.round_key(number)} is missing. {REPAIR}")
         while True:
             try:
-                return await self._chains.read(fragment, record)
+                return await self._commit_reader.read(fragment, record)
             except Missing as error:
                 missing = str(error)
             except PayloadCorrupt as error:

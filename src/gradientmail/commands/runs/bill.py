@@ -34,8 +34,8 @@ OLDER_VERSIONS = 3
 """A run keeps this many older versions by default. With ``keep_every`` they grow without end."""
 FOLLOWER_MISSES = 3.0
 """In a round, a follower asks this many times for a record or a snapshot that is not there yet."""
-CLOSER_MISSES = 1.5
-"""The closer polls this many times in vain, each time for a third of the snapshots."""
+AGGREGATOR_MISSES = 1.5
+"""The aggregator polls this many times in vain, each time for a third of the snapshots."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class Workload:
     quick_poll: float | None = field(default=REMOTE_POLL, compare=False)
     """The time between polls in quick rounds, unless the sessions have a ``poll_interval``."""
     over_ssh: bool = field(default=False, compare=False)
-    """Whether the mailbox is a folder of the closer's machine, which the others reach by ssh."""
+    """Whether the mailbox is a folder of the aggregator's machine, which the others reach by ssh."""
 
     @property
     def shortest_poll(self) -> float:
@@ -188,7 +188,7 @@ def _requests(plan: Workload, part: Sizes) -> Requests:
     """The requests and bytes of a round whose fragment has the sizes ``part``."""
     beats = plan.nodes * plan.round_seconds / plan.lease_every
     _, received_bytes = plan.costs.moved(part, plan.nodes)
-    if plan.over_ssh:  # the closer reads the deltas from its own disk
+    if plan.over_ssh:  # the aggregator reads the deltas from its own disk
         received_bytes = (plan.nodes - 1) * part.read
     return Requests(
         puts=_round_puts(plan, part) + beats,
@@ -200,7 +200,7 @@ def _requests(plan: Workload, part: Sizes) -> Requests:
 
 
 def _round_puts(plan: Workload, part: Sizes) -> float:
-    deltas = plan.nodes - 1 if plan.costs.is_thin else plan.nodes  # a thin closer keeps its own
+    deltas = plan.nodes - 1 if plan.costs.is_thin else plan.nodes  # a thin aggregator keeps its own
     commit = sum(_puts(nbytes) * share for nbytes, share in plan.costs.payloads(part))
     records = plan.nodes + 2  # the snapshots, the commit, and the claim on the next round
     return deltas * _puts(part.delta) + commit + records
@@ -218,10 +218,10 @@ def _round_gets(plan: Workload, part: Sizes) -> float:
     per_follower = FOLLOWER_MISSES + 1 + _gets(part.read)
     quiet = quiet_pause(CommitTimes(plan.poll, 0.0, (plan.round_seconds,) * 2), plan.poll)
     looks = math.ceil(plan.round_seconds / quiet) - 1
-    closer_misses = (CLOSER_MISSES + looks) * math.ceil(followers / 3)
+    aggregator_misses = (AGGREGATOR_MISSES + looks) * math.ceil(followers / 3)
     # It reads each snapshot and delta, and an old record to see that the run is still its own.
-    closer_reads = followers * (1 + _gets(part.delta)) + 1
-    return followers * per_follower + closer_misses + closer_reads
+    aggregator_reads = followers * (1 + _gets(part.delta)) + 1
+    return followers * per_follower + aggregator_misses + aggregator_reads
 
 
 def _stored_bytes(plan: Workload, part: Sizes) -> float:
@@ -243,18 +243,18 @@ def uploaded_bytes(plan: Workload) -> float:
 
 
 def link_megabits(plan: Workload) -> tuple[float, float]:
-    """The Mbit/s that a follower and the closer need to keep up with the rounds.
+    """The Mbit/s that a follower and the aggregator need to keep up with the rounds.
 
     Each figure is for the busier direction, upload or download.
     """
     traffic = plan.costs.traffic
     follower = max(traffic.deltas, traffic.read)
-    closer_up = traffic.stored if traffic.keeps_delta else traffic.stored + traffic.deltas
+    aggregator_up = traffic.stored if traffic.keeps_delta else traffic.stored + traffic.deltas
     if plan.over_ssh:
-        closer_up = (plan.nodes - 1) * traffic.read
-    closer_down = (plan.nodes - 1) * traffic.deltas
+        aggregator_up = (plan.nodes - 1) * traffic.read
+    aggregator_down = (plan.nodes - 1) * traffic.deltas
     to_megabits = 8e-6 / (plan.sync_every * plan.step_seconds)  # from bytes per period
-    return to_megabits * follower, to_megabits * max(closer_up, closer_down)
+    return to_megabits * follower, to_megabits * max(aggregator_up, aggregator_down)
 
 
 def monthly_dollars(plan: Workload, prices: Prices) -> dict[str, float]:

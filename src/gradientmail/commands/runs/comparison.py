@@ -193,6 +193,8 @@ def _elapsed_seconds(history: History) -> list[float]:
     elapsed = []
     seconds = 0.0
     for record in records:
-        seconds = max(seconds, (record.closed_at or 0.0) - began)  # the closers' clocks may differ
+        seconds = max(
+            seconds, (record.closed_at or 0.0) - began
+        )  # the aggregators' clocks may differ
         elapsed.append(seconds)
     return elapsed

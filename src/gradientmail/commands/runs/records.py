@@ -11,7 +11,7 @@ from gradientmail.exchange.evaluations import Evaluation, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.run import Run
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.verification.reading import sound_round
 
 RECENT = 24
@@ -23,7 +23,7 @@ LONGEST_GAP = 100
 async def newest_round(exchange: Exchange, run: Run) -> int:
     """The newest round with a record, even a damaged one; −1 for none.
 
-    The closer claims the next round with each commit, so the newest claim usually gives the answer.
+    The aggregator claims the next round with each commit, so the newest claim usually gives the answer.
     Otherwise the records are searched. That search also finds records after a gap of deleted ones.
     """
 
@@ -35,7 +35,7 @@ async def newest_round(exchange: Exchange, run: Run) -> int:
 
     claims = filter(None, map(layout.parse_claim_key, await exchange.keys(layout.CLAIMS)))
     claimed = max((number or 0 for number, _ in claims), default=0)
-    progress = Progress(exchange, len(run.fragments))
+    progress = CommitLog(exchange, len(run.fragments))
     if claimed and await is_taken(claimed - 1):
         if not await is_taken(claimed):
             return claimed - 1

@@ -200,7 +200,7 @@ def finding_of(caution: Caution) -> Finding:
     return Finding(caution.subject, state, caution.detail, caution.advice)
 
 
-async def _cleaned(store: Trial, patience: float) -> list[Finding]:
+async def _cleaned(store: Trial, max_wait: float) -> list[Finding]:
     """Remove the checks' objects. There are findings if any may remain."""
     left = Finding(
         "tidy", "warning", f"test objects may remain under {store.folder}", "remove them"
@@ -208,9 +208,9 @@ async def _cleaned(store: Trial, patience: float) -> list[Finding]:
     if not store.has_written:
         return []
     try:
-        is_clean = await store.clean(patience)
+        is_clean = await store.clean(max_wait)
         return [] if is_clean else [left]
     except TimeoutError:
-        return [no_answer("still reachable", patience), left]
+        return [no_answer("still reachable", max_wait), left]
     except (GradientMailError, OSError):
         return [left]

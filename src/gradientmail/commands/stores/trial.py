@@ -95,18 +95,18 @@ class Trial:
         if not call.cancelled():
             call.exception()  # or asyncio would log it as never retrieved
 
-    async def clean(self, patience: float) -> bool:
+    async def clean(self, max_wait: float) -> bool:
         """Delete the folder's objects for as long as they become fewer; return whether all went.
 
-        Raises ``TimeoutError`` if the store does not answer a listing within ``patience`` seconds.
+        Raises ``TimeoutError`` if the store does not answer a listing within ``max_wait`` seconds.
         """
         if self.running:  # their objects would appear after the cleanup
-            await asyncio.wait(self.running, timeout=patience)
+            await asyncio.wait(self.running, timeout=max_wait)
         before = math.inf
-        left = await asyncio.wait_for(self.list(), patience)
+        left = await asyncio.wait_for(self.list(), max_wait)
         while 0 < len(left) < before:
             before = len(left)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.delete(left), patience)
-            left = await asyncio.wait_for(self.list(), patience)
+                await asyncio.wait_for(self.delete(left), max_wait)
+            left = await asyncio.wait_for(self.list(), max_wait)
         return not left and not self.running

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.integrations.common.options import CallbackOptions
-from gradientmail.integrations.common.trainer_session import Membership
+from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.session.lookup import run_id_in
 
 CLAIM = "_gradientmail-"
@@ -49,9 +49,9 @@ class NodeFolders:
         self._run = self._run or self._ask(partial(run_id_in, self._arguments.mailbox))
         return self._run
 
-    def run_of(self, member: Membership) -> str:
+    def run_of(self, trainer_session: TrainerSession) -> str:
         """Return the run's id after joining, without opening another connection."""
-        self._run = self._run or self._ask(member.find_run)
+        self._run = self._run or self._ask(trainer_session.find_run)
         return self._run or ""
 
     def is_run(self, run: str) -> bool:

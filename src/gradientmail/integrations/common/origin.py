@@ -40,7 +40,7 @@ class CheckpointOrigin:
         """Parse ``stored``; return None if required fields are missing. Ignores unknown ones."""
         if not isinstance(stored, Mapping):
             return None
-        names = stored.keys() & {member.name for member in fields(cls)}
+        names = stored.keys() & {trainer_session.name for trainer_session in fields(cls)}
         try:
             return cls(**{name: stored[name] for name in names})
         except TypeError:

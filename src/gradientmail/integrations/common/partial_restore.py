@@ -25,7 +25,7 @@ NUMPY_SCALARS = ("numpy._core.multiarray.scalar", "numpy.core.multiarray.scalar"
 """The function that a pickled NumPy scalar calls, in NumPy 2 and in NumPy 1."""
 
 
-class Restoration:
+class ResumeReport:
     """One attempt to resume a script that has these ``settings``, and its outcome."""
 
     def __init__(self, settings: Settings, optimizer_digest: str) -> None:

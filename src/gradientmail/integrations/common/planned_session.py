@@ -15,7 +15,7 @@ from gradientmail.session.session import Session
 type TotalSamples = Literal["trainer"] | int | None
 
 
-class TrainerSession(Session):
+class PlannedSession(Session):
     """A session that a callback opens for its trainer's plan."""
 
     def __init__(
@@ -26,18 +26,18 @@ class TrainerSession(Session):
         plan: JobPlan,
         *,
         names: Mapping[int, str] | None = None,
-        describe: "Callable[[TrainerSession], Job] | None" = None,
+        describe: "Callable[[PlannedSession], Job] | None" = None,
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
 
-        ``names`` is as in ``Request``. ``describe`` is called once the model holds the run's
+        ``names`` is as in ``SessionArguments``. ``describe`` is called once the model holds the run's
         weights, so that a finished run can refuse a different job.
         """
         self._names = names or {}
         self._plan = plan
         super().__init__(model, mailbox, **options)
         try:
-            self.job = JobProgress(self._member, self._terms, plan)
+            self.job = JobProgress(self._worker, self._join_result, plan)
             self.recorded_job = check_job(self.job, describe(self) if describe else None)
         except BaseException as error:  # the caller gets no session to close
             self.__exit__(type(error), error, None)
@@ -52,7 +52,7 @@ class TrainerSession(Session):
     def stop_early(self) -> None:
         """Record that the trainer ends before its limit, unless the session has asked it to."""
         if not self.stopping:
-            self.job.node.stop_early()
+            self.job.worker.stop_early()
 
     def note_weights(self, *, are_commit: bool) -> None:
         """Record whether a closed session's next evaluations are of the last commit."""

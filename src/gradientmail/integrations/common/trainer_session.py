@@ -19,17 +19,17 @@ from torch import Tensor, nn
 
 from gradientmail.events import Event, NothingShared, RunUnfinished
 from gradientmail.events.metrics import ROUND, metrics_of
-from gradientmail.events.reporting import Announcer, inform, logger
+from gradientmail.events.reporting import EventEmitter, inform, logger
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
 from gradientmail.integrations.common.counting import counter_for
 from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning
 from gradientmail.integrations.common.origin import CheckpointOrigin
-from gradientmail.integrations.common.planned_session import TrainerSession
+from gradientmail.integrations.common.planned_session import PlannedSession
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample, base_weights
-from gradientmail.session.data.loader_shard import Feed
+from gradientmail.session.data.loader_shard import LoaderShard
 from gradientmail.session.job.checks import warn_if_short
 from gradientmail.session.job.description import ROUNDING, Job
 from gradientmail.session.job.early_stops import data_of_early_stops, record_early_stop
@@ -37,11 +37,11 @@ from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
 from gradientmail.session.loop.rates import scale_rates
-from gradientmail.session.session import Session, member_of
+from gradientmail.session.session import Session, worker_of
 from gradientmail.utils import child_processes, stop_signals
 
 _joined = threading.local()
-"""``last`` is a weak reference to the ``Membership`` that joined most recently on this thread."""
+"""``last`` is a weak reference to the ``TrainerSession`` that joined most recently on this thread."""
 _models = weakref.WeakKeyDictionary[nn.Module, bool]()
 """The models that this process has trained, and whether their last ``fit`` ended a stage."""
 _interrupted = weakref.WeakKeyDictionary[nn.Module, tuple[object, dict[str, Any]]]()
@@ -62,7 +62,7 @@ class TrainerPlan(NamedTuple):
     """The passes over the data. A stream may have none, or more than it has steps."""
 
 
-class Membership:
+class TrainerSession:
     """Manages the session of one ``fit`` call. All ranks of the trainer make the same calls."""
 
     def __init__(
@@ -137,7 +137,7 @@ class Membership:
         is_restart = arguments.resume and not has_ended_stage(model)
         before = script_weights or WeightSample(model)
         self._end_predecessor()
-        session = TrainerSession(
+        session = PlannedSession(
             model,
             arguments.mailbox,
             self._session_options(rank),
@@ -145,9 +145,9 @@ class Membership:
             names=_parameter_names(beside or {}),
             describe=partial(_after_joining, job, model, before) if job else None,
         )
-        self.session: TrainerSession | None = session
+        self.session: PlannedSession | None = session
         """The open session; None after training."""
-        self._evaluated: TrainerSession | None = session
+        self._evaluated: PlannedSession | None = session
         """The session that receives evaluation results, the last of them after ``close``."""
         self.joined_at = session.rounds_seen
         self._length = session.job.length
@@ -170,7 +170,7 @@ class Membership:
     def _session_options(self, rank: int) -> dict[str, Any]:
         callbacks = self._options["callbacks"]
         if rank == 0:
-            callbacks = [partial(self._pass_on, Announcer(callbacks))]
+            callbacks = [partial(self._pass_on, EventEmitter(callbacks))]
         options = self._options | {"callbacks": (*callbacks, self._note)}
         if self._ranks > 1:
             options.setdefault("group", dist.group.WORLD)
@@ -178,7 +178,7 @@ class Membership:
 
     def find_run(self) -> str | None:
         """Return the run's id. Only the first rank may call it."""
-        store = None if self.session is None else member_of(self.session).store
+        store = None if self.session is None else worker_of(self.session).store
         return run_id_in(self.arguments.mailbox if store is None else store)
 
     @property
@@ -204,7 +204,7 @@ class Membership:
         """Whether the open session's run is finished, or early stopping has ended this job."""
         if self.session is None:
             return False
-        return self.session.job.node.outlook.is_finished or self.repeats_early_stop
+        return self.session.job.worker.run_state.is_finished or self.repeats_early_stop
 
     def is_result(self, origin: CheckpointOrigin) -> bool:
         """Whether the run is finished, and the checkpoint of ``origin`` holds its last commit."""
@@ -221,7 +221,7 @@ class Membership:
 
         The new session would replace it anyway, and the old one would log that as an error.
         """
-        last: Membership | None = getattr(_joined, "last", lambda: None)()
+        last: TrainerSession | None = getattr(_joined, "last", lambda: None)()
         if last is not None and last.arguments.place == self.arguments.place:
             last.abandon()
 
@@ -261,16 +261,16 @@ class Membership:
             return {}
         return self.session.state_dict()
 
-    def count(self, batch: object, feed: Feed | None = None) -> None:
+    def count(self, batch: object, loader_shard: LoaderShard | None = None) -> None:
         """Add a micro-batch to the next step. The sum stays on the batch's device until then."""
         if self._unit == "trainer":  # on every rank, so that all know the node's count
             self._samples += self._plan.batch_size
         elif self._is_reader:
             self._samples = self._samples + self._counter(batch)
-        if not self._own_steps and feed is not None and feed.is_dealt:
-            self._data = feed.name
+        if not self._own_steps and loader_shard is not None and loader_shard.is_dealt:
+            self._data = loader_shard.name
         if self._advice is not None:
-            self._advice.see_batch(batch, feed)
+            self._advice.see_batch(batch, loader_shard)
 
     def see_rate(self, rate: float) -> None:
         """Record the learning rate of a schedule that started at 0 and ignores the run."""
@@ -304,7 +304,7 @@ class Membership:
         """
         if self._data in self._stopped_data and not self.repeats_early_stop:
             self.repeats_early_stop = True
-            if member_of(session).is_main:  # the first rank speaks for all
+            if worker_of(session).is_main:  # the first rank speaks for all
                 logger.warning(
                     "early stopping has already ended this job, so this node only loads the run's "
                     "model. To train further, raise the patience; %s",
@@ -420,10 +420,10 @@ class Membership:
             metrics[ROUND] = self.session.rounds_seen
         return metrics
 
-    def _pass_on(self, announce: Announcer, event: Event) -> None:
+    def _pass_on(self, emit: EventEmitter, event: Event) -> None:
         """Forward an event to the user's callbacks, unless an early stop explains it."""
         if not (self.repeats_early_stop and isinstance(event, NothingShared)):
-            announce(event)
+            emit(event)
 
     def _note(self, event: Event) -> None:
         self._metrics.update(metrics_of(event))
@@ -463,7 +463,7 @@ def _parameter_names(modules: Mapping[str, object]) -> dict[int, str]:
 
 def tell_of_rest(session: Session) -> None:
     """Warn on the first rank if the trainer has ended before the run."""
-    if session.progress is not None and not session.stopping and member_of(session).is_main:
+    if session.progress is not None and not session.stopping and worker_of(session).is_main:
         logger.warning(
             "this trainer has reached its own limit of steps or epochs at %d%% of the run, so its "
             "model is not the run's result. To continue, start it again",
@@ -471,6 +471,6 @@ def tell_of_rest(session: Session) -> None:
         )
 
 
-def _leave_at_exit(member: weakref.ref[Membership]) -> None:
-    if (alive := member()) is not None:
+def _leave_at_exit(trainer_session: weakref.ref[TrainerSession]) -> None:
+    if (alive := trainer_session()) is not None:
         alive.abandon(sys.exception())

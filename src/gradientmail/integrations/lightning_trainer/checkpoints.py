@@ -22,8 +22,8 @@ from gradientmail.integrations.common.partial_restore import (
     read_safely,
 )
 from gradientmail.integrations.common.trainer_session import (
-    Membership,
     TrainerPlan,
+    TrainerSession,
     has_ended_stage,
     was_trained,
 )
@@ -32,7 +32,7 @@ from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.restorer import (
     Checkpoint,
-    LightningResuming,
+    LightningRestorer,
     callback_settings,
 )
 from gradientmail.session.job.description import Job
@@ -57,7 +57,7 @@ class LightningCheckpoints:
         self._own: list[Path] = []
         """The folders that the node has claimed."""
         self._callback_settings = callback_settings(trainer)
-        self._resuming: LightningResuming | None = None
+        self._resuming: LightningRestorer | None = None
         self._origin: Callable[[], CheckpointOrigin] | None = None
         """Returns the metadata for a checkpoint that is saved now."""
         self._requested: Checkpoint = {}
@@ -111,7 +111,7 @@ class LightningCheckpoints:
         """
         trainer = self._trainer
         is_fresh = trainer.ckpt_path is None and not was_trained(model)
-        resuming = LightningResuming(trainer, model, self._callback_settings, is_fresh=is_fresh)
+        resuming = LightningRestorer(trainer, model, self._callback_settings, is_fresh=is_fresh)
         self._resuming = resuming
         self.job = resuming.job
         self.script_weights = resuming.script_weights
@@ -135,7 +135,7 @@ class LightningCheckpoints:
             resuming.tensors.inherit(self._resumed.trained)
         self._requested = dict[str, Any]()
 
-    def _read_notes(self, resuming: LightningResuming) -> Checkpoint:
+    def _read_notes(self, resuming: LightningRestorer) -> Checkpoint:
         for path in filter(Path.exists, map(self._folders.notes_in, self._own)):
             try:
                 notes = read_safely(path)
@@ -144,7 +144,7 @@ class LightningCheckpoints:
                 resuming.skip(path.name, error)
         return {}
 
-    def _resume_newest(self, resuming: LightningResuming, notes: Checkpoint) -> None:
+    def _resume_newest(self, resuming: LightningRestorer, notes: Checkpoint) -> None:
         """Restore the latest full checkpoint, and then any newer state from the notes."""
         paths = self._ask(self._newest_first)
         if not paths:
@@ -173,7 +173,7 @@ class LightningCheckpoints:
             resuming.restore_schedulers(notes, noted)
         self._source = self._source or self._folders.notes_in(self._own[0])
 
-    def _restore_weight_savers(self, resuming: LightningResuming, notes: Checkpoint) -> None:
+    def _restore_weight_savers(self, resuming: LightningRestorer, notes: Checkpoint) -> None:
         """Restore the best scores of weights-only savers, so they keep their best files."""
         for saver, _ in self._roots:
             state = notes.get("callbacks", {}).get(saver.state_key)
@@ -198,7 +198,7 @@ class LightningCheckpoints:
         }
         return sorted(times, key=times.__getitem__, reverse=True)
 
-    def _read(self, resuming: LightningResuming, path: Path) -> Checkpoint:
+    def _read(self, resuming: LightningRestorer, path: Path) -> Checkpoint:
         """Return an empty dict unless all ranks can read the file."""
         checkpoint: Checkpoint = {}
         reason: str | Exception = NOT_ON_ALL_RANKS
@@ -211,26 +211,28 @@ class LightningCheckpoints:
         resuming.skip(path.name, reason)
         return {}
 
-    def has_stale_state(self, member: Membership, state: dict[str, Any]) -> bool:
+    def has_stale_state(self, trainer_session: TrainerSession, state: dict[str, Any]) -> bool:
         """Whether later steps have superseded the session's ``state`` in the chosen checkpoint.
 
         The rounds that were in flight when it was saved hold only earlier steps. The run still
         needs the rest, because the trainer's restored counters include them.
         """
-        if self._source is None or member.is_current(self._resumed):
+        if self._source is None or trainer_session.is_current(self._resumed):
             return False
-        return member.joined_at not in self._ask(lambda: state.get("in_flight", ()))
+        return trainer_session.joined_at not in self._ask(lambda: state.get("in_flight", ()))
 
-    def begin_saving(self, member: Membership, plan: TrainerPlan) -> None:
+    def begin_saving(self, trainer_session: TrainerSession, plan: TrainerPlan) -> None:
         """After joining a run with a length, adapt the trainer to ``plan`` and set up saving."""
         trainer = self._trainer
         if (resuming := self._resuming) is None:  # the callback was added during ``fit``
             return
-        is_restart = self._source is not None or (self._is_automatic and member.joined_at >= 0)
+        is_restart = self._source is not None or (
+            self._is_automatic and trainer_session.joined_at >= 0
+        )
         if is_restart and trainer.is_global_zero:
             resuming.report(self._source)
         origin = CheckpointOrigin(
-            run=self._folders.run_of(member),
+            run=self._folders.run_of(trainer_session),
             folder="",
             optimizer=resuming.optimizer_digest,
             ranks=trainer.world_size,
@@ -239,29 +241,29 @@ class LightningCheckpoints:
             settings=resuming.settings,
         )
         self._origin = lambda: replace(
-            member.stamped(origin),
+            trainer_session.stamped(origin),
             folder=inner_name(self._own[0]) if self._own else "",
         )
         for saver, root in self._roots:
             wrap(saver, "format_checkpoint_name", partial(self._claim, saver, root), self._undo)
         wrap(trainer, "save_checkpoint", self._save_with_notes, self._undo)
-        self.keep_result(member)
+        self.keep_result(trainer_session)
         if (resumed := self._resumed) is None:
             return
         has_other_steps = resumed.step_samples != origin.step_samples
         if has_other_steps and self._has_counters:
             internals.forget_batches(trainer)
         if has_other_steps or resumed.planned_steps != plan.steps or not self._has_counters:
-            self._rewind_schedules(member, plan)
+            self._rewind_schedules(trainer_session, plan)
 
-    def keep_result(self, member: Membership) -> None:
+    def keep_result(self, trainer_session: TrainerSession) -> None:
         """If the job is finished and the node has a checkpoint of its result, save no other."""
         resumed = self._resumed
         if resumed is None:
             # An existing checkpoint without our metadata may be the run's best, so keep it.
-            if member.is_finished and self._ask(self._has_files):
+            if trainer_session.is_finished and self._ask(self._has_files):
                 self._save_nothing()
-        elif self._is_of_this_run(resumed) and member.is_result(resumed):
+        elif self._is_of_this_run(resumed) and trainer_session.is_result(resumed):
             self._save_nothing()
 
     def _claim(self, saver: Any, root: Path, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -295,9 +297,9 @@ class LightningCheckpoints:
         savers = (saver for saver, _ in self._roots)
         return any(any(Path(saver.dirpath).glob(f"*{saver.FILE_EXTENSION}")) for saver in savers)
 
-    def _rewind_schedules(self, member: Membership, plan: TrainerPlan) -> None:
+    def _rewind_schedules(self, trainer_session: TrainerSession, plan: TrainerPlan) -> None:
         """Reset schedulers that were saved under another plan. They then catch up with the run."""
-        session = member.session
+        session = trainer_session.session
         is_automatic = self._trainer.lightning_module.automatic_optimization
         if not (session and session.job.has_end(plan.steps) and is_automatic):
             return

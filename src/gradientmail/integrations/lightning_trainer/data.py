@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.session.data.loader_shard import Feed, FeedOptions
+from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.data.parts import length_of
 from gradientmail.session.data.samplers import has_state, indexed_loader
-from gradientmail.session.data.streams import StreamFeed
-from gradientmail.session.loader_readers import open_feed
-from gradientmail.session.session import Session, member_of
+from gradientmail.session.data.streams import StreamShard
+from gradientmail.session.loader_readers import open_shard
+from gradientmail.session.session import Session, worker_of
 
 
 class Stream:
@@ -20,7 +20,7 @@ class Stream:
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
-        self.feed: StreamFeed | None = None
+        self.loader_shard: StreamShard | None = None
         self.is_held_back = False
         """Whether the next iterator is a dummy, for the trainer's prefetch before joining."""
 
@@ -29,11 +29,11 @@ class Stream:
         if self.is_held_back:
             self.is_held_back = False
             return iter([None])
-        if self.feed is None:
+        if self.loader_shard is None:
             return iter(self.loader)
         if length := operator.length_hint(self):  # the trainer expects this many batches per epoch
-            return itertools.islice(self.feed.uncounted_batches(), length)
-        return self.feed.uncounted_epoch()
+            return itertools.islice(self.loader_shard.uncounted_batches(), length)
+        return self.loader_shard.uncounted_epoch()
 
     def __len__(self) -> int:
         return len(self.loader)
@@ -125,10 +125,10 @@ class Loaders:
 
     def __init__(self, trainer: Any, session: Session, deal: bool | str) -> None:
         self._trainer = trainer
-        self._member = member_of(session)
+        self._trainer_session = worker_of(session)
         self._deal = deal
         self._loaders: list[Any] = []
-        self.feeds: list[Feed] = []
+        self.loader_shards: list[LoaderShard] = []
         self._has_begun = False
         self.begin_epoch()
 
@@ -143,7 +143,9 @@ class Loaders:
             restarts = self._must_restart()
             if restarts:
                 internals.stop_workers(self._trainer)
-            self.feeds = [self._open(loader, number) for number, loader in enumerate(loaders)]
+            self.loader_shards = [
+                self._open(loader, number) for number, loader in enumerate(loaders)
+            ]
             if restarts:
                 self._deal_next_pass()
                 _keep_places(self._trainer)
@@ -161,10 +163,10 @@ class Loaders:
         return not self._has_begun and (_has_streams(self._trainer) or not is_spared)
 
     def _deal_next_pass(self) -> None:
-        for feed in self.feeds:
-            feed.deal_next_pass()
+        for loader_shard in self.loader_shards:
+            loader_shard.deal_next_pass()
 
-    def _open(self, loader: Any, number: int) -> Feed:
+    def _open(self, loader: Any, number: int) -> LoaderShard:
         deal = self._deal
         if _is_bare(loader):
             deal = False
@@ -173,22 +175,22 @@ class Loaders:
         batches = self._trainer.num_training_batches
         limit = batches if batches < (length_of(loader) or math.inf) else None
         # Lightning gives a stream no epoch.
-        options = FeedOptions(deal=deal, reshuffle=False, limit=limit)
+        options = ShardOptions(deal=deal, reshuffle=False, limit=limit)
         inner = loader.loader if isinstance(loader, Stream) else loader
-        feed = open_feed(self._member, inner, options, accumulation=1)
-        if isinstance(loader, Stream) and isinstance(feed, StreamFeed):
-            loader.feed = feed
-        return feed
+        loader_shard = open_shard(self._trainer_session, inner, options, accumulation=1)
+        if isinstance(loader, Stream) and isinstance(loader_shard, StreamShard):
+            loader.loader_shard = loader_shard
+        return loader_shard
 
     def count_batch(self) -> None:
         """Record that the node's next step trains on one more batch of each loader."""
         self._has_begun = True
-        for feed in self.feeds:
-            feed.count_batch()
+        for loader_shard in self.loader_shards:
+            loader_shard.count_batch()
 
     def close(self) -> None:
         """Close the feeds, and restore the loaders."""
-        for loader, feed in zip(self._loaders, self.feeds, strict=True):
-            feed.close()
+        for loader, loader_shard in zip(self._loaders, self.loader_shards, strict=True):
+            loader_shard.close()
             if isinstance(loader, Stream):
-                loader.feed = None
+                loader.loader_shard = None

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from gradientmail.integrations.common.options import CallbackOptions
-from gradientmail.integrations.common.trainer_session import Membership
+from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer import run as lightning_run
 from gradientmail.integrations.lightning_trainer.checkpoints import LightningCheckpoints
@@ -78,7 +78,7 @@ class Fit:
 
         mesh = trainer.lightning_module.device_mesh
         is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
-        self.member = Membership(
+        self.trainer_session = TrainerSession(
             preparation.arguments,
             model,
             self._plan,
@@ -88,41 +88,43 @@ class Fit:
             job=self._checkpoints.job,
             script_weights=self._checkpoints.script_weights,
         )
-        self.member.shows_progress = trainer.progress_bar_callback is not None
-        self._was_finished = self.member.stopping
+        self.trainer_session.shows_progress = trainer.progress_bar_callback is not None
+        self._was_finished = self.trainer_session.stopping
 
     def begin(self, trainer: Any, state: dict[str, Any]) -> None:
         """Restore the session's ``state`` from a checkpoint, and hook into the trainer."""
         has_state = trainer.strategy.broadcast(bool(state))  # with ZeRO 3, only the first rank has
-        has_newer_state = self.member.restore_interrupted(has_choice=trainer.ckpt_path is not None)
+        has_newer_state = self.trainer_session.restore_interrupted(
+            has_choice=trainer.ckpt_path is not None
+        )
         if has_state and not (
-            has_newer_state or self._checkpoints.has_stale_state(self.member, state)
+            has_newer_state or self._checkpoints.has_stale_state(self.trainer_session, state)
         ):
-            self.member.restore(state)
-        if self.member.position is not None:
-            self._checkpoints.begin_saving(self.member, self._plan)
+            self.trainer_session.restore(state)
+        if self.trainer_session.position is not None:
+            self._checkpoints.begin_saving(self.trainer_session, self._plan)
         _put_timer_first_if_needed(trainer)
         for optimizer in trainer.optimizers:
             # ``global_step`` misses the steps of ``optimizers(use_pl_optimizer=False)``.
             with suppress(AttributeError):  # a wrapper that skips ``Optimizer.__init__``
                 self._undo.callback(optimizer.register_step_post_hook(self._note_step).remove)
-            self.member.scale_rates(optimizer, self._undo)
+            self.trainer_session.scale_rates(optimizer, self._undo)
         self._follow_run(trainer, self._undo)
 
     def _follow_run(self, trainer: Any, undo: ExitStack) -> None:
         """If the run has a length, shard the data and make epochs and schedulers follow it."""
-        session = self.member.session
-        position = self.member.position
+        session = self.trainer_session.session
+        position = self.trainer_session.position
         if session is None or position is None:
             self._wrapping.withdraw()
             release_streams(trainer)
             return
         self._wrapping.holds_back = False
-        self._loaders = Loaders(trainer, session, self.member.arguments.deal)
+        self._loaders = Loaders(trainer, session, self.trainer_session.arguments.deal)
         undo.callback(self._loaders.close)
         # Unsharded data would restart after a shortened epoch, so its end would never be read. A
         # stream without a length already ends its pass when the run does.
-        is_dealt = all(feed.is_dealt for feed in self._loaders.feeds)
+        is_dealt = all(loader_shard.is_dealt for loader_shard in self._loaders.loader_shards)
         if is_dealt and math.isfinite(trainer.num_training_batches):
             self._epochs = LightningEpochs(trainer, position)
             undo.callback(self._epochs.restore_interval)
@@ -131,7 +133,7 @@ class Fit:
 
     def begin_epoch(self, callback: object) -> None:
         """Advance to the run's epoch, and shard its data."""
-        if self.member.session is None or self._loaders is None:
+        if self.trainer_session.session is None or self._loaders is None:
             return
         if self._epochs is not None:
             self._epochs.skip_missed_epochs(callback)
@@ -155,13 +157,15 @@ class Fit:
 
         After the last batch, leave the run.
         """
-        if (session := self.member.session) is None:
+        if (session := self.trainer_session.session) is None:
             return
         self._has_trained = True
         if self._loaders is not None:
             self._loaders.count_batch()
         if batch is not None:
-            self.member.count(batch, self._loaders.feeds[0] if self._loaders else None)
+            self.trainer_session.count(
+                batch, self._loaders.loader_shards[0] if self._loaders else None
+            )
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor):
             self._losses.append(loss.detach().float().mean())
@@ -174,7 +178,7 @@ class Fit:
             self._save_if_preempted(trainer)
         if internals.is_last_batch(trainer):
             self._close(trainer)  # before the last validation, and before ModelCheckpoint saves
-            if not self.member.stop_signal:
+            if not self.trainer_session.stop_signal:
                 lightning_run.validate_now(trainer, self._undo)
                 if trainer.is_global_zero and self._epochs is None and not self._was_finished:
                     lightning_run.tell_of_epochs(trainer, session.job)
@@ -184,9 +188,9 @@ class Fit:
         self._losses = list[Any]()
         # Lightning has divided each loss by ``accumulate_grad_batches``.
         scale = trainer.accumulate_grad_batches / max(len(losses), 1)
-        self.member.step(sum(losses) * scale if losses else None)
-        if self.member.repeats_early_stop:
-            self._checkpoints.keep_result(self.member)
+        self.trainer_session.step(sum(losses) * scale if losses else None)
+        if self.trainer_session.repeats_early_stop:
+            self._checkpoints.keep_result(self.trainer_session)
         in_use = [config.scheduler for config in trainer.lr_scheduler_configs]
         for schedule in self._schedules:
             if schedule.scheduler in in_use:  # a callback may replace it, as for weight averaging
@@ -195,8 +199,8 @@ class Fit:
             average.follow(trainer)
         if self._is_fresh and trainer.lr_scheduler_configs and not self._schedules:
             rate = rate_of(trainer.lr_scheduler_configs[0].scheduler.optimizer)
-            self.member.see_rate(rate)
-        if self.member.stopping:
+            self.trainer_session.see_rate(rate)
+        if self.trainer_session.stopping:
             trainer.should_stop = True
         every = trainer.log_every_n_steps
         if every and (internals.logging_step(trainer) + 1) % every == 0:
@@ -206,22 +210,26 @@ class Fit:
         if not trainer.is_global_zero:
             return
         for logger in trainer.loggers:
-            logger.log_metrics(self.member.metrics(), step=internals.logging_step(trainer))
+            logger.log_metrics(self.trainer_session.metrics(), step=internals.logging_step(trainer))
 
     def begin_validation(self, trainer: Any, pl_module: Any) -> None:
         """Agree on how many batches all ranks have, since checking for a signal is collective."""
-        self._is_validated = self.member.session is None and not self.member.stop_signal
+        self._is_validated = (
+            self.trainer_session.session is None and not self.trainer_session.stop_signal
+        )
         self._metrics_before = dict(trainer.callback_metrics)
-        if self.member.awaits_signal:
+        if self.trainer_session.awaits_signal:
             own = sum(trainer.num_val_batches)
             known = own if math.isfinite(own) else 0
-            self._common_batches = -self.member.maximum(-known, pl_module.device)
+            self._common_batches = -self.trainer_session.maximum(-known, pl_module.device)
 
     def end_validation_batch(self, trainer: Any, pl_module: Any) -> None:
         """After a signal, save now. Validation continues, as other callbacks need its metrics."""
         self._common_batches -= 1
-        if self.member.awaits_signal and (trainer.world_size == 1 or self._common_batches >= 0):
-            self.member.check_signal(pl_module.device)
+        if self.trainer_session.awaits_signal and (
+            trainer.world_size == 1 or self._common_batches >= 0
+        ):
+            self.trainer_session.check_signal(pl_module.device)
             self._save_if_preempted(trainer)
 
     def end_validation(self, trainer: Any) -> None:
@@ -229,10 +237,10 @@ class Fit:
         before = self._metrics_before
         after = trainer.callback_metrics
         logged = {name: value for name, value in after.items() if value is not before.get(name)}
-        self.member.log_evaluation(logged)
+        self.trainer_session.log_evaluation(logged)
 
     def _save_if_preempted(self, trainer: Any) -> None:
-        if self.member.stop_signal and self._preempted_at is None:
+        if self.trainer_session.stop_signal and self._preempted_at is None:
             self._preempted_at = trainer.global_step
             trainer.should_stop = True
             for saver in internals.savers(trainer):
@@ -244,7 +252,7 @@ class Fit:
         if self._epochs is not None:
             self._epochs.end_epoch()
         # the epoch continues on resume
-        if self.member.stop_signal and internals.is_inside_epoch(trainer):
+        if self.trainer_session.stop_signal and internals.is_inside_epoch(trainer):
             self._save(trainer, internals.savers(trainer), resume_at="batch")
             return
         # If a per-epoch saver has saved this step, that was before this epoch, and it will not save
@@ -257,7 +265,7 @@ class Fit:
         awaits_metric = any(
             saver.monitor for saver in internals.savers(trainer) if saver not in inside
         )
-        if awaits_metric and self.member.session is not None:
+        if awaits_metric and self.trainer_session.session is not None:
             return  # a checkpoint that is ranked by a metric must first save the evaluated weights
         if inside and internals.is_inside_epoch(trainer):
             self._close(trainer)
@@ -273,19 +281,21 @@ class Fit:
         """Leave the run if the session is still open; save the commit as the last checkpoint."""
         self.unhook()
         self._close(trainer)
-        self.member.abandon()  # later validations may be those of any model
+        self.trainer_session.abandon()  # later validations may be those of any model
         self._log(trainer)
         self._save(trainer, internals.savers(trainer))
         if self._is_validated:
             for saver in internals.savers(trainer):
                 internals.save_if_best(trainer, saver)
-        if not self.member.repeats_early_stop:  # its validation must not use up patience
+        if not self.trainer_session.repeats_early_stop:  # its validation must not use up patience
             self._checkpoints.write_notes()
 
     def _close(self, trainer: Any) -> None:
-        if self.member.session is not None:
+        if self.trainer_session.session is not None:
             has_converged = lightning_run.has_converged(trainer)
-            self.member.close(stopped_early=trainer.should_stop, has_converged=has_converged)
+            self.trainer_session.close(
+                stopped_early=trainer.should_stop, has_converged=has_converged
+            )
             self._outdated = frozenset(
                 id(saver)
                 for saver in internals.savers(trainer)

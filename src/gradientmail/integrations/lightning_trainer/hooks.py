@@ -11,7 +11,7 @@ from gradientmail.backend.torch.zero import check_config
 from gradientmail.integrations.common.counting import Count
 from gradientmail.integrations.common.options import CallbackOptions, upgraded
 from gradientmail.integrations.common.planned_session import TotalSamples
-from gradientmail.integrations.common.trainer_session import Membership
+from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.data import Stream
 from gradientmail.integrations.lightning_trainer.fit import Fit, Preparation
@@ -37,7 +37,7 @@ class LightningHooks:
     """The trainer that has called ``setup`` last."""
     _preparation: Preparation | None = None
     _fit: Fit | None = None
-    _member: Membership | None = None
+    _trainer_session: TrainerSession | None = None
     """The membership of the latest call of ``fit``."""
 
     def __init__(
@@ -86,7 +86,7 @@ class LightningHooks:
         A running trainer pickles the callback for each spawned worker of a data module. Workers
         need no options, so these are omitted: a lambda among them would fail to pickle.
         """
-        state = vars(self) | dict.fromkeys(("_trainer", "_preparation", "_fit", "_member"))
+        state = vars(self) | dict.fromkeys(("_trainer", "_preparation", "_fit", "_trainer_session"))
         trainer = None if self._trainer is None else self._trainer()
         if trainer and trainer.state.status == "running" and get_spawning_popen() is not None:
             state["_arguments"] = None
@@ -103,19 +103,19 @@ class LightningHooks:
     @property
     def session(self) -> Session | None:
         """The open session; None before and after training."""
-        return self._member.session if self._member else None
+        return self._trainer_session.session if self._trainer_session else None
 
     @property
     def stop_signal(self) -> int | None:
         """The ``stop_on`` signal that ended the last ``fit`` call, if any."""
-        return self._member.stop_signal if self._member else None
+        return self._trainer_session.stop_signal if self._trainer_session else None
 
     @property
     def progress(self) -> float:
         """The run's progress, 0 to 1, for any hook. It is 0 before joining, or without a length."""
         if self.session is not None:
             return self.session.progress or 0.0
-        return self._member.last_progress if self._member else 0.0
+        return self._trainer_session.last_progress if self._trainer_session else 0.0
 
     @staticmethod
     def stream(loader: Iterable[Any]) -> Iterable[Any]:
@@ -180,7 +180,7 @@ class LightningHooks:
         internals.check(trainer)
         preparation = self._preparation or self._prepare(trainer, pl_module)
         self._fit = Fit(trainer, self._exchanged(trainer, pl_module), preparation)
-        self._member = self._fit.member
+        self._trainer_session = self._fit.trainer_session
         state = self._state
         self._state = dict[str, Any]()
         self._fit.begin(trainer, state)
@@ -219,7 +219,7 @@ class LightningHooks:
     ) -> None:
         """Record which weights are validated, now that other callbacks have swapped theirs in."""
         if self._fit is not None and batch_idx == 0:
-            self._fit.member.check_evaluated_weights()
+            self._fit.trainer_session.check_evaluated_weights()
 
     def on_validation_batch_end(self, trainer: Any, pl_module: Any, *_: Any, **__: Any) -> None:
         """After a signal, save a checkpoint."""
@@ -253,14 +253,14 @@ class LightningHooks:
                 with suppress(ValueError):  # the model has changed; its checkpoint is still wanted
                     self._state = self.state_dict()
         finally:
-            if self._member is not None:
-                self._member.abandon(exception)
+            if self._trainer_session is not None:
+                self._trainer_session.abandon(exception)
             if not wanted:
                 self._end_preparation()
 
     def state_dict(self) -> dict[str, Any]:
         """The session's state, which the trainer puts into its checkpoints."""
-        return (self._member.state() if self._member else None) or self._state
+        return (self._trainer_session.state() if self._trainer_session else None) or self._state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Keep a checkpoint's state until the session is open."""

@@ -16,7 +16,7 @@ from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.partial_restore import (
     NOT_INTACT,
     SHARDED,
-    Restoration,
+    ResumeReport,
     intact,
     is_intact,
     load_optimizer,
@@ -52,7 +52,7 @@ def callback_settings(trainer: Any) -> Settings:
     return found
 
 
-class LightningResuming(Restoration):
+class LightningRestorer(ResumeReport):
     """Reads the script's settings, and restores the parts that still match. Used on all ranks."""
 
     def __init__(self, trainer: Any, model: Any, callbacks: Settings, *, is_fresh: bool) -> None:

@@ -49,7 +49,7 @@ def has_converged(trainer: Any) -> bool:
 
 def tell_of_epochs(trainer: Any, job: JobProgress) -> None:
     """At the run's end, warn if this node has not reached the trainer's last epoch."""
-    if not (job.node.outlook.is_finished and job.has_end(planned(trainer))):
+    if not (job.worker.run_state.is_finished and job.has_end(planned(trainer))):
         return
     own_epochs = trainer.current_epoch + 1
     planned_epochs = planned(trainer, "epoch")

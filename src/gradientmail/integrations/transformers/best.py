@@ -10,7 +10,7 @@ from gradientmail.errors import GradientMailError
 from gradientmail.events.reporting import inform, logger
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.exchange.records import Best
-from gradientmail.integrations.common.trainer_session import Membership
+from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
@@ -21,12 +21,14 @@ from gradientmail.session.align import align_to
 from gradientmail.session.lookup import read_run
 
 
-def load_best(trainer: Any, checkpoints: TransformersCheckpoints, member: Membership) -> None:
+def load_best(
+    trainer: Any, checkpoints: TransformersCheckpoints, trainer_session: TrainerSession
+) -> None:
     """Replace the trainer's best model with a better one from the same stage, if there is one."""
     if checkpoints.is_later_stage:
         return
     _load_best_in_folder(trainer, checkpoints)
-    best = ask(partial(_earlier_best, member))
+    best = ask(partial(_earlier_best, trainer_session))
     if best is None:
         return
     metric = "eval_" + trainer.args.metric_for_best_model.removeprefix("eval_")
@@ -36,9 +38,14 @@ def load_best(trainer: Any, checkpoints: TransformersCheckpoints, member: Member
     if not is_missed:
         return
     can_try = (
-        is_comparable and member.arguments.resume and ask(lambda: has_best(vars(trainer.state)))
+        is_comparable
+        and trainer_session.arguments.resume
+        and ask(lambda: has_best(vars(trainer.state)))
     )
-    if not (can_try and _try_state(trainer, member, best)) and trainer.is_world_process_zero():
+    if (
+        not (can_try and _try_state(trainer, trainer_session, best))
+        and trainer.is_world_process_zero()
+    ):
         logger.warning(
             "load_best_model_at_end chose among this node's checkpoints. The run had %s %.4g at "
             "round %d; to get that model, use gradientmail export URL OUT --best",
@@ -76,26 +83,26 @@ def _better_ones(trainer: Any, checkpoints: TransformersCheckpoints) -> list[dic
     return [{name: state[name] for name in BEST} for state in ranked]
 
 
-def _earlier_best(member: Membership) -> Best | None:
+def _earlier_best(trainer_session: TrainerSession) -> Best | None:
     """Return the run's best state if it was evaluated before this node joined."""
-    last = member.closed_at
-    if last is None or member.joined_at < 0 or member.is_stage:
+    last = trainer_session.closed_at
+    if last is None or trainer_session.joined_at < 0 or trainer_session.is_stage:
         return None
     with suppress(GradientMailError, OSError):
-        record = read_run(member.arguments.mailbox, lambda exchange: exchange.round(last))
+        record = read_run(trainer_session.arguments.mailbox, lambda exchange: exchange.round(last))
         best = record.best if record else None
-        if best is not None and 0 <= best.measured <= member.joined_at:
+        if best is not None and 0 <= best.measured <= trainer_session.joined_at:
             return best
     return None
 
 
-def _try_state(trainer: Any, member: Membership, best: Best) -> bool:
+def _try_state(trainer: Any, trainer_session: TrainerSession, best: Best) -> bool:
     """Load the run's best model and keep it if it is better. Return False if that fails.
 
     It is evaluated again here, because the recorded metric is for another node's local model and
     data.
     """
-    arguments = member.arguments
+    arguments = trainer_session.arguments
     own = trainer.state.best_metric
     all_ranks = dist.group.WORLD if trainer.args.world_size > 1 else None
     try:

@@ -17,10 +17,13 @@ from gradientmail.backend.torch.zero import check_config
 from gradientmail.integrations.common.counting import Count
 from gradientmail.integrations.common.options import CallbackOptions, upgraded
 from gradientmail.integrations.common.planned_session import TotalSamples
-from gradientmail.integrations.common.trainer_session import Membership
+from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.common.wrapping import Method
 from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.checkpoints import TransformersCheckpoints, misleading
+from gradientmail.integrations.transformers.checkpoints import (
+    TransformersCheckpoints,
+    checkpoint_to_load_manually,
+)
 from gradientmail.integrations.transformers.saved import Saved
 from gradientmail.integrations.transformers.train_call import TrainCall
 from gradientmail.mailbox.base import Mailbox
@@ -51,7 +54,7 @@ class GradientMailCallback(TrainerCallback):
 
     """
 
-    _member: Membership | None = None
+    _trainer_session: TrainerSession | None = None
     """The membership of the latest call of ``train``."""
     _training: TrainCall | None = None
     _requested: Saved | None = None
@@ -74,7 +77,7 @@ class GradientMailCallback(TrainerCallback):
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state for a copy, which has not joined."""
-        return vars(self) | {"_member": None, "_training": None}
+        return vars(self) | {"_trainer_session": None, "_training": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(upgraded(state))
@@ -82,19 +85,19 @@ class GradientMailCallback(TrainerCallback):
     @property
     def session(self) -> Session | None:
         """The open session; None before and after training."""
-        return self._member.session if self._member else None
+        return self._trainer_session.session if self._trainer_session else None
 
     @property
     def stop_signal(self) -> int | None:
         """The ``stop_on`` signal that ended the last ``train`` call, if any."""
-        return self._member.stop_signal if self._member else None
+        return self._trainer_session.stop_signal if self._trainer_session else None
 
     # The trainer's events
 
     def _train(self, method: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Call ``Trainer.train``, withholding a checkpoint that the callback must load itself."""
         choice = args[0] if args else kwargs.get("resume_from_checkpoint")
-        if saved := misleading(trainer, self._arguments, choice):
+        if saved := checkpoint_to_load_manually(trainer, self._arguments, choice):
             self._requested = saved
             if args:
                 args = (None, *args[1:])
@@ -103,8 +106,10 @@ class GradientMailCallback(TrainerCallback):
         try:
             return method(trainer, *args, **kwargs)
         except KeyboardInterrupt:
-            if self._member is not None:  # the script may still close an open session itself
-                self._member.keep_steps()
+            if (
+                self._trainer_session is not None
+            ):  # the script may still close an open session itself
+                self._trainer_session.keep_steps()
             raise
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -136,7 +141,7 @@ class GradientMailCallback(TrainerCallback):
             undo.close()
             raise
         self._training = training
-        self._member = training.member
+        self._trainer_session = training.trainer_session
         # Put this callback after the others, so that it sees their requests to stop, but before
         # those that print. Make a new list, because the trainer is iterating over the old one.
         trainer.callback_handler.callbacks = sorted(

@@ -28,12 +28,12 @@ from gradientmail.integrations.common.partial_restore import (
     map_safely,
 )
 from gradientmail.integrations.common.trainer_session import (
-    Membership,
+    TrainerSession,
     has_ended_stage,
     was_trained,
 )
 from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.restorer import TransformersResuming
+from gradientmail.integrations.transformers.restorer import TransformersRestorer
 from gradientmail.integrations.transformers.saved import (
     BEST,
     ORIGIN_FILE,
@@ -46,7 +46,7 @@ from gradientmail.integrations.transformers.saved import (
 from gradientmail.session.lookup import run_id_in
 
 
-def misleading(
+def checkpoint_to_load_manually(
     trainer: Any, arguments: CallbackOptions, choice: str | Path | bool | None
 ) -> Saved | None:
     """Return the requested checkpoint if the batch size changed or it reached ``max_steps``."""
@@ -96,7 +96,7 @@ class TransformersCheckpoints:
         """Whether the callback, rather than the trainer, loaded the checkpoint."""
         model = exchanged_model(trainer)
         self.is_later_stage = has_ended_stage(model)
-        self._resuming = TransformersResuming(
+        self._resuming = TransformersRestorer(
             trainer, is_fresh=loaded is None and not was_trained(model)
         )
         self.job = self._resuming.job
@@ -134,20 +134,20 @@ class TransformersCheckpoints:
         self._path = saved.path
         self._resumed = saved
 
-    def begin(self, member: Membership) -> None:
+    def begin(self, trainer_session: TrainerSession) -> None:
         """After joining, restore the session's state, and say what was resumed."""
         trainer = self._trainer
-        has_newer_state = member.restore_interrupted(has_choice=self._has_choice)
+        has_newer_state = trainer_session.restore_interrupted(has_choice=self._has_choice)
         if self._path is not None and not has_newer_state:
-            self._restore_session(member, self._path)
-        if member.position is None:
+            self._restore_session(trainer_session, self._path)
+        if trainer_session.position is None:
             return
-        is_restart = self.is_loaded_here or (self._is_automatic and member.joined_at >= 0)
+        is_restart = self.is_loaded_here or (self._is_automatic and trainer_session.joined_at >= 0)
         if is_restart and trainer.is_world_process_zero():
             self._resuming.report(self._path)
         if self._saves:
             self._origin = CheckpointOrigin(
-                run=self._folders.run_of(member),
+                run=self._folders.run_of(trainer_session),
                 folder="",
                 optimizer=self._resuming.optimizer_digest,
                 ranks=trainer.args.world_size,
@@ -165,9 +165,9 @@ class TransformersCheckpoints:
             self._undo.callback(setattr, args, "output_dir", args.output_dir)
             args.output_dir = str(self._folder)
 
-    def _restore_session(self, member: Membership, path: Path) -> None:
+    def _restore_session(self, trainer_session: TrainerSession, path: Path) -> None:
         origin = None if self._resumed is None else self._resumed.origin
-        if self.is_loaded_here and not member.is_current(origin):
+        if self.is_loaded_here and not trainer_session.is_current(origin):
             return  # newer commits have replaced its steps
         is_first = self._trainer.is_world_process_zero()
         state = _session_state(path / STATE_FILE) if is_first else None
@@ -175,24 +175,24 @@ class TransformersCheckpoints:
             state = dict(state or {})
             if self.is_loaded_here:  # unsharded data restarts, so give it a different order
                 state.pop("seed", None)
-            member.restore(state)
+            trainer_session.restore(state)
 
-    def has_result(self, member: Membership) -> bool:
+    def has_result(self, trainer_session: TrainerSession) -> bool:
         """Whether the run is finished, so a new checkpoint would be redundant or evict one.
 
         A checkpoint without our metadata may be the run's best, and the trainer would delete it.
         """
         if self._resumed is not None:
-            return member.is_result(self._resumed.origin)
+            return trainer_session.is_result(self._resumed.origin)
         folder = self._folder or self._root
-        return member.is_finished and ask(lambda: any(folder.glob("checkpoint-*")))
+        return trainer_session.is_finished and ask(lambda: any(folder.glob("checkpoint-*")))
 
-    def before_saving(self, member: Membership) -> None:
+    def before_saving(self, trainer_session: TrainerSession) -> None:
         """Write the callback's files first, so that a complete checkpoint has them."""
         trainer = self._trainer
         if self._origin is not None:
             self._claim_folder()
-        state = None if trainer.args.save_only_model else member.state()
+        state = None if trainer.args.save_only_model else trainer_session.state()
         if not trainer.is_world_process_zero():
             return
         path = Path(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}")
@@ -206,11 +206,11 @@ class TransformersCheckpoints:
         if self._origin is not None:
             trained = self._resuming.tensors.trained()
             origin = replace(self._origin, folder=inner_name(path.parent), trained=trained)
-            _write_origin(path, member.stamped(origin))
+            _write_origin(path, trainer_session.stamped(origin))
 
-    def mark_if_completed(self, member: Membership) -> None:
+    def mark_if_completed(self, trainer_session: TrainerSession) -> None:
         """Mark the latest checkpoint as completed, so that the next stage does not resume it."""
-        is_writer = member.is_completed and self._trainer.is_world_process_zero()
+        is_writer = trainer_session.is_completed and self._trainer.is_world_process_zero()
         if is_writer and self._folder and (saved := newest_in(self._folder, self._folders.is_run)):
             _write_origin(saved.path, replace(saved.origin, is_completed=True))
 

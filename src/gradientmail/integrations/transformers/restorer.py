@@ -18,7 +18,7 @@ from gradientmail.integrations.common.changes import StateChanges
 from gradientmail.integrations.common.partial_restore import (
     NOT_ON_ALL_RANKS,
     SHARDED,
-    Restoration,
+    ResumeReport,
     intact,
     load_optimizer,
     map_safely,
@@ -45,7 +45,7 @@ COUNTS = ("global_step", "epoch", "log_history", "total_flos", "num_input_tokens
 SCHEDULE = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio")
 
 
-class TransformersResuming(Restoration):
+class TransformersRestorer(ResumeReport):
     """Reads the script's settings, and restores the parts that still match. Used on all ranks."""
 
     def __init__(self, trainer: Any, *, is_fresh: bool) -> None:

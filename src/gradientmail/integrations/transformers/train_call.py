@@ -12,7 +12,11 @@ from transformers import ProgressCallback
 
 from gradientmail.events.metrics import PREFIX
 from gradientmail.integrations.common.options import CallbackOptions
-from gradientmail.integrations.common.trainer_session import Membership, TrainerPlan, tell_of_rest
+from gradientmail.integrations.common.trainer_session import (
+    TrainerPlan,
+    TrainerSession,
+    tell_of_rest,
+)
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.best import load_best
@@ -23,11 +27,11 @@ from gradientmail.integrations.transformers.checkpoints import (
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
 from gradientmail.integrations.transformers.restorer import stoppers_of
-from gradientmail.session.data.loader_shard import Feed, FeedOptions
-from gradientmail.session.data.streams import StreamFeed
-from gradientmail.session.loader_readers import open_feed
+from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
+from gradientmail.session.data.streams import StreamShard
+from gradientmail.session.loader_readers import open_shard
 from gradientmail.session.loop.run_schedule import RunSchedule, can_follow, rate_of
-from gradientmail.session.session import Session, member_of
+from gradientmail.session.session import Session, worker_of
 
 PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))
 """The run's metrics in the trainer's log line. Its loggers get all."""
@@ -55,7 +59,7 @@ class TrainCall:
         self._checkpoints = checkpoints
         self._undo = undo
         self._plan = _plan_of(args, state, has_skipped=not checkpoints.is_loaded_here)
-        self._feed: Feed | None = None
+        self._loader_shard: LoaderShard | None = None
         self._iterators: tuple[object, Iterator[Any]] | None = None
         """The trainer's iterator over this epoch, and the one that is read in its place."""
         self._run_epochs: TransformersEpochs | None = None
@@ -75,7 +79,7 @@ class TrainCall:
         self._is_fresh = state.global_step == 0
         self._loads_best = args.load_best_model_at_end and internals.can_load_best(trainer)
 
-        self.member = Membership(
+        self.trainer_session = TrainerSession(
             arguments,
             exchanged_model(trainer),
             self._plan,
@@ -85,12 +89,14 @@ class TrainCall:
             job=checkpoints.job,
             is_fine_tuning=_is_post_training(args),
         )
-        undo.callback(self.member.abandon)
-        self.member.scale_rates(trainer.optimizer, undo)
-        self.member.shows_progress = not (args.disable_tqdm or _bars(trainer))  # in a notebook
-        self._has_length = self.member.position is not None
-        checkpoints.begin(self.member)
-        self._has_result = checkpoints.has_result(self.member)
+        undo.callback(self.trainer_session.abandon)
+        self.trainer_session.scale_rates(trainer.optimizer, undo)
+        self.trainer_session.shows_progress = not (
+            args.disable_tqdm or _bars(trainer)
+        )  # in a notebook
+        self._has_length = self.trainer_session.position is not None
+        checkpoints.begin(self.trainer_session)
+        self._has_result = checkpoints.has_result(self.trainer_session)
         wrap(trainer, internals.GET_BATCH_SAMPLES, self._get_batch_samples, undo)
         wrap(trainer, "training_step", self._training_step, undo)
         wrap(trainer, "compute_loss", self._compute_loss, undo)
@@ -100,20 +106,20 @@ class TrainCall:
 
     def follow_run(self, loader: Any) -> None:
         """If the run has a length, shard the data and make epochs and schedulers follow it."""
-        session = self.member.session
-        position = self.member.position
+        session = self.trainer_session.session
+        position = self.trainer_session.position
         if session is None or position is None:
             return
         plan = self._plan
         if self._checkpoints.is_loaded_here:  # the run may lack some of the node's steps
             state = self._trainer.state
             state.max_steps += max(state.global_step - math.floor(position.step), 0)
-        self._open_feed(session, loader, plan)
+        self._open_shard(session, loader, plan)
         # A stream's pass already ends when the run's does. Unsharded data would restart after a
         # shortened epoch, so its end would never be read.
-        is_dealt = self._feed is not None and self._feed.is_dealt
+        is_dealt = self._loader_shard is not None and self._loader_shard.is_dealt
         epoch_steps = math.ceil(operator.length_hint(loader) / plan.accumulation)
-        if is_dealt and epoch_steps and not isinstance(self._feed, StreamFeed):
+        if is_dealt and epoch_steps and not isinstance(self._loader_shard, StreamShard):
             self._run_epochs = TransformersEpochs(position, epoch_steps, self._trainer.state)
         if position.has_end(plan.steps):
             self._fractions = TransformersFractions(position, int(plan.steps), self._trainer.args)
@@ -123,22 +129,24 @@ class TrainCall:
             self._undo.callback(_restore_scheduler, owner)
             owner.lr_scheduler = RunSchedule(position, scheduler, int(plan.steps), scheduler.step)
 
-    def _open_feed(self, session: Session, loader: Any, plan: TrainerPlan) -> None:
+    def _open_shard(self, session: Session, loader: Any, plan: TrainerPlan) -> None:
         done = 0 if self._trainer.args.ignore_data_skip else plan.done * plan.accumulation
         # The trainer calls the loader's ``set_epoch``, if it has one.
         reshuffle = hasattr(loader, "set_epoch")
-        options = FeedOptions(deal=self.member.arguments.deal, reshuffle=reshuffle, done=done)
-        self._feed = open_feed(member_of(session), loader, options, plan.accumulation)
-        self._undo.callback(self._feed.close)
+        options = ShardOptions(
+            deal=self.trainer_session.arguments.deal, reshuffle=reshuffle, done=done
+        )
+        self._loader_shard = open_shard(worker_of(session), loader, options, plan.accumulation)
+        self._undo.callback(self._loader_shard.close)
 
     def end_step(self, args: Any, state: Any, control: Any) -> None:
         """Count the optimizer step; after the last one, leave the run."""
-        if (session := self.member.session) is None:
+        if (session := self.trainer_session.session) is None:
             return
         was_skipped = self._trainer.accelerator.optimizer_step_was_skipped  # after an overflow
-        self.member.step(None if was_skipped else self._loss)
-        if self.member.repeats_early_stop:
-            self._has_result = self._checkpoints.has_result(self.member)
+        self.trainer_session.step(None if was_skipped else self._loss)
+        if self.trainer_session.repeats_early_stop:
+            self._has_result = self._checkpoints.has_result(self.trainer_session)
         self._loss = None
         self._own_epoch = state.epoch
         if self._run_epochs is not None:
@@ -151,8 +159,8 @@ class TrainCall:
                 scheduler.skipped_steps += 1
             scheduler.follow()
         elif self._is_fresh:
-            self.member.see_rate(rate_of(self._trainer.optimizer))
-        if control.should_training_stop or self._stop_postponed or self.member.stopping:
+            self.trainer_session.see_rate(rate_of(self._trainer.optimizer))
+        if control.should_training_stop or self._stop_postponed or self.trainer_session.stopping:
             self._finish(args, state, control)
         self._leave_result_alone(control)
         self._move_bar(state, session.progress)
@@ -169,9 +177,9 @@ class TrainCall:
         """Leave the run if training ends here unexpectedly, as when the data runs out."""
         epochs = max(math.ceil(self._own_epoch), state.epoch or 0)
         is_last = control.should_training_stop or epochs >= state.num_train_epochs
-        if self.member.stop_signal:
+        if self.trainer_session.stop_signal:
             self._save_and_leave(args, state, control)
-        elif self.member.session is not None and is_last:
+        elif self.trainer_session.session is not None and is_last:
             self._finish(args, state, control)
             if state.global_step == self._saved_at == state.best_global_step:
                 control.should_evaluate = False
@@ -187,16 +195,16 @@ class TrainCall:
         """Record which weights are evaluated. After a signal, abort the evaluation."""
         if not self._has_checked_weights:
             self._has_checked_weights = True
-            self.member.check_evaluated_weights()
+            self.trainer_session.check_evaluated_weights()
         if self._may_break_off:
-            self.member.check_signal(args.device)
-            if self.member.stop_signal:
+            self.trainer_session.check_signal(args.device)
+            if self.trainer_session.stop_signal:
                 raise _Preempted
 
     def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
         """Store the evaluation's results in the run."""
         results = {name: value for name, value in metrics.items() if not name.endswith(NO_RESULTS)}
-        self.member.log_evaluation(results)
+        self.trainer_session.log_evaluation(results)
 
     def check_stop(self, args: Any, state: Any, control: Any) -> None:
         """If a stop is requested after a step has ended (early stopping), delay it by one step.
@@ -204,26 +212,26 @@ class TrainCall:
         This step's metrics and checkpoint come from the local parameters, and may be the best so
         far. The final commit needs its own step number, so that it does not overwrite them.
         """
-        if self.member.stop_signal:
+        if self.trainer_session.stop_signal:
             self._save_and_leave(args, state, control)
-        elif self.member.session is not None and control.should_training_stop:
+        elif self.trainer_session.session is not None and control.should_training_stop:
             control.should_training_stop = False
             self._stop_postponed = True
 
     def shorten(self, logs: dict[str, Any]) -> None:
         """Remove the run's metrics that are not ``PRINTED``."""
-        for name in (self.member.metrics().keys() - PRINTED) & logs.keys():
+        for name in (self.trainer_session.metrics().keys() - PRINTED) & logs.keys():
             del logs[name]
 
     def end(self) -> None:
         """Detach without writing a commit: the trainer may have loaded its best checkpoint."""
-        if self.member.session is not None:  # its checkpoint has left it no steps to make
-            tell_of_rest(self.member.session)
+        if self.trainer_session.session is not None:  # its checkpoint has left it no steps to make
+            tell_of_rest(self.trainer_session.session)
         self.detach()
-        if self._has_length and not self.member.stop_signal:
-            self._checkpoints.mark_if_completed(self.member)
+        if self._has_length and not self.trainer_session.stop_signal:
+            self._checkpoints.mark_if_completed(self.trainer_session)
             if self._loads_best:
-                load_best(self._trainer, self._checkpoints, self.member)
+                load_best(self._trainer, self._checkpoints, self.trainer_session)
 
     def detach(self) -> None:
         """Leave the run at once, and undo all changes to the trainer."""
@@ -234,7 +242,7 @@ class TrainCall:
 
         If the trainer evaluates and saves once per epoch, it does both without being asked.
         """
-        if self.member.stop_signal:
+        if self.trainer_session.stop_signal:
             self._save_and_leave(args, state, control)
             return
         self._close()
@@ -253,7 +261,7 @@ class TrainCall:
             if args.save_total_limit == 1:  # the trainer would end by deleting all but the best
                 self._undo.callback(setattr, args, "save_total_limit", 1)
                 args.save_total_limit = 2
-            if self.member.session is not None:
+            if self.trainer_session.session is not None:
                 self._close()
 
     def _close(self) -> None:
@@ -272,15 +280,19 @@ class TrainCall:
             stopper.early_stopping_patience_counter >= max(stopper.early_stopping_patience, 1)
             for stopper in stoppers_of(self._trainer)
         )
-        self.member.close(stopped_early=stopped_early, has_converged=has_converged)
+        self.trainer_session.close(stopped_early=stopped_early, has_converged=has_converged)
 
     # The trainer's methods
 
     def _get_batch_samples(self, method: Method, batches: Any, *args: Any, **kwargs: Any) -> Any:
         """Read sharded data from the feed. A resumed trainer's iterator would skip some of it."""
-        if self._feed is not None and self._feed.is_dealt and self.member.session is not None:
+        if (
+            self._loader_shard is not None
+            and self._loader_shard.is_dealt
+            and self.trainer_session.session is not None
+        ):
             if self._iterators is None or self._iterators[0] is not batches:
-                self._iterators = batches, self._feed.epoch()
+                self._iterators = batches, self._loader_shard.epoch()
             batches = self._iterators[1]
         try:
             return method(batches, *args, **kwargs)
@@ -290,7 +302,7 @@ class TrainCall:
 
     def abandon(self, error: BaseException) -> None:
         """Leave the run: the trainer does not notify callbacks of exceptions."""
-        self.member.abandon(error)
+        self.trainer_session.abandon(error)
         self.detach()
 
     def _training_step(
@@ -302,7 +314,7 @@ class TrainCall:
             # later, so counting must wait.
             self._is_batch_uncounted = not isinstance(inputs, Mapping)
             if not self._is_batch_uncounted:
-                self.member.count(inputs, self._feed)
+                self.trainer_session.count(inputs, self._loader_shard)
             loss = method(model, inputs, *args, **kwargs)
             self._count_late(inputs)
         except BaseException as error:
@@ -320,11 +332,11 @@ class TrainCall:
     def _count_late(self, inputs: object) -> None:
         if self._is_batch_uncounted:
             self._is_batch_uncounted = False
-            self.member.count(inputs, self._feed)
+            self.trainer_session.count(inputs, self._loader_shard)
 
     def _log(self, method: Method, logs: dict[str, float], *args: Any, **kwargs: Any) -> Any:
         """Add the run's metrics to the trainer's logs, before any logger gets them."""
-        metrics = self.member.metrics() if "loss" in logs or "train_loss" in logs else {}
+        metrics = self.trainer_session.metrics() if "loss" in logs or "train_loss" in logs else {}
         logs.update(metrics)
         result = method(logs, *args, **kwargs)
         logs.update(metrics)  # ``train`` returns this dict, which ``on_log`` has shortened
@@ -348,12 +360,12 @@ class TrainCall:
         """Add the callback's files to the checkpoint."""
         trainer = self._trainer
         self._saved_at = trainer.state.global_step
-        self._checkpoints.before_saving(self.member)
+        self._checkpoints.before_saving(self.trainer_session)
         result = method(*args, **kwargs)
-        if trainer.control.should_training_stop and not self.member.stop_signal:
+        if trainer.control.should_training_stop and not self.trainer_session.stop_signal:
             # If the session is still open, ``enable_jit_checkpoint`` is saving after SIGTERM.
             # There is no time to wait for rounds.
-            self.member.abandon()
+            self.trainer_session.abandon()
         return result
 
 

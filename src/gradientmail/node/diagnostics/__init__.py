@@ -5,7 +5,7 @@ from gradientmail.node.diagnostics.attendance import Attendance, Departure, Quor
 from gradientmail.node.diagnostics.costs import Egress
 from gradientmail.node.diagnostics.model import Movement, Outliers
 from gradientmail.node.diagnostics.progress import ProgressReporter
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.run import Run
 from gradientmail.node.syncer.facts import Fact, Observe
 from gradientmail.node.syncer.settings import Settings
@@ -16,26 +16,26 @@ def observer(
     run: Run,
     settings: Settings,
     clock: Clock,
-    announce: Callback,
+    emit: Callback,
     *,
     mailbox: str = "",
     cloud: str = "",
-    handoff: Handoff,
+    shared_state: SharedState,
 ) -> Observe:
-    """A function that passes each fact to all observers, and announces their events."""
+    """A function that passes each fact to all observers, and emits their events."""
     observers = (
-        Attendance(settings.learner, clock, handoff),
+        Attendance(settings.learner, clock, shared_state),
         Solitude(settings.learner, mailbox),
         QuorumWait(run.algorithm.quorum_size, settings.poll_interval, clock),
-        Departure(len(run.fragments), handoff),
-        Outliers(handoff),
+        Departure(len(run.fragments), shared_state),
+        Outliers(shared_state),
         Egress(run, cloud),
         Movement(len(run.fragments)),
         ProgressReporter(
             settings.learner,
             len(run.fragments),
             clock,
-            lambda: handoff.exchange_share,
+            lambda: shared_state.exchange_share,
             run.algorithm.total_samples,
             run.manifest.unit_name,
         ),
@@ -44,6 +44,6 @@ def observer(
     def observe(fact: Fact) -> None:
         for diagnostic in observers:
             for event in diagnostic.observe(fact):
-                announce(event)
+                emit(event)
 
     return observe

@@ -8,7 +8,7 @@ from gradientmail.events import Event, LearnerMissing, RoundWaits, TrainsAlone, 
 from gradientmail.events.base import together
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.syncer.facts import DeltaSent, Fact, LeasesRead, QuorumLacking, RoundRead
 from gradientmail.utils.clock import Clock
 
@@ -56,10 +56,10 @@ class Attendance:
     The report waits for the next listing of the leases, since a learner that left is not missing.
     """
 
-    def __init__(self, own: str, clock: Clock, handoff: Handoff) -> None:
+    def __init__(self, own: str, clock: Clock, shared_state: SharedState) -> None:
         self._own = own
         self._clock = clock
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._streaks: dict[str, _Streak] = {}
         self._sent: DeltaSent | None = None
         self._is_too_slow = False
@@ -80,7 +80,7 @@ class Attendance:
         now = self._clock.now()
         self._read_times.append(now)
         missing = fact.live.difference(part.learner for part in fact.record.participants)
-        if self._handoff.is_idle or self._handoff.is_out:
+        if self._shared_state.is_idle or self._shared_state.is_out:
             missing -= {self._own}
         self._streaks = {learner: self._streaks.get(learner) or _Streak(now) for learner in missing}
         reasons = dict(fact.record.rejected)
@@ -89,7 +89,7 @@ class Attendance:
             streak.count += 1
             streak.last.append((fact.record.round, reasons.get(learner)))
             if len(streak.tried) < MISSED:
-                streak.tried.add(self._handoff.publishing)
+                streak.tried.add(self._shared_state.publishing)
             is_failing = len(streak.tried) >= MISSED or now - streak.since > PAUSE_SECONDS
             if learner == self._own and learner in too_slow:
                 # It is told once, and only if its snapshots reach no round.
@@ -164,9 +164,9 @@ class Departure:
     With a queue or dealt data, no learner has data of its own, so there is nothing to report.
     """
 
-    def __init__(self, fragments: int, handoff: Handoff) -> None:
+    def __init__(self, fragments: int, shared_state: SharedState) -> None:
         self._fragments = fragments
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._has_warned = False
         self._records: list[RoundRecord] = []
         """The records of the present period."""
@@ -176,7 +176,7 @@ class Departure:
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield the warning if ``fact`` makes it due."""
-        if self._has_warned or self._handoff.shares_data or not isinstance(fact, RoundRead):
+        if self._has_warned or self._shared_state.shares_data or not isinstance(fact, RoundRead):
             return
         if self._absent is not None and fact.record.part_of(self._absent.learner):
             self._absent = None

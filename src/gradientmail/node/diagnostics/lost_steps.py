@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from gradientmail.events import NothingShared, RunUnfinished, StepsDropped
 from gradientmail.node.learner.counts import Counts
-from gradientmail.node.learner.learner import Outlook
+from gradientmail.node.learner.learner import RunState
 from gradientmail.node.run import Run
 
 LOW_SHARE = 0.5
@@ -13,11 +13,11 @@ FAR_SHORT = 0.9
 """The last node warns if it leaves a run below this progress."""
 
 
-def run_unfinished(outlook: Outlook, counts: Counts) -> RunUnfinished | None:
+def run_unfinished(run_state: RunState, counts: Counts) -> RunUnfinished | None:
     """The warning for the last node, if it has trained and now leaves early without being asked."""
-    is_last = outlook.live == 1 and counts.step > counts.resumed_at and not outlook.stopping
-    if is_last and outlook.progress is not None and outlook.progress < FAR_SHORT:
-        return RunUnfinished(progress=outlook.progress)
+    is_last = run_state.live == 1 and counts.step > counts.resumed_at and not run_state.stopping
+    if is_last and run_state.progress is not None and run_state.progress < FAR_SHORT:
+        return RunUnfinished(progress=run_state.progress)
     return None
 
 

@@ -14,7 +14,7 @@ from gradientmail.events import (
     UntrainedPartsDiffer,
 )
 from gradientmail.events.reporting import is_due
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.run import Run, is_outlier
 from gradientmail.node.syncer.facts import DeltaSent, Fact, RoundRead
 
@@ -68,13 +68,13 @@ class Outliers:
     While the nodes' settings differ it names none, since the one with long deltas may be right.
     """
 
-    def __init__(self, handoff: Handoff) -> None:
-        self._handoff = handoff
+    def __init__(self, shared_state: SharedState) -> None:
+        self._shared_state = shared_state
         self._named: set[str] = set()
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield the warnings that ``fact`` makes due."""
-        if not isinstance(fact, RoundRead) or self._handoff.settings_differ:
+        if not isinstance(fact, RoundRead) or self._shared_state.settings_differ:
             return
         for part in fact.record.participants:
             if is_outlier(fact.record, part) and part.learner not in self._named:

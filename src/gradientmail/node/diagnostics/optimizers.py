@@ -30,14 +30,14 @@ class OptimizerWatch:
         self,
         exchanged: frozenset[int],
         names: Mapping[int, str],
-        announce: Callable[[Event], None],
+        emit: Callable[[Event], None],
         first_batches: FirstBatches,
     ) -> None:
         """``exchanged`` has the ``id`` of each of the model's parameters; ``names``, of others."""
         self.exchanged = exchanged
         self.is_waiting = True
         self._names = names
-        self._announce = announce
+        self._emit = emit
         self._first_batches = first_batches
         self._optimizer_id: int | None = None
         self._copies: CopyDetector | None = None
@@ -61,7 +61,7 @@ class OptimizerWatch:
             if tensor.requires_grad and not any(id(tensor) in other.exchanged for other in watches)
         )
         if private:
-            self._announce(ParametersStayLocal(tensors=private))
+            self._emit(ParametersStayLocal(tensors=private))
 
     def check_copies(self, optimizer: Any) -> None:
         """Warn if the step that ``optimizer`` has made shows that it keeps its own weights."""
@@ -70,7 +70,7 @@ class OptimizerWatch:
             return
         try:
             if copies.has_pulled(optimizer):
-                self._announce(OptimizerKeepsWeights(optimizer=type(optimizer).__name__))
+                self._emit(OptimizerKeepsWeights(optimizer=type(optimizer).__name__))
         except Exception:  # its state may hold anything, and training must go on
             copies.is_observing = False
 
@@ -97,9 +97,9 @@ def _install_hook() -> None:
 def _after_step(optimizer: Any, *_: object) -> None:
     if sys.modules["torch"].compiler.is_compiling():
         return
-    watches = [watch for reference in _watches.copy() if (watch := reference())]
-    for watch in watches:
-        if watch.is_waiting:
-            watch.examine(optimizer, watches)
-        watch.note_gradient(optimizer)
-        watch.check_copies(optimizer)
+    watches = [poller for reference in _watches.copy() if (poller := reference())]
+    for poller in watches:
+        if poller.is_waiting:
+            poller.examine(optimizer, watches)
+        poller.note_gradient(optimizer)
+        poller.check_copies(optimizer)

@@ -9,7 +9,7 @@ from gradientmail.events import Event, TrainingProgress
 from gradientmail.events.units import SAMPLES
 from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, period_steps
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.syncer.facts import Fact, RoundRead
 from gradientmail.utils.clock import Clock
 
@@ -90,17 +90,19 @@ def _speed_of(learner: str, records: Sequence[RoundRecord]) -> float | None:
 class MeanSpeeds:
     """Measures the samples a second of the run and of this node, from the moment it is made."""
 
-    def __init__(self, handoff: Handoff) -> None:
-        self._handoff = handoff
+    def __init__(self, shared_state: SharedState) -> None:
+        self._shared_state = shared_state
         self._began = monotonic()
-        self._committed = handoff.length.committed
-        self._own = handoff.counts.tokens
+        self._committed = shared_state.length.committed
+        self._own = shared_state.counts.tokens
 
     def read(self) -> tuple[float, float] | tuple[None, None]:
         """The run's speed and this node's; None for both if the node has made no step."""
-        own = self._handoff.counts.tokens - self._own
+        own = self._shared_state.counts.tokens - self._own
         if own <= 0:
             return None, None
-        of_run = max(self._handoff.length.committed - self._committed, own)  # commits lag behind
+        of_run = max(
+            self._shared_state.length.committed - self._committed, own
+        )  # commits lag behind
         seconds = monotonic() - self._began
         return of_run / seconds, own / seconds

@@ -5,19 +5,19 @@ from dataclasses import replace
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.node.learner.shared_state import Arrival, Handoff, Origin, Repair
+from gradientmail.node.learner.shared_state import Arrival, Origin, Repair, SharedState
 from gradientmail.node.learner.snapshots import Snapshots
 from gradientmail.node.run import Run
 
 
 class Aligner:
-    """Copies arrivals from the handoff into the model. Used on the training thread."""
+    """Copies arrivals from the shared state into the model. Used on the training thread."""
 
     def __init__(
         self,
         parameters: Parameters,
         run: Run,
-        handoff: Handoff,
+        shared_state: SharedState,
         snapshots: Snapshots,
         *,
         name: str,
@@ -25,8 +25,8 @@ class Aligner:
     ) -> None:
         self._parameters = parameters
         self._run = run
-        self._handoff = handoff
-        self._counts = handoff.counts
+        self._shared_state = shared_state
+        self._counts = shared_state.counts
         self._snapshots = snapshots
         self._name = name
         self._carry = carry
@@ -37,7 +37,7 @@ class Aligner:
 
     def align(self, arrival: Arrival) -> None:
         """Load a commit into the model. Safe to repeat with the same arrival after Ctrl-C."""
-        handoff = self._handoff
+        shared_state = self._shared_state
         counts = self._counts
         record = arrival.record
         fragment = record.fragment
@@ -47,25 +47,25 @@ class Aligner:
         merged = arrival.merged + (own_part.merged_steps if own_part else 0)
         if arrival.version is None:  # unreadable, but the steps that it merged must not count again
             counts.deduct(fragment, *taken)
-            handoff.rounds_seen = max(handoff.rounds_seen, record.round)
+            shared_state.rounds_seen = max(shared_state.rounds_seen, record.round)
             return
 
         # Use the origin only once: in a second call, the model may already hold the commit.
         origin = arrival.origin
         arrival.origin = None
-        if origin is not None and origin.anchor is handoff.anchors[fragment]:
+        if origin is not None and origin.anchor is shared_state.anchors[fragment]:
             taken = origin.steps, origin.tokens
             local_share = self._write_with_carry(arrival, origin)
         else:
             local_share = self._run.algorithm.mixing
             self._parameters.apply(arrival.staged, mixing=local_share)
-        handoff.anchors[fragment] = arrival.version
+        shared_state.anchors[fragment] = arrival.version
 
         replaced = counts.restart(fragment, taken=taken, kept=local_share)
         # A commit that was retried arrives after newer ones.
-        handoff.rounds_seen = max(handoff.rounds_seen, record.round)
+        shared_state.rounds_seen = max(shared_state.rounds_seen, record.round)
         counts.commit(fragment, merged, replaced)
-        handoff.length.commit(record.samples_so_far, counts.tokens)
+        shared_state.length.commit(record.samples_so_far, counts.tokens)
         samples = [part.tokens for part in record.participants if part.scale]
         self._snapshots.rate_factor.note_round(fragment, samples, counts.step)
         event = Aligned(
@@ -75,7 +75,7 @@ class Aligner:
             steps_replaced=replaced,
             waited_seconds=self.waited,
         )
-        handoff.announce(event)
+        shared_state.emit(event)
 
     def _write_with_carry(self, arrival: Arrival, origin: Origin) -> float:
         """Load a commit plus a fraction of the change since ``origin``; return that fraction."""
@@ -104,7 +104,7 @@ class Aligner:
         single NaN everywhere. The tensors that ``repair`` names are ignored if its snapshot
         predates the last repair.
         """
-        anchors = self._handoff.anchors
+        anchors = self._shared_state.anchors
         named = repair.not_finite if self._snapshots.is_recent(repair) else ()
         not_finite_now = set(self._parameters.not_finite())
         spoiled = not_finite_now | self._run.tensors_of(named)
@@ -117,7 +117,7 @@ class Aligner:
         if spoiled:
             # Report at once: the user must reset NaN optimizer state before the next step.
             tensors = tuple(sorted(spoiled))
-            this_repair = self._handoff.rounds_seen, tensors
+            this_repair = self._shared_state.rounds_seen, tensors
             event = ParametersNotFinite(
                 tensors=tensors,
                 round=repair.round,
@@ -127,4 +127,4 @@ class Aligner:
                 averaged=tuple(name for name in tensors if name in self._parameters.averaged),
             )
             self._last_repair = this_repair
-            self._handoff.announce_in_step(event)
+            self._shared_state.emit_in_step(event)

@@ -17,9 +17,9 @@ from gradientmail.backend.base import Parameters
 from gradientmail.node.learner.aligner import Aligner
 from gradientmail.node.learner.overrun import Overrun
 from gradientmail.node.learner.shared_state import (
-    Handoff,
     LoopReport,
     PublishPlan,
+    SharedState,
     SnapshotBuffer,
     Version,
 )
@@ -33,7 +33,7 @@ SEED_BITS = 31
 """NumPy's global generator takes 32 bits, and scripts add a rank or an epoch to their seed."""
 
 
-class Outlook(NamedTuple):
+class RunState(NamedTuple):
     """The state of the run that a training loop may act on."""
 
     rounds_seen: int = -1
@@ -79,7 +79,7 @@ class Learner:
         self,
         parameters: Parameters,
         run: Run,
-        handoff: Handoff,
+        shared_state: SharedState,
         *,
         name: str,
         make_buffer: Callable[[Fragment], SnapshotBuffer],
@@ -89,33 +89,35 @@ class Learner:
         cpu_time: Callable[[], float] = thread_time,
         blocks: bool = True,
     ) -> None:
-        """The model must already hold the handoff's anchors.
+        """The model must already hold the shared state's anchors.
 
         With ``blocks=False``, ``step`` never waits for a commit, and the caller has to.
         """
         self._parameters = parameters
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._schedule = run.schedule
         self.name = name
         self._now = now
         self._cpu_time = cpu_time
         self._blocks = blocks
         self.seed = secrets.randbits(SEED_BITS)
-        self.counts = handoff.counts
+        self.counts = shared_state.counts
         self.step_time = StepTime()
         carry = run.carry(carry)
         self.snapshots = Snapshots(
             parameters,
             run,
-            handoff,
+            shared_state,
             make_buffer=make_buffer,
             timer=SnapshotTimer(run.timing, poll_interval, now),
             step_time=self.step_time,
             measure_load=self._measure_load,
             carries=carry > 0,
         )
-        self.aligner = Aligner(parameters, run, handoff, self.snapshots, name=name, carry=carry)
-        self._overrun = Overrun(handoff)
+        self.aligner = Aligner(
+            parameters, run, shared_state, self.snapshots, name=name, carry=carry
+        )
+        self._overrun = Overrun(shared_state)
         self._began = now()
         self._busy = 0.0
         """The seconds that all calls of ``act`` have taken."""
@@ -131,12 +133,12 @@ class Learner:
     @property
     def rounds_seen(self) -> int:
         """The newest round whose commit the model holds."""
-        return self._handoff.rounds_seen
+        return self._shared_state.rounds_seen
 
     @property
     def signal(self) -> int | None:
         """The ``stop_on`` signal that was received, if any."""
-        return self._handoff.signal
+        return self._shared_state.signal
 
     # Every step
 
@@ -151,7 +153,7 @@ class Learner:
         counts = self.counts
         counts.tokens += samples
         counts.step += 1
-        if (counts.step >= self._act_at or self._handoff.news) and acts:
+        if (counts.step >= self._act_at or self._shared_state.news) and acts:
             self.act()
 
     def needs_model(self) -> bool:
@@ -159,11 +161,11 @@ class Learner:
 
         If news merely moves the step at which the next round is due, this method handles it itself.
         """
-        handoff = self._handoff
-        if handoff.news:
+        shared_state = self._shared_state
+        if shared_state.news:
             self._take_notice()
-            if handoff.arrivals or handoff.repairs or handoff.failure is not None:
-                handoff.news = True
+            if shared_state.arrivals or shared_state.repairs or shared_state.failure is not None:
+                shared_state.news = True
                 return True
             self._overrun.check(self.counts.step)
             self.plan()
@@ -179,21 +181,21 @@ class Learner:
             if not self.step_time.is_settled:
                 self.step_time.mark(self.counts.step, entered)
             self.snapshots.post()
-            with self._handoff.copying():
+            with self._shared_state.copying():
                 self.take_news()
                 while not self.has_left and self.counts.step >= self.snapshots.due_at():
                     self.step_time.mark(self.counts.step, entered)
                     self.snapshots.take(final=False)
             while self._blocks and self.is_ahead() and not (self.has_left or self.signal):
                 began = self._now()
-                self._handoff.wait(1.0)
+                self._shared_state.wait(1.0)
                 self.note_wait(self._now() - began)
-                with self._handoff.copying():
+                with self._shared_state.copying():
                     self.take_news()
             self._overrun.check(self.counts.step)
             self.plan()
         self._busy = self._busy + self._now() - entered
-        self._handoff.exchange_seconds = self._busy
+        self._shared_state.exchange_seconds = self._busy
         self.aligner.waited = 0.0
 
     def add_samples(self, samples: int) -> None:
@@ -205,19 +207,19 @@ class Learner:
             self.counts.step, in_step=self._busy, wall=self._now(), cpu=self._cpu_time()
         )
 
-    def outlook(self) -> Outlook:
+    def run_state(self) -> RunState:
         """Return the current state of the run, as the training loop sees it."""
-        handoff = self._handoff
-        return Outlook(
-            rounds_seen=handoff.rounds_seen,
-            live=max(handoff.live, 1),
-            stop_reason=handoff.stop_reason(),
-            samples_seen=handoff.length.committed,
-            signal=handoff.signal,
-            progress=handoff.progress(),
+        shared_state = self._shared_state
+        return RunState(
+            rounds_seen=shared_state.rounds_seen,
+            live=max(shared_state.live, 1),
+            stop_reason=shared_state.stop_reason(),
+            samples_seen=shared_state.length.committed,
+            signal=shared_state.signal,
+            progress=shared_state.progress(),
             seed=self.seed,
             rate_factor=self.snapshots.rate_factor.at(self.counts.step),
-            loops=handoff.loops,
+            loops=shared_state.loops,
         )
 
     def steps_to_count(self) -> float:
@@ -230,40 +232,40 @@ class Learner:
         That way no news is lost if Ctrl-C interrupts before ``plan`` has finished.
         """
         self._act_at = 0
-        self._handoff.news = False
+        self._shared_state.news = False
 
     def plan(self) -> None:
         """Choose the step of the next ``act``, and publish when the next round is due."""
-        handoff = self._handoff
+        shared_state = self._shared_state
         step = self.counts.step
         step_seconds = self.step_time.seconds
         due = self.snapshots.due_at()
         round_number = self.snapshots.next_round()
         trained_at = self.counts.fragments[self._schedule.fragment(round_number)].overwritten_at + 1
         plan = PublishPlan(step_seconds=step_seconds)
-        old_plan = handoff.plan
+        old_plan = shared_state.plan
         if math.isfinite(due):
             plan = PublishPlan(
                 round_number, (due - max(step, trained_at)) * step_seconds, step_seconds
             )
-        handoff.plan = plan
-        handoff.exchange_share = self._busy / max(self._now() - self._began, 1e-9)
+        shared_state.plan = plan
+        shared_state.exchange_share = self._busy / max(self._now() - self._began, 1e-9)
         if plan.round != old_plan.round:
-            handoff.wake()
+            shared_state.wake()
         timed_at = NEVER if self.step_time.is_settled else step + 1
         self._act_at = min(due, self.snapshots.waits_at(), timed_at, self._overrun.warns_at)
 
     def take_news(self) -> None:
         """Apply requested repairs and new commits, or raise the background thread's error."""
-        handoff = self._handoff
+        shared_state = self._shared_state
         try:
             self._take_notice()
-            if handoff.failure is not None:
-                raise handoff.failure
-            _work_off(handoff.repairs, self.aligner.repair)
-            _work_off(handoff.arrivals, self.aligner.align)
+            if shared_state.failure is not None:
+                raise shared_state.failure
+            _work_off(shared_state.repairs, self.aligner.repair)
+            _work_off(shared_state.arrivals, self.aligner.align)
         except BaseException:  # also Ctrl-C, after which a notebook may train on
-            handoff.news = True
+            shared_state.news = True
             raise
 
     # Resuming
@@ -278,7 +280,7 @@ class Learner:
         self.snapshots.published_at = published_at
         self._act_at = 0
         self.counts.resume(step, rows)
-        self._handoff.length.resume(self.counts.tokens)
+        self._shared_state.length.resume(self.counts.tokens)
 
     # Waiting
 
@@ -293,13 +295,13 @@ class Learner:
 
     # Leaving
 
-    def hurry(self, signal: int) -> None:
+    def note_stop_signal(self, signal: int) -> None:
         """Handle a stop signal: no longer block in ``step``, and flush when leaving."""
-        self._handoff.signal = self.signal or signal
+        self._shared_state.signal = self.signal or signal
 
     def settle(self) -> None:
         """Load this node's latest committed version of each fragment into the model."""
-        self._settled = self._settled or tuple(self._handoff.anchors)
+        self._settled = self._settled or tuple(self._shared_state.anchors)
         for version in self._settled:
             self._parameters.apply(self._parameters.stage(version.arrays))
 
@@ -307,7 +309,7 @@ class Learner:
         """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""
         self.has_left = True
         if not self._users:
-            self._handoff.anchors.clear()
+            self._shared_state.anchors.clear()
             self.snapshots.release()
             self._settled = ()
             self._parameters.release_model()

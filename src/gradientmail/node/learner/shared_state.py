@@ -162,12 +162,12 @@ class PublishPlan(NamedTuple):
 
 
 @dataclass(slots=True)
-class Handoff:
+class SharedState:
     """Queues and flags between the two threads of a node."""
 
     wake: Callable[[], None]
     """Notifies the background thread that ``outbox``, ``events`` or ``plan`` changed."""
-    tell_here: Callable[[Event], None] | None = None
+    emit_here: Callable[[Event], None] | None = None
     """Runs the event callbacks on the calling thread."""
 
     # From the learner
@@ -222,7 +222,7 @@ class Handoff:
     """A round's number, and how many other learners have published a snapshot for that round."""
     live: int = 1
     """The number of live learners, including this one."""
-    patience: float = 0.0
+    max_wait: float = 0.0
     """How many seconds a leaving learner waits for the next commit."""
     unreadable: int = -1
     """While fetching fails, the newest committed round; otherwise −1."""
@@ -288,7 +288,7 @@ class Handoff:
 
     # The loop's side
 
-    def tell(self) -> None:
+    def notify_learner(self) -> None:
         """Set ``news`` and wake a waiting learner."""
         self.news = True
         if self._bell.empty():
@@ -298,7 +298,7 @@ class Handoff:
         """Make the next ``step``, or a waiting one, raise ``error``."""
         if self.failure is None:
             self.failure = error
-        self.tell()
+        self.notify_learner()
 
     # The learner's side
 
@@ -325,15 +325,15 @@ class Handoff:
         self.outbox.append(outgoing)
         self.wake()
 
-    def announce(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         """Send an event to the callbacks, which run on the background thread."""
         self.events.append(event)
         if not self.is_copying:
             self.wake()
 
-    def announce_in_step(self, event: Event) -> None:
+    def emit_in_step(self, event: Event) -> None:
         """Call the callbacks inside ``step``, so that they act before the next optimizer step."""
-        if self.tell_here is None:
-            self.announce(event)
+        if self.emit_here is None:
+            self.emit(event)
         else:
-            self.tell_here(event)
+            self.emit_here(event)

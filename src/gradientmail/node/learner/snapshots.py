@@ -12,7 +12,7 @@ from gradientmail.algorithm.rate_factor import RateFactor
 from gradientmail.backend.base import Parameters
 from gradientmail.exchange.records import LoopState, RoundRecord
 from gradientmail.node.learner.metrics import add_metrics
-from gradientmail.node.learner.shared_state import Handoff, Outgoing, Repair, SnapshotBuffer
+from gradientmail.node.learner.shared_state import Outgoing, Repair, SharedState, SnapshotBuffer
 from gradientmail.node.learner.step_time import LoopLoad, StepTime
 from gradientmail.node.run import Fragment, Run
 from gradientmail.node.timing.due import (
@@ -30,13 +30,13 @@ OVERRUN_STEPS = 100
 
 
 class Snapshots:
-    """Copies fragments out of the model, into the handoff. Used on the training thread."""
+    """Copies fragments out of the model, into the shared state. Used on the training thread."""
 
     def __init__(
         self,
         parameters: Parameters,
         run: Run,
-        handoff: Handoff,
+        shared_state: SharedState,
         *,
         make_buffer: Callable[[Fragment], SnapshotBuffer],
         timer: SnapshotTimer,
@@ -47,8 +47,8 @@ class Snapshots:
         """``carries`` is True if the model keeps part of its later steps when it loads a commit."""
         self._parameters = parameters
         self._run = run
-        self._handoff = handoff
-        self._counts = handoff.counts
+        self._shared_state = shared_state
+        self._counts = shared_state.counts
         self._make_buffer = make_buffer
         self._timer = timer
         self._step_time = step_time
@@ -58,7 +58,7 @@ class Snapshots:
         self.rate_factor = RateFactor(
             run.algorithm.rate_factor, len(run.fragments), ramps=not run.rules.sums
         )
-        self.came_late = handoff.length.is_reached
+        self.came_late = shared_state.length.is_reached
         """Whether the run was finished before this learner joined."""
         self.is_flushing = False
         """Whether all fragments are published at once, because no more steps may follow."""
@@ -83,14 +83,14 @@ class Snapshots:
 
     def due_at(self) -> float:
         """The step at which the next snapshot is due; infinity if a commit must come first."""
-        handoff = self._handoff
-        if handoff.stands_by:
+        shared_state = self._shared_state
+        if shared_state.stands_by:
             return NEVER
         algorithm = self._run.algorithm
         counters = self._counters()
         round_number = next_round(counters)
-        their_round, others = handoff.others
-        enough = enough_others(algorithm.quorum_size, handoff.live)
+        their_round, others = shared_state.others
+        enough = enough_others(algorithm.quorum_size, shared_state.live)
         is_about_to_close = their_round == round_number and others >= enough
         closing = is_about_to_close or self._timer.shares_step(round_number)
         least = self._least_gap()
@@ -99,11 +99,11 @@ class Snapshots:
         )
         if self.came_late:  # steps made before the loop notices the end must not be merged
             due = max(due, self._counts.resumed_at + OVERRUN_STEPS)
-        return max(due, held_back_until(counters, self._run.timing, handoff.stop_round))
+        return max(due, held_back_until(counters, self._run.timing, shared_state.stop_round))
 
     def can_take(self, in_flight: int) -> bool:
         """Whether the next round can be published early, which needs a step on its fragment."""
-        if self._handoff.stands_by:
+        if self._shared_state.stands_by:
             return False
         counters = self._counters()
         if self.is_flushing and self._carries:  # carried steps also count as training
@@ -121,7 +121,7 @@ class Snapshots:
 
     def _counters(self) -> PublishCounters:
         return PublishCounters(
-            rounds_seen=self._handoff.rounds_seen,
+            rounds_seen=self._shared_state.rounds_seen,
             last_published=self.last_round,
             published_at=self.published_at,
             overwritten_at=tuple(fragment.overwritten_at for fragment in self._counts.fragments),
@@ -135,14 +135,16 @@ class Snapshots:
 
     def take(self, *, final: bool) -> None:
         """Copy the next round's fragment, and post it. No step follows a ``final`` snapshot."""
-        handoff = self._handoff
+        shared_state = self._shared_state
         round_number = self.next_round()
         fragment = self._run.fragments[self._run.schedule.fragment(round_number)]
         started = perf_counter()
         self._timer.published(round_number, self._step_time.seconds)
-        handoff.loop_load = self._measure_load()
-        handoff.publishing = round_number  # set first, or the loop would replace the buffer
-        buffer = handoff.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(fragment)
+        shared_state.loop_load = self._measure_load()
+        shared_state.publishing = round_number  # set first, or the loop would replace the buffer
+        buffer = shared_state.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(
+            fragment
+        )
         ready, metrics = self._parameters.snapshot(buffer.arrays, self._metrics)
         if self._counts.step in dict(self._published).values() and not self.is_flushing:
             metrics = self._sent_metrics  # each round of a step reports its loss
@@ -154,17 +156,17 @@ class Snapshots:
             local_step=self._counts.step,
             steps=steps,
             tokens=tokens,
-            rounds_seen=handoff.rounds_seen,
+            rounds_seen=shared_state.rounds_seen,
             step_seconds=self._step_time.seconds,
             final=final,
-            anchor=handoff.anchors[fragment.index],
+            anchor=shared_state.anchors[fragment.index],
             copy=buffer,
             ready=ready,
             started=started,
             metrics=metrics,
             rate_factor=self.rate_factor.applied(fragment.index, self._counts.step),
-            loop=None if handoff.loop == LoopState() else handoff.loop,
-            counter=None if handoff.loop is None else (self._process, self._counts.tokens),
+            loop=None if shared_state.loop == LoopState() else shared_state.loop,
+            counter=None if shared_state.loop is None else (self._process, self._counts.tokens),
         )
         self._metrics = dict[str, tuple[object, int]]()
         self.post()
@@ -181,7 +183,7 @@ class Snapshots:
         if not self._timer.shares_step(outgoing.round):
             self.published_at = outgoing.local_step
         self.highest_round = max(self.highest_round, self.last_round)
-        self._handoff.post(outgoing)
+        self._shared_state.post(outgoing)
         self._sending = None
 
     def release(self) -> None:
@@ -196,17 +198,17 @@ class Snapshots:
 
     def in_flight(self) -> tuple[int, ...]:
         """The rounds that this learner published and whose commits the model lacks."""
-        if self._handoff.stands_by:  # they may never close
+        if self._shared_state.stands_by:  # they may never close
             return ()
-        seen = self._handoff.rounds_seen
+        seen = self._shared_state.rounds_seen
         return tuple(round_number for round_number, _ in self._published if round_number > seen)
 
     def waits_at(self) -> float:
         """The step at which ``step`` starts to wait for a commit; infinity if it will not."""
         overlap = self._run.algorithm.overlap_steps
-        if overlap is None or self._handoff.stands_by:
+        if overlap is None or self._shared_state.stands_by:
             return NEVER
-        seen = self._handoff.rounds_seen
+        seen = self._shared_state.rounds_seen
         sent_at = (step for round_number, step in self._published if round_number > seen)
         return min(sent_at, default=NEVER) + overlap
 
@@ -226,7 +228,7 @@ class Snapshots:
         close without one.
         """
         self.last_round = min(self.last_round, repair.round - 1)
-        self._handoff.publishing = self.last_round
+        self._shared_state.publishing = self.last_round
         for snapshot in self._published:
             sent_round, sent_at = snapshot
             if sent_round < repair.round:

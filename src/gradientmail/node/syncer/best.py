@@ -1,7 +1,7 @@
 """Chooses the run's best state, by ``best_metric`` or the validation loss.
 
 A node includes its best evaluation in each snapshot, as an *offer*, until the run has a better one.
-The closer stores the choice in each record, and garbage collection keeps that state, so nothing has
+The aggregator stores the choice in each record, and garbage collection keeps that state, so nothing has
 to be uploaded for it. A node that joins also offers the stored evaluations of the newest commits,
 such as one made after ``close``.
 

@@ -30,7 +30,7 @@ class Missing(PayloadCorrupt):
 
 
 @dataclass(frozen=True, slots=True)
-class Chains:
+class CommitReader:
     """Reads committed parameters from the mailbox, adding up updates where it must.
 
     Each method raises ``Missing``, or ``PayloadCorrupt`` with the key of a damaged object.

@@ -28,11 +28,11 @@ from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.mailbox.base import Mailbox, Throttled
 from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.syncer.failures import Failures
 from gradientmail.node.syncer.lease_renewer import LeaseRenewer
 from gradientmail.node.syncer.polling.identity import REPLACED, RunIdentity
-from gradientmail.node.syncer.polling.run_poller import Watch
+from gradientmail.node.syncer.polling.run_poller import RunPoller
 from gradientmail.node.syncer.rate_limit import PacedMailbox
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.node.syncer.tasks import Tasks
@@ -42,36 +42,36 @@ THROTTLED_DELAY_SECONDS = 2.0
 """A store that throttles requests counts as unavailable once a retry waits longer than this."""
 
 
-class NodePresence:
+class NodeConnection:
     """Holds a learner id in a mailbox. Used on the background thread, one call at a time."""
 
     def __init__(
         self,
         mailbox: Mailbox,
         settings: Settings,
-        handoff: Handoff,
+        shared_state: SharedState,
         *,
         clock: Clock,
         random: Random,
         hashing: Offload,
         take: Callable[[int], memoryview],
-        announce: Callable[[Event], None],
+        emit: Callable[[Event], None],
     ) -> None:
         """Nothing is written yet. ``hashing`` hashes and compresses payloads."""
         self.mailbox = mailbox
         self._learner = settings.learner
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._clock = clock
         self.began_at = clock.now()
-        self._announce = announce
-        self.paced = PacedMailbox(self._watched(mailbox), settings, clock, announce)
+        self._emit = emit
+        self.paced = PacedMailbox(self._watched(mailbox), settings, clock, emit)
         self._retrying = self._retried(self.paced, random)
         self.exchange = Exchange(self._retrying)
         self.payloads = PayloadCache(
             self._retrying, offload=hashing, take=take, compressed=settings.compressed
         )
-        self.failures = Failures(announce)
-        self.identity = RunIdentity(self.exchange, announce, self._on_replaced)
+        self.failures = Failures(emit)
+        self.identity = RunIdentity(self.exchange, emit, self._on_replaced)
         self.token = f"{random.getrandbits(64):016x}"
         """Distinguishes this process from others with the same learner id."""
         self._lease = Lease(
@@ -87,36 +87,36 @@ class NodePresence:
         )
         self.renewer = LeaseRenewer(self._lease, clock, settings, self.failures)
         self._holds_lease = False
-        self._renewal = Tasks(handoff.fail)
+        self._renewal = Tasks(shared_state.fail)
         """Renews the lease. It outlasts ``tasks``."""
-        self.tasks = Tasks(handoff.fail)
+        self.tasks = Tasks(shared_state.fail)
         """If one of these fails, the next ``step`` raises its error."""
         self.stop_closing = Flag()
         """Set when the node leaves cleanly, or has lost its id or its run."""
         self.leaving = Flag()
         """Set when the node leaves cleanly."""
-        self._watch: Watch | None = None
+        self._poller: RunPoller | None = None
         """The node's view of its run; None until it holds the run's parameters."""
 
     def _watched(self, mailbox: Mailbox) -> OverdueMailbox:
         """Wrap the mailbox, so that hanging calls are reported."""
-        announce = self._announce
+        emit = self._emit
         return OverdueMailbox(
             mailbox,
             clock=self._clock,
             slow_prefixes=(layout.BLOBS,),
-            on_overdue=lambda call, wait: announce(StoreOverdue(operation=call, seconds=wait)),
+            on_overdue=lambda call, wait: emit(StoreOverdue(operation=call, seconds=wait)),
         )
 
     def _retried(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
         """Wrap the mailbox, so that failing calls are retried."""
-        announce = self._announce
+        emit = self._emit
         return RetryingMailbox(
             mailbox,
             clock=self._clock,
             random=random,
             on_unavailable=self._on_unavailable,
-            on_available=lambda call, wait: announce(StoreAvailable(operation=call, seconds=wait)),
+            on_available=lambda call, wait: emit(StoreAvailable(operation=call, seconds=wait)),
         )
 
     def _on_unavailable(self, operation: str, error: MailboxUnavailable, delay: float) -> None:
@@ -126,11 +126,11 @@ class NodePresence:
         event = StoreUnavailable(
             operation=operation, error=str(error), retry_seconds=delay, answered=answered
         )
-        self._announce(event)
+        self._emit(event)
 
-    def follow(self, watch: Watch) -> None:
+    def follow(self, poller: RunPoller) -> None:
         """Attach the run's watch, which from now on receives every listing of the leases."""
-        self._watch = watch
+        self._poller = poller
 
     async def hold_lease(self) -> None:
         """Take the lease unless it is held, and renew it. An older session with this id stops."""
@@ -138,8 +138,8 @@ class NodePresence:
             self._holds_lease = True  # set first: a cancelled ``acquire`` may leave a heartbeat
             await self._lease.acquire()
             self._renewal.start_endless(self.renewer.run(self._after_renewal))
-        if self._watch is not None:
-            await self._watch.refresh_leases()
+        if self._poller is not None:
+            await self._poller.refresh_leases()
 
     async def give_up_lease(self) -> None:
         """Delete the lease before leaving, while the tasks go on."""
@@ -147,23 +147,23 @@ class NodePresence:
         await self._lease.release()
         self._holds_lease = False
 
-    async def leave(self, *, patience: float, finish: bool) -> str | None:
-        """Stop all tasks and delete the lease, within ``patience`` seconds.
+    async def leave(self, *, max_wait: float, finish: bool) -> str | None:
+        """Stop all tasks and delete the lease, within ``max_wait`` seconds.
 
         If ``finish`` is set, a commit under way and its sweep are completed first. Returns why the
         lease could not be deleted, or None.
         """
         try:
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(max_wait):
                 if finish:
                     self.stop_closing.set()
                     self.leaving.set()
-                    await self.tasks.finish(patience / 2)
+                    await self.tasks.finish(max_wait / 2)
                 await self.tasks.cancel()
                 if self._holds_lease:
                     await self._lease.release()
         except Exception as error:
-            return str(error) or f"the mailbox has not answered for {patience:g} s"
+            return str(error) or f"the mailbox has not answered for {max_wait:g} s"
         finally:
             await self.abandon()
         return None
@@ -175,27 +175,29 @@ class NodePresence:
         await self._renewal.cancel()
 
     def _observe_leases(self, keys: Sequence[str]) -> None:
-        if self._watch is not None:
-            self._watch.observe_leases(keys)
+        if self._poller is not None:
+            self._poller.observe_leases(keys)
 
     async def _after_renewal(self, is_held: bool) -> bool:
         """Return whether this node still has its run and its id."""
         learner = self._learner
-        watch = self._watch
-        is_doubted = self._lease.had_vanished or not is_held or self._handoff.failure is not None
-        if watch is not None and is_doubted and not await self.identity.confirm():
+        poller = self._poller
+        is_doubted = (
+            self._lease.had_vanished or not is_held or self._shared_state.failure is not None
+        )
+        if poller is not None and is_doubted and not await self.identity.confirm():
             # Delete this node's objects, which the new run would mistake for its own.
-            rounds = range(watch.next_round, self._handoff.publishing + 1)
+            rounds = range(poller.next_round, self._shared_state.publishing + 1)
             await self.exchange.delete(
                 layout.snapshot_key(round_number, learner) for round_number in rounds
             )
             await self._lease.release()
             return False
         if is_held:
-            live = () if watch is None else tuple(sorted(watch.roster.live))
-            self._announce(LeaseRenewed(beat=self._lease.beat, live=live))
+            live = () if poller is None else tuple(sorted(poller.roster.live))
+            self._emit(LeaseRenewed(beat=self._lease.beat, live=live))
             return True
-        self._announce(LeaseLost(learner=learner))
+        self._emit(LeaseLost(learner=learner))
         error = LearnerReplaced(
             f"a newer session has joined this run as {learner!r}, so this one stops publishing. "
             "Stop this session, or give each session a unique learner_id (sessions in one process "
@@ -213,4 +215,4 @@ class NodePresence:
         """Stop all writes, even if ``close`` is never called, and make ``step`` raise."""
         self.stop_closing.set()
         self.tasks.cancel_endless()
-        self._handoff.fail(error)
+        self._shared_state.fail(error)

@@ -15,7 +15,7 @@ from gradientmail.node.syncer.facts import Observe
 from gradientmail.node.syncer.failures import Failures
 from gradientmail.node.syncer.measurements import Measurements
 from gradientmail.node.syncer.memory.base import Memory, deltas_in_memory
-from gradientmail.node.syncer.polling.run_poller import Watch
+from gradientmail.node.syncer.polling.run_poller import RunPoller
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.node.syncer.versions import Versions
 from gradientmail.node.timing.period import Capacity
@@ -35,21 +35,21 @@ class Context:
     run: Run
     exchange: Exchange
     payloads: PayloadCache
-    watch: Watch
+    poller: RunPoller
     measurements: Measurements
     versions: Versions
     backend: Backend
     """The backend of the model, and of all arrays that go into it or come from it."""
     arithmetic: Backend
-    """The backend for background arithmetic. The closer uses the one passed to ``Session``."""
+    """The backend for background arithmetic. The aggregator uses the one passed to ``Session``."""
     clock: Clock
     offload: Offload
     """Runs tensor computations on a worker thread, off the event loop."""
-    announce: Callable[[Event], None]
+    emit: Callable[[Event], None]
     observe: Observe
     failures: Failures
     memory: Memory
-    """Holds the node's versions and outer state, and gives the closer its buffers."""
+    """Holds the node's versions and outer state, and gives the aggregator its buffers."""
     overflow: Memory
     """Holds the deltas of a large round. It may use files even if ``memory`` does not."""
 
@@ -63,7 +63,7 @@ class Context:
         return Capacity(
             uplink=self.measurements.uplink.rate or math.inf,
             downlink=self.measurements.downlink.rate or math.inf,
-            poll=self.watch.shortest_poll,
+            poll=self.poller.shortest_poll,
             arithmetic=self.measurements.worker.per_round,
         )
 
@@ -75,7 +75,7 @@ class Context:
 
     async def record(self, round_number: int) -> RoundRecord | None:
         """A round's record, from memory if it is recent; None if it is unreadable."""
-        recent = self.watch.progress.history.get(round_number)
+        recent = self.poller.commit_log.history.get(round_number)
         return recent or await self.exchange.readable_round(round_number)
 
     async def store(self, sealed: Sealed) -> Payload:
@@ -107,4 +107,4 @@ class Context:
         The pause grows with each failure in a row. The round's commit or one of ``flags`` ends it.
         """
         pause = self.failures.pause(task, self.settings.poll_interval)
-        await self.watch.wait_past(round_number, pause, *flags)
+        await self.poller.wait_past(round_number, pause, *flags)

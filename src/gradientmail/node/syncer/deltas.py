@@ -44,7 +44,7 @@ def make_delta(context: Context, outgoing: Outgoing, *, spares_copy: bool) -> De
     If ``spares_copy`` or the run's ``delta_dtype`` is set, the delta gets a buffer of its own.
 
     If a difference overflows the payload's precision, its tensor counts as not finite, because the
-    closer would reject it.
+    aggregator would reject it.
     """
     backend = context.arithmetic
     dtype = context.run.algorithm.delta_dtype

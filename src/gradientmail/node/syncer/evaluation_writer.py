@@ -29,7 +29,7 @@ The pause is ``PAUSE_SHARE`` of the node's time in the run, up to this many seco
 """
 
 
-class Evaluations:
+class EvaluationWriter:
     """The evaluations that wait to be stored. Used on the background thread."""
 
     def __init__(self, context: Context, leaving: Flag) -> None:
@@ -44,11 +44,11 @@ class Evaluations:
         self._regular: dict[str, Evaluation] = {}
         """The metrics that were in every snapshot so far. The newest rounds record these."""
         self._best: Best | None = None
-        self._announced_metric = ""
+        self._emitted_metric = ""
 
     def offer(self) -> Best | None:
         """This node's best evaluation, if it beats the run's."""
-        latest = self._context.watch.progress.latest
+        latest = self._context.poller.commit_log.latest
         known = latest.best if latest else None
         best = better(self._context.run, known, filter(None, [self._best]))
         return None if best is known else best
@@ -56,26 +56,26 @@ class Evaluations:
     async def recall(self) -> None:
         """Offer stored evaluations that may have been in no snapshot. May raise store errors."""
         run = self._context.run
-        latest = self._context.watch.progress.latest
+        latest = self._context.poller.commit_log.latest
         if latest is not None and run.rules.keep_every != 0:
             with suppress(GradientMailError, OSError):
                 self._note_best(recent_offers(run, latest, await self._log.summary()))
 
     def _is_out(self) -> bool:
         learner = self._context.learner
-        watch = self._context.watch
-        parts = (record.part_of(learner) for record in watch.progress.history.values())
-        return learner in watch.roster.out or any(part.scale == 0 for part in parts if part)
+        poller = self._context.poller
+        parts = (record.part_of(learner) for record in poller.commit_log.history.values())
+        return learner in poller.roster.out or any(part.scale == 0 for part in parts if part)
 
     def _note_best(self, offers: Iterable[Best]) -> None:
-        latest = self._context.watch.progress.latest
+        latest = self._context.poller.commit_log.latest
         earlier = [latest.best if latest else None, self._best]
         candidates = [best for best in earlier if best is not None] + list(offers)
         self._best = better(self._context.run, None, candidates)
         has_choice = len({candidate.name for candidate in candidates}) > 1
-        if self._best and has_choice and self._best.name != self._announced_metric:
-            self._announced_metric = self._best.name
-            self._context.announce(BestMetricChosen(metric=self._best.name))
+        if self._best and has_choice and self._best.name != self._emitted_metric:
+            self._emitted_metric = self._best.name
+            self._context.emit(BestMetricChosen(metric=self._best.name))
 
     def add(self, evaluations: Iterable[Evaluation]) -> None:
         """Queue evaluations. Those of the node's own model count only if its steps are merged."""
@@ -123,9 +123,7 @@ class Evaluations:
             try:
                 await self._log.append(batch)
             except Exception as error:
-                context.announce(
-                    TaskFailed(task="evaluation", error=in_words(error), repeated=False)
-                )
+                context.emit(TaskFailed(task="evaluation", error=in_words(error), repeated=False))
             for_requests = PAUSE_POLLS * context.settings.steady_poll
             for_files = min(PAUSE_SHARE * (context.clock.now() - began), PAUSE_SECONDS)
             await wait_or_sleep(context.clock, max(for_requests, for_files), self._leaving)

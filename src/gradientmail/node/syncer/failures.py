@@ -16,8 +16,8 @@ class Failures:
     It reports the first, the second, the fourth and so on, and any error of another class.
     """
 
-    def __init__(self, announce: Callable[[Event], None]) -> None:
-        self._announce = announce
+    def __init__(self, emit: Callable[[Event], None]) -> None:
+        self._emit = emit
         self._streaks: dict[str, tuple[int, type | None]] = {}
         """By task, its failures in a row, and the class of the last error."""
 
@@ -29,7 +29,7 @@ class Failures:
             event = TaskFailed(
                 task=task, error=in_words(error), round=round_number, times=count + 1
             )
-            self._announce(event)
+            self._emit(event)
 
     def worked(self, task: str) -> None:
         """The task has succeeded: the next failure counts as the first."""

@@ -7,10 +7,10 @@ from gradientmail.backend.base import Parameters
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.node.learner.shared_state import Arrival, Handoff, Version, rounds_held
+from gradientmail.node.learner.shared_state import Arrival, SharedState, Version, rounds_held
 from gradientmail.node.run import payload_arrays
 from gradientmail.node.syncer.context import Context
-from gradientmail.node.syncer.pending_snapshots import Origins
+from gradientmail.node.syncer.pending_snapshots import PendingSnapshots
 from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.utils.clock import Signal
 
@@ -19,25 +19,27 @@ TRIES = 3
 
 
 class Fetcher:
-    """Moves commits from the mailbox to the handoff. Used on the background thread."""
+    """Moves commits from the mailbox to the shared state. Used on the background thread."""
 
     def __init__(
         self,
         context: Context,
-        handoff: Handoff,
+        shared_state: SharedState,
         parameters: Parameters,
         snapshot_buffers: SnapshotBuffers,
-        origins: Origins,
+        pending_snapshots: PendingSnapshots,
         woken: Signal,
     ) -> None:
-        """``woken`` is set whenever the handoff has changed."""
+        """``woken`` is set whenever the shared state has changed."""
         self._context = context
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._parameters = parameters
         self._snapshot_buffers = snapshot_buffers
-        self._origins = origins
+        self._pending_snapshots = pending_snapshots
         self._woken = woken
-        self._posted = dict.fromkeys(range(len(handoff.anchors)), rounds_held(handoff.anchors))
+        self._posted = dict.fromkeys(
+            range(len(shared_state.anchors)), rounds_held(shared_state.anchors)
+        )
         """By fragment, the newest round whose commit was posted to the learner."""
         self._tries: Counter[int] = Counter()
         """By round, the failed attempts to read its parameters."""
@@ -48,18 +50,18 @@ class Fetcher:
         """Download each new commit and post it to the learner, until cancelled."""
         context = self._context
         while True:
-            changed = context.watch.changed.next
-            if await context.attempt("fetch", self._fetch_or_tell, context.watch.next_round):
+            changed = context.poller.changed.next
+            if await context.attempt("fetch", self._fetch_or_tell, context.poller.next_round):
                 await changed.wait()
 
     async def _fetch_or_tell(self) -> None:
-        """Fetch new commits. While that fails, set ``Handoff.unreadable`` for a leaving learner."""
+        """Fetch new commits. While that fails, set ``SharedState.unreadable`` for a leaving learner."""
         try:
             await self._fetch_new()
         except Exception:
-            self._handoff.unreadable = self._context.watch.next_round - 1
+            self._shared_state.unreadable = self._context.poller.next_round - 1
             raise
-        self._handoff.unreadable = -1
+        self._shared_state.unreadable = -1
 
     async def bring_newest(self) -> Exception | None:
         """Poll for commits a last time, with a few retries, and post the new ones.
@@ -72,7 +74,7 @@ class Fetcher:
         self._tries.clear()
         for _ in range(TRIES):
             failed = None
-            for work in (self._context.watch.progress.read_next, self._fetch_new):
+            for work in (self._context.poller.commit_log.read_next, self._fetch_new):
                 try:
                     await work()
                 except Exception as error:
@@ -87,7 +89,7 @@ class Fetcher:
 
     def _unposted(self) -> list[RoundRecord]:
         """The newest commit of each fragment, oldest first, without those already posted."""
-        newest = filter(None, map(self._context.watch.progress.newest, self._posted))
+        newest = filter(None, map(self._context.poller.commit_log.newest, self._posted))
         return sorted(filter(self._is_new, newest), key=lambda record: record.round)
 
     def _is_new(self, record: RoundRecord) -> bool:
@@ -102,7 +104,7 @@ class Fetcher:
         """
         unreadable = ""
         for record in self._unposted():
-            if self._context.watch.progress.newest(record.fragment) is not record:
+            if self._context.poller.commit_log.newest(record.fragment) is not record:
                 continue  # superseded during an earlier fetch; the new commit wakes this task again
             try:
                 payload = await self._context.versions.read(record)
@@ -123,11 +125,11 @@ class Fetcher:
     async def _deliver(self, record: RoundRecord, payload: Payload) -> None:
         """Stage a commit for the model, post it, and set it aside as the next anchor."""
         context = self._context
-        if self._handoff.arrivals:  # training has paused, and commits would pile up in RAM
+        if self._shared_state.arrivals:  # training has paused, and commits would pile up in RAM
             await context.memory.set_aside(payload)
-        if self._origins.holds_snapshots and record.part_of(context.learner) is None:
+        if self._pending_snapshots.holds_snapshots and record.part_of(context.learner) is None:
             # The commit does not include this learner, so its unmerged steps began at the anchor.
-            await context.memory.page_in(self._handoff.anchors[record.fragment].payload.buffer)
+            await context.memory.page_in(self._shared_state.anchors[record.fragment].payload.buffer)
         viewed = payload.buffer
         version, arrival = await context.offload(self._stage, record, payload)
         await self._snapshot_buffers.prepare(seen=record.round)
@@ -147,16 +149,22 @@ class Fetcher:
         """
         arrays = payload_arrays(self._context.backend, payload)
         parameters = self._parameters
-        stage = parameters.stage_on_host if self._handoff.arrivals else parameters.stage
+        stage = parameters.stage_on_host if self._shared_state.arrivals else parameters.stage
         version = Version(record.version, payload, arrays)
         staged = stage(arrays)
         # A skipped commit may have merged this learner's steps, so carrying could count them twice.
-        origin = None if record.fragment in self._left_out else self._origins.stage(record, stage)
-        return version, Arrival(record, version, staged, origin, self._origins.merged_steps(record))
+        origin = (
+            None
+            if record.fragment in self._left_out
+            else self._pending_snapshots.stage(record, stage)
+        )
+        return version, Arrival(
+            record, version, staged, origin, self._pending_snapshots.merged_steps(record)
+        )
 
     def _post(self, arrival: Arrival) -> None:
         """Queue an arrival for the learner, in place of an older one of the same fragment."""
-        arrivals = self._handoff.arrivals
+        arrivals = self._shared_state.arrivals
         record = arrival.record
         for older in tuple(arrivals):
             if older.record.fragment == record.fragment and arrival.version is not None:
@@ -165,5 +173,5 @@ class Fetcher:
         arrivals.append(arrival)
         self._posted[record.fragment] = record.round
         self._snapshot_buffers.seen = max(self._snapshot_buffers.seen, record.round)
-        self._handoff.tell()
+        self._shared_state.notify_learner()
         self._woken.set()  # the arrival may change which round is next

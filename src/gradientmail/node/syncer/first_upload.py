@@ -30,12 +30,12 @@ class FirstUpload:
         refs: tuple[Ref, ...],
         clock: Clock,
         poll: float,
-        announce: Callback,
+        emit: Callback,
     ) -> None:
         self._exchange = exchange
         self._payloads = payloads
         self._refs = refs
-        self._announce = announce
+        self._emit = emit
         self._clock = clock
         self._poll = poll
         self._began = clock.now()
@@ -49,7 +49,7 @@ class FirstUpload:
             sent = sum(ref.size for ref in self._refs if ref.key in self.stored)
             total = sum(ref.size for ref in self._refs)
             seconds = self._clock.now() - self._began
-            self._announce(Uploading(sent_bytes=sent, total_bytes=total, seconds=seconds))
+            self._emit(Uploading(sent_bytes=sent, total_bytes=total, seconds=seconds))
 
         return reporting(self._clock, report)
 

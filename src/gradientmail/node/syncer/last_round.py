@@ -26,7 +26,7 @@ class Facts(NamedTuple):
     is_over: bool
     """Whether the round is sealed, or its gate is shut."""
     has_its_length: bool
-    """Whether the commits hold ``total_samples``, so that no closer skips the gate."""
+    """Whether the commits hold ``total_samples``, so that no aggregator skips the gate."""
     is_gate_open: bool
     others_train: bool
     """Whether another learner holds a lease, and ``MOST_PERIODS`` have not passed."""
@@ -47,7 +47,7 @@ class State(Enum):
 
 
 def decide(facts: Facts) -> State:
-    """Choose the next action: shut the gate if that stops every closer, else seal the round."""
+    """Choose the next action: shut the gate if that stops every aggregator, else seal the round."""
     if facts.is_over:
         return State.OVER
     if facts.is_gate_open:
@@ -59,30 +59,30 @@ def decide(facts: Facts) -> State:
 
 async def await_last_round(context: Context) -> None:
     """Gather the facts for ``decide`` and act on its answer, until the run is over."""
-    watch = context.watch
-    ending = watch.ending
-    last_awaited = watch.next_round + MOST_PERIODS * len(context.run.fragments)
-    awaited = watch.next_round
+    poller = context.poller
+    ending = poller.ending
+    last_awaited = poller.next_round + MOST_PERIODS * len(context.run.fragments)
+    awaited = poller.next_round
     began = context.clock.now()
     while True:
         if not ending.is_over:
-            await watch.refresh_leases()
-        if watch.roster.others and not ending.is_over:
-            await watch.list_snapshots(watch.next_round)
-        if awaited != watch.next_round:
-            awaited = watch.next_round
+            await poller.refresh_leases()
+        if poller.roster.others and not ending.is_over:
+            await poller.list_snapshots(poller.next_round)
+        if awaited != poller.next_round:
+            awaited = poller.next_round
             began = context.clock.now()
         facts = Facts(
             is_over=ending.is_over,
             has_its_length=ending.has_its_length,
             is_gate_open=ending.is_gate_open,
-            others_train=bool(watch.roster.others) and awaited <= last_awaited,
-            others_close=bool(watch.roster.others or watch.roster.merger_beats()),
-            is_overdue=context.clock.now() - began > _patience(context),
+            others_train=bool(poller.roster.others) and awaited <= last_awaited,
+            others_close=bool(poller.roster.others or poller.roster.merger_beats()),
+            is_overdue=context.clock.now() - began > _max_wait(context),
         )
         match decide(facts):
             case State.AWAIT_STEPS | State.AWAIT_COMMIT:
-                await context.clock.sleep(watch.poll)
+                await context.clock.sleep(poller.poll)
             case State.SHUT_GATE:
                 await ending.shut_gate()
             case State.SEAL:
@@ -91,29 +91,29 @@ async def await_last_round(context: Context) -> None:
                 return
 
 
-def _patience(context: Context) -> float:
+def _max_wait(context: Context) -> float:
     """Return how many seconds to wait for the next round.
 
     If no other learner has sent a snapshot, wait only for the longest grace period. They may be
     evaluating, which can take arbitrarily long.
     """
-    watch = context.watch
+    poller = context.poller
     durations = context.measurements.slowest()
-    if watch.ending.is_gate_open or watch.snapshots.others_in(watch.next_round):
+    if poller.ending.is_gate_open or poller.snapshots.others_in(poller.next_round):
         return waits.takeover(durations)
     return waits.longest_grace(durations) + durations.stretch
 
 
 async def await_others(context: Context) -> float:
     """Wait until no other node trains, and return the run's progress; 0 if its end is due."""
-    watch = context.watch
+    poller = context.poller
     while True:
-        await watch.refresh_leases()
-        await watch.progress.read_next()
-        if watch.ending.is_due:
+        await poller.refresh_leases()
+        await poller.commit_log.read_next()
+        if poller.ending.is_due:
             return 0.0
-        if not watch.roster.others:
-            latest = watch.progress.latest
+        if not poller.roster.others:
+            latest = poller.commit_log.latest
             samples = latest.samples_so_far if latest else 0
             return samples / (context.run.algorithm.total_samples or math.inf)
         await context.clock.sleep(context.settings.steady_poll)
@@ -121,8 +121,8 @@ async def await_others(context: Context) -> float:
 
 async def mark_early_stop(context: Context) -> None:
     """Write a marker that tells ``status`` of a deliberate early stop. A new commit voids it."""
-    await context.watch.progress.read_next()
-    key = layout.early_stop_key(context.watch.next_round)
+    await context.poller.commit_log.read_next()
+    key = layout.early_stop_key(context.poller.next_round)
     await context.exchange.mailbox.put_if_absent(key, b"{}")
     marks = filter(layout.is_run_key, await context.exchange.keys(layout.EARLY_STOPS))
     await context.exchange.delete(mark for mark in marks if mark < key)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from gradientmail.exchange.records import Estimates
 from gradientmail.node.run import Fragment, Run
 from gradientmail.node.syncer.meter import Meter
-from gradientmail.node.syncer.polling.run_poller import Watch
+from gradientmail.node.syncer.polling.run_poller import RunPoller
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.node.timing import waits
 from gradientmail.node.timing.waits import RECENT, RoundDurations, usual
@@ -20,18 +20,18 @@ class Measurements:
     """Combines this node's own timings with those in the records. Used on the background thread."""
 
     def __init__(
-        self, run: Run, watch: Watch, settings: Settings, now: Callable[[], float]
+        self, run: Run, poller: RunPoller, settings: Settings, now: Callable[[], float]
     ) -> None:
         rounds = max(2 * len(run.fragments), 8)  # so that the largest fragment is there twice
-        self.uplink = Meter(now, lambda: watch.next_round, rounds)
-        self.downlink = Meter(now, lambda: watch.next_round, rounds)
-        self.worker = Meter(now, lambda: watch.next_round, rounds)
+        self.uplink = Meter(now, lambda: poller.next_round, rounds)
+        self.downlink = Meter(now, lambda: poller.next_round, rounds)
+        self.worker = Meter(now, lambda: poller.next_round, rounds)
         self._run = run
-        self._watch = watch
+        self._poller = poller
         self._slow_poll = settings.poll_interval
         self._byte_scale = settings.byte_scale
-        self._progress = watch.progress
-        self._roster = watch.roster
+        self._progress = poller.commit_log
+        self._roster = poller.roster
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
         self._syncs = deque[float](maxlen=RECENT)
         self._own_step = 0.0
@@ -103,7 +103,7 @@ class Measurements:
         if learners not in self._transfers:
             self._transfers[learners] = max(map(self._transfer, run.fragments))
         return RoundDurations(
-            poll=self._watch.poll,
+            poll=self._poller.poll,
             slow_poll=self._slow_poll,
             gap=gap,
             ahead=ahead if overlap is None else min(ahead, overlap),
@@ -111,7 +111,7 @@ class Measurements:
             quorum=known.quorum or 0.0,
             sync=usual(self._syncs) or known.sync or 0.0,
             transfer=self._transfers[learners],
-            stretch=waits.stretch(latest, gap=gap, step=step, poll=self._watch.poll),
+            stretch=waits.stretch(latest, gap=gap, step=step, poll=self._poller.poll),
         )
 
     def slowest(self, step: float | None = None) -> RoundDurations:

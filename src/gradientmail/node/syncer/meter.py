@@ -17,7 +17,7 @@ class _Total(NamedTuple):
 class Meter:
     """Measures throughput, dividing time equally among concurrent jobs.
 
-    Jobs that share a link therefore do not make it seem slower, so the closer's bandwidth can be
+    Jobs that share a link therefore do not make it seem slower, so the aggregator's bandwidth can be
     compared with a follower's. The slowest round is ignored, so that one outlier cannot determine
     the period. Used on the background thread.
     """

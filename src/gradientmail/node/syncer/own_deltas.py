@@ -1,4 +1,4 @@
-"""This node's own deltas of open rounds, as its publisher and its closer share them."""
+"""This node's own deltas of open rounds, as its publisher and its aggregator share them."""
 
 from collections.abc import Awaitable, Callable
 
@@ -29,7 +29,7 @@ class OwnDeltas:
         self, round_number: int, upload: Callable[[], Awaitable[None]]
     ) -> bool:
         """Try ``upload`` until it succeeds; False if the round closes first."""
-        while self._context.watch.next_round <= round_number:
+        while self._context.poller.next_round <= round_number:
             if await self._context.attempt("publish", upload, round_number):
                 return True
             self.finals_sent.set()  # the retries may last until the round closes

@@ -5,19 +5,19 @@ With ``carry``, the learner keeps a share of its movement since the origin when 
 
 from gradientmail.backend.base import Stage
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.node.learner.shared_state import Handoff, Origin, Outgoing
+from gradientmail.node.learner.shared_state import Origin, Outgoing, SharedState
 from gradientmail.node.run import Run
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 
 
-class Origins:
+class PendingSnapshots:
     """Holds each uploaded snapshot until its commit arrives. Used on the background thread."""
 
     def __init__(
-        self, run: Run, handoff: Handoff, progress: Progress, learner: str, carry: float
+        self, run: Run, shared_state: SharedState, progress: CommitLog, learner: str, carry: float
     ) -> None:
         self._fragments = len(run.fragments)
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._progress = progress
         self._learner = learner
         self.holds_snapshots = run.carry(carry) > 0
@@ -31,7 +31,7 @@ class Origins:
 
     def release_used(self) -> None:
         """Release the snapshots whose anchor the learner has replaced."""
-        anchors = self._handoff.anchors
+        anchors = self._shared_state.anchors
         self._sent = {
             fragment: snapshot
             for fragment, snapshot in self._sent.items()
@@ -51,7 +51,7 @@ class Origins:
         """
         if not self.holds_snapshots:
             return None
-        anchor = self._handoff.anchors[record.fragment]
+        anchor = self._shared_state.anchors[record.fragment]
         sent = self._sent.get(record.fragment)
         for commit in (*self._between(anchor.number, record), record):
             if commit is None:
@@ -68,7 +68,7 @@ class Origins:
 
     def merged_steps(self, record: RoundRecord) -> int:
         """The learner's steps in the known commits between its anchor and ``record``."""
-        anchor = self._handoff.anchors[record.fragment]
+        anchor = self._shared_state.anchors[record.fragment]
         commits = self._between(anchor.number, record)
         parts = [commit.part_of(self._learner) for commit in commits if commit]
         return sum(part.merged_steps for part in parts if part)

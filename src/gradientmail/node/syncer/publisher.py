@@ -10,15 +10,15 @@ from gradientmail.events import SnapshotPublished
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Ref, SnapshotRecord, expect_key
 from gradientmail.exchange.sealing import Payload, PayloadBuffer, Sealed
-from gradientmail.node.learner.shared_state import Handoff, Outgoing, Repair
+from gradientmail.node.learner.shared_state import Outgoing, Repair, SharedState
 from gradientmail.node.syncer.aggregation.collector import judge
 from gradientmail.node.syncer.commits.base import Commits
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.deltas import DeltaPayload, make_delta
-from gradientmail.node.syncer.evaluation_writer import Evaluations
+from gradientmail.node.syncer.evaluation_writer import EvaluationWriter
 from gradientmail.node.syncer.facts import DeltaSent
 from gradientmail.node.syncer.own_deltas import OwnDeltas
-from gradientmail.node.syncer.pending_snapshots import Origins
+from gradientmail.node.syncer.pending_snapshots import PendingSnapshots
 from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.node.syncer.timekeeper import Timekeeper
 from gradientmail.utils.clock import Signal, wait_any
@@ -28,27 +28,27 @@ REPLACEMENTS = 4
 
 
 class Publisher:
-    """Moves snapshots from the handoff to the mailbox. Used on the background thread."""
+    """Moves snapshots from the shared state to the mailbox. Used on the background thread."""
 
     def __init__(
         self,
         context: Context,
-        handoff: Handoff,
+        shared_state: SharedState,
         *,
         snapshot_buffers: SnapshotBuffers,
-        origins: Origins,
+        pending_snapshots: PendingSnapshots,
         own_deltas: OwnDeltas,
         commits: Commits,
         woken: Signal,
-        evaluations: Evaluations,
+        evaluations: EvaluationWriter,
         timekeeper: Timekeeper,
     ) -> None:
-        """``woken`` is set whenever the handoff has changed."""
+        """``woken`` is set whenever the shared state has changed."""
         self._context = context
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._woken = woken
         self._snapshot_buffers = snapshot_buffers
-        self._origins = origins
+        self._pending_snapshots = pending_snapshots
         self._evaluations = evaluations
         self._timekeeper = timekeeper
         self._own_deltas = own_deltas
@@ -62,11 +62,11 @@ class Publisher:
         """Upload each snapshot that the learner posts, until cancelled."""
         while True:
             woken = self._woken.next
-            changed = self._context.watch.changed.next
+            changed = self._context.poller.changed.next
             await self._commits.before_snapshot(final=False)
-            while self._handoff.outbox:
+            while self._shared_state.outbox:
                 # A local variable would keep the snapshot's buffers alive until the next one.
-                await self._publish(self._handoff.outbox.popleft())
+                await self._publish(self._shared_state.outbox.popleft())
             self._own_deltas.finals_sent.set()
             await self._prepare_buffer()
             await self._page_in_anchor()
@@ -74,8 +74,8 @@ class Publisher:
 
     def release_used(self) -> None:
         """Release the deltas of closed rounds, and the snapshots whose anchor was replaced."""
-        self._own_deltas.release_before(self._context.watch.next_round)
-        self._origins.release_used()
+        self._own_deltas.release_before(self._context.poller.next_round)
+        self._pending_snapshots.release_used()
 
     async def _prepare_buffer(self) -> None:
         """Prepare the next snapshot's buffer, so that its page faults do not slow ``step`` down."""
@@ -90,7 +90,7 @@ class Publisher:
         round_number = self._snapshot_buffers.next_round()
         if round_number is not None and round_number != self._paged_in:
             self._paged_in = round_number
-            anchor = self._handoff.anchors[self._context.run.schedule.fragment(round_number)]
+            anchor = self._shared_state.anchors[self._context.run.schedule.fragment(round_number)]
             await self._context.memory.page_in(anchor.payload.buffer)
 
     async def _publish(self, outgoing: Outgoing) -> None:
@@ -102,11 +102,11 @@ class Publisher:
         self._last_taken = round_number, outgoing.started
         context.measurements.began_snapshot()
         self._timekeeper.count(outgoing)
-        context.watch.note_snapshot(round_number, outgoing.local_step, is_final=outgoing.final)
+        context.poller.note_snapshot(round_number, outgoing.local_step, is_final=outgoing.final)
         if outgoing.final:
             if not self._commits.holds_back_finals:
                 self._own_deltas.finals_sent.clear()
-            self._handoff.tell()  # the learner may copy the next fragment
+            self._shared_state.notify_learner()  # the learner may copy the next fragment
         await self._prepare_buffer()  # first, as the next round may become due at any moment
         await self._commits.before_snapshot(final=outgoing.final)
         delta = await self._delta(outgoing)
@@ -137,14 +137,16 @@ class Publisher:
             delta = None
         if delta is None or delta.not_finite:
             tensors = () if delta is None else delta.not_finite
-            self._handoff.repairs.append(Repair(outgoing.round, outgoing.local_step, tensors))
-            self._handoff.tell()
+            self._shared_state.repairs.append(Repair(outgoing.round, outgoing.local_step, tensors))
+            self._shared_state.notify_learner()
         return delta
 
     def _make_delta(self, outgoing: Outgoing) -> DeltaPayload:
         """Wait for the parameters' copy, then compute the delta. Runs on a worker thread."""
         outgoing.ready()
-        delta = make_delta(self._context, outgoing, spares_copy=self._origins.holds_snapshots)
+        delta = make_delta(
+            self._context, outgoing, spares_copy=self._pending_snapshots.holds_snapshots
+        )
         means: dict[str, float | None] = {}
         for name, (total, count) in outgoing.metrics.items():
             mean = float(total) / count
@@ -160,19 +162,21 @@ class Publisher:
     async def _send(self, outgoing: Outgoing, sealed: Sealed, delta: DeltaPayload) -> None:
         """Make one attempt to upload the delta and its record, or report that they are too late."""
         context = self._context
-        if context.watch.next_round > outgoing.round:
+        if context.poller.next_round > outgoing.round:
             await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
             return
         if not (delta.not_finite or outgoing.final):  # no step follows a final snapshot
-            self._origins.hold(outgoing)
+            self._pending_snapshots.hold(outgoing)
         record, payload = await self._upload(outgoing, sealed, delta)
-        if context.watch.next_round > outgoing.round:  # closed meanwhile: no closer will read it
+        if (
+            context.poller.next_round > outgoing.round
+        ):  # closed meanwhile: no aggregator will read it
             await self._give_notice(record)
             await context.exchange.delete((payload.ref.key,))
             return
         stored_record = await self._put_record(record)
         self._note_published(outgoing.round, stored_record, payload)
-        context.announce(_published(outgoing, record))
+        context.emit(_published(outgoing, record))
 
     async def _upload(
         self, outgoing: Outgoing, sealed: Sealed, delta: DeltaPayload
@@ -191,19 +195,19 @@ class Publisher:
         """Cache this node's snapshot so that it is not downloaded again, and expect the commit."""
         context = self._context
         # All deltas of a flush would take as much memory as the model, unless they are quantized.
-        rounds_ahead = round_number - context.watch.next_round
+        rounds_ahead = round_number - context.poller.next_round
         is_small = context.run.fragments[0].is_quantized
         if rounds_ahead >= 0 and (is_small or rounds_ahead < context.run.algorithm.in_flight):
             self._own_deltas.cached[round_number] = payload
         if record is not None:
-            context.watch.snapshots.add(round_number, context.learner, record)
-        context.watch.note_published(round_number)
+            context.poller.snapshots.add(round_number, context.learner, record)
+        context.poller.note_published(round_number)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
-        """Tell the closer that this upload missed its round, so that it can lengthen the period."""
+        """Tell the aggregator that this upload missed its round, so that it can lengthen the period."""
         context = self._context
         ref = record.payload
-        last_round = context.watch.next_round - 1
+        last_round = context.poller.next_round - 1
         if record.round < last_round - 2:  # the closer looks only at recent rounds
             key = layout.snapshot_blob_key(last_round, context.learner, ref.sha256, ref.blob.ext)
             record = replace(record, round=last_round, payload=replace(ref, key=key))
@@ -213,7 +217,9 @@ class Publisher:
         self, outgoing: Outgoing, delta: DeltaPayload, payload: Ref, seconds: float | None
     ) -> SnapshotRecord:
         weighs_costs = self._context.run.timing.weighs_costs
-        overhead = self._handoff.loop_load.overhead(self._context.measurements.background_seconds)
+        overhead = self._shared_state.loop_load.overhead(
+            self._context.measurements.background_seconds
+        )
         return SnapshotRecord(
             learner=self._context.learner,
             round=outgoing.round,
@@ -231,19 +237,19 @@ class Publisher:
             rate_factor=outgoing.rate_factor if self._context.run.rules.sums else 1.0,
             loop=outgoing.loop,
             counter=outgoing.counter,
-            settings=self._handoff.settings,
+            settings=self._shared_state.settings,
             timesheet=self._timekeeper.timesheet,
             run=self._context.exchange.run_id,
             upload_seconds=seconds,
             uplink=self._context.measurements.uplink.rate,
             downlink=self._context.measurements.downlink.rate,
-            poll_seconds=self._context.watch.shortest_poll if weighs_costs else None,
+            poll_seconds=self._context.poller.shortest_poll if weighs_costs else None,
             copy_seconds=overhead if weighs_costs else None,
             work_seconds=self._context.measurements.worker.per_round if weighs_costs else None,
             remote=self._context.settings.is_remote,
             billed=bool(self._context.settings.is_billed),
-            resumed_at=self._handoff.counts.resumed_at,
-            resumed_from=self._handoff.counts.resumed_from,
+            resumed_at=self._shared_state.counts.resumed_at,
+            resumed_from=self._shared_state.counts.resumed_from,
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:
@@ -265,7 +271,7 @@ class Publisher:
         return stored
 
     async def _can_merge(self, round_number: int, snapshot: bytes) -> bool:
-        """Whether a closer would accept this learner's stored snapshot, with its payload."""
+        """Whether an aggregator would accept this learner's stored snapshot, with its payload."""
         run = self._context.run
         run_id = self._context.exchange.run_id
         base_version = run.schedule.version(round_number) - 1

@@ -1,7 +1,7 @@
 """Rate limiting: keeps a node's requests within the run's budget, and backs off when throttled.
 
 Both work by lengthening the poll interval. Snapshots report that interval, and a round lasts at
-least ``ROUND_POLLS`` polls, so the closer lengthens the period. With a budget, individual calls are
+least ``ROUND_POLLS`` polls, so the aggregator lengthens the period. With a budget, individual calls are
 also delayed. That enforces the budget until the period has adapted, and in a run with a fixed
 period.
 """
@@ -20,8 +20,8 @@ from gradientmail.node.timing.period import ROUND_POLLS
 from gradientmail.node.timing.polls import LONGEST_PAUSE
 from gradientmail.utils.clock import Clock
 
-CLOSER_REQUESTS = 12
-"""The closer makes about this many requests in a round, and ``MERGED_REQUESTS`` for each node."""
+AGGREGATOR_REQUESTS = 12
+"""The aggregator makes about this many requests in a round, and ``MERGED_REQUESTS`` for each node."""
 MERGED_REQUESTS = 3
 FOLLOWER_REQUESTS = 8
 LEASE_REQUESTS = 4
@@ -38,7 +38,7 @@ class Pace(NamedTuple):
     """The run's current size and speed, as one node sees them."""
 
     nodes: int = 2
-    is_closer: bool = False
+    is_aggregator: bool = False
     periods: int = 0
     """The run's periods so far."""
     round_seconds: float = 0.0
@@ -48,12 +48,12 @@ class PacedMailbox(WrappedMailbox):
     """Delays the calls beyond a node's share of the budget. Used on the background thread."""
 
     def __init__(
-        self, mailbox: Mailbox, settings: Settings, clock: Clock, announce: Callable[[Event], None]
+        self, mailbox: Mailbox, settings: Settings, clock: Clock, emit: Callable[[Event], None]
     ) -> None:
         super().__init__(mailbox)
         self._settings = settings
         self._clock = clock
-        self._announce = announce
+        self._emit = emit
         self.pace = Pace()
         """The watch keeps this up to date."""
         self._spent_until = -math.inf
@@ -75,11 +75,13 @@ class PacedMailbox(WrappedMailbox):
         return (self._settings.max_requests_per_minute or math.inf) / (60 + 2 * BURST_SECONDS)
 
     def _round_requests(self) -> int:
-        return CLOSER_REQUESTS + (self.pace.nodes - 1) * (MERGED_REQUESTS + FOLLOWER_REQUESTS)
+        return AGGREGATOR_REQUESTS + (self.pace.nodes - 1) * (MERGED_REQUESTS + FOLLOWER_REQUESTS)
 
     def _own_rate(self) -> float:
-        as_closer = CLOSER_REQUESTS + (self.pace.nodes - 1) * MERGED_REQUESTS
-        own = as_closer if self.pace.is_closer or self.pace.nodes == 1 else FOLLOWER_REQUESTS
+        as_aggregator = AGGREGATOR_REQUESTS + (self.pace.nodes - 1) * MERGED_REQUESTS
+        own = (
+            as_aggregator if self.pace.is_aggregator or self.pace.nodes == 1 else FOLLOWER_REQUESTS
+        )
         # otherwise lease renewals would starve all other calls
         least = 2 * LEASE_REQUESTS / self._settings.lease_every
         return max(self._run_rate() * own / self._round_requests(), least)
@@ -109,7 +111,7 @@ class PacedMailbox(WrappedMailbox):
     def _slow_down(self, error: Throttled) -> None:
         """Double the poll interval, and so the duration of rounds that last only a few polls."""
         if self._slowed_in is None:
-            self._announce(StoreThrottled(error=str(error)))
+            self._emit(StoreThrottled(error=str(error)))
         elif self.pace.periods < self._slowed_in + SETTLING_PERIODS:
             return
         of_round = min(self.pace.round_seconds / ROUND_POLLS, self._settings.poll_interval)

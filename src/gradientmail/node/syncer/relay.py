@@ -4,7 +4,7 @@ import math
 
 from gradientmail.events import StopRequested, TakenOut
 from gradientmail.exchange.records import LoopState
-from gradientmail.node.learner.shared_state import Handoff, LoopReport, PublishPlan
+from gradientmail.node.learner.shared_state import LoopReport, PublishPlan, SharedState
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.publisher import Publisher
 from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
@@ -13,7 +13,7 @@ from gradientmail.utils.clock import Signal, wait_or_sleep
 
 
 class Relay:
-    """Announces the learner's events, and keeps the handoff's view of the run up to date.
+    """Emits the learner's events, and keeps the shared state's view of the run up to date.
 
     Used on the background thread.
     """
@@ -21,32 +21,32 @@ class Relay:
     def __init__(
         self,
         context: Context,
-        handoff: Handoff,
+        shared_state: SharedState,
         snapshot_buffers: SnapshotBuffers,
         publisher: Publisher,
         woken: Signal,
     ) -> None:
-        """``woken`` is set whenever the handoff has changed."""
+        """``woken`` is set whenever the shared state has changed."""
         self._context = context
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._woken = woken
         self._snapshot_buffers = snapshot_buffers
         self._publisher = publisher
         self._loops: dict[str, tuple[LoopState, int]] = {}
         self._loops_read_to = -1
-        self._update_handoff(None)
+        self._update_shared_state(None)
 
     async def run(self) -> None:
         """Work until cancelled."""
         context = self._context
-        handoff = self._handoff
+        shared_state = self._shared_state
         planned = None
         planned_at = 0.0
         while True:
             woken = self._woken.next
-            changed = context.watch.changed.next
-            while handoff.events:
-                context.announce(handoff.events.popleft())
+            changed = context.poller.changed.next
+            while shared_state.events:
+                context.emit(shared_state.events.popleft())
             self._publisher.release_used()  # it may be busy with a long upload
             plan = self._plan()
             now = context.clock.now()
@@ -55,84 +55,86 @@ class Relay:
                 planned_at = now
             due_in = planned_at + plan.due_seconds - now
             pause = self._seeking_pause(plan.step_seconds, due_in)
-            context.watch.seek("learner", None if pause else plan.round)
-            self._update_handoff(plan.round)
+            context.poller.seek("learner", None if pause else plan.round)
+            self._update_shared_state(plan.round)
             until_about_due = due_in - plan.step_seconds
-            if not pause and until_about_due > context.watch.poll / 100:
+            if not pause and until_about_due > context.poller.poll / 100:
                 pause = until_about_due
             pause = min(pause or math.inf, polls.LONGEST_PAUSE)
             await wait_or_sleep(context.clock, pause, woken, changed)
 
     def _seeking_pause(self, step_seconds: float, due_in: float) -> float:
-        watch = self._context.watch
-        usual_at = watch.agenda.usual_snapshot_at if watch.keeps_up else -math.inf
+        poller = self._context.poller
+        usual_at = poller.agenda.usual_snapshot_at if poller.keeps_up else -math.inf
         usual_in = usual_at - self._context.clock.now()
-        return polls.seeking_pause(watch.poll, step_seconds, usual_in=usual_in, due_in=due_in)
+        return polls.seeking_pause(poller.poll, step_seconds, usual_in=usual_in, due_in=due_in)
 
     def _plan(self) -> PublishPlan:
         """Return the round that the learner publishes next, and the seconds until then.
 
-        A commit that waits in the handoff counts as seen, because one step may both apply it and
+        A commit that waits in the shared state counts as seen, because one step may both apply it and
         publish the next round. By then, the learner must know how many others have published. That
         is unnecessary if rounds are published in bursts anyway, or if that step comes before the
         next poll.
         """
-        plan = self._handoff.plan
+        plan = self._shared_state.plan
         after_arrivals = self._snapshot_buffers.next_round()
-        if not self._handoff.arrivals or after_arrivals == plan.round:
+        if not self._shared_state.arrivals or after_arrivals == plan.round:
             return plan
-        latest = self._context.watch.progress.latest
+        latest = self._context.poller.commit_log.latest
         has_bursts = latest is not None and latest.period is not None and latest.period.bursts
-        is_quick = plan.step_seconds <= self._context.watch.poll
+        is_quick = plan.step_seconds <= self._context.poller.poll
         due_seconds = plan.step_seconds if has_bursts or is_quick else math.inf
         return PublishPlan(after_arrivals, due_seconds, plan.step_seconds)
 
     def _loop_reports(self) -> tuple[LoopReport, ...]:
         """Return the newest state of each node's loop that the records have shown."""
         context = self._context
-        history = context.watch.progress.history
+        history = context.poller.commit_log.history
         for number in sorted(number for number in history if number > self._loops_read_to):
             self._loops_read_to = number
             for part in history[number].participants:
                 self._loops.pop(part.learner, None)
                 if part.loop is not None:
                     self._loops[part.learner] = part.loop, history[number].samples_so_far
-        present = context.watch.roster.present if self._loops else ()
+        present = context.poller.roster.present if self._loops else ()
         return tuple(
             LoopReport(learner, state, learner in present, learner == context.learner, samples)
             for learner, (state, samples) in self._loops.items()
         )
 
-    def _update_handoff(self, round_number: int | None) -> None:
+    def _update_shared_state(self, round_number: int | None) -> None:
         context = self._context
-        handoff = self._handoff
-        watch = context.watch
-        context.measurements.stepped(handoff.plan.step_seconds)
-        handoff.patience = waits.leave(
-            context.measurements.slowest(), watch.roster.book.longest_timeout
+        shared_state = self._shared_state
+        poller = context.poller
+        context.measurements.stepped(shared_state.plan.step_seconds)
+        shared_state.max_wait = waits.leave(
+            context.measurements.slowest(), poller.roster.book.longest_timeout
         )
-        handoff.records = tuple(watch.progress.history.values())
-        handoff.loops = self._loop_reports()
-        if handoff.stop_round != watch.stops.round:
-            handoff.stop_round = watch.stops.round
-            context.announce(StopRequested(round=handoff.stop_round))
-            handoff.tell()
-        if handoff.is_out != watch.roster.is_out:
-            handoff.is_out = watch.roster.is_out
-            if handoff.is_out:
-                context.announce(TakenOut(learner=context.learner))
-            handoff.tell()
-        if watch.ending.is_requested and not handoff.length.is_cut_short:
-            handoff.length.is_cut_short = True
-            handoff.tell()
-        if handoff.stands_by != watch.stands_by:
-            handoff.stands_by = watch.stands_by
-            handoff.tell()
-        live_before = handoff.live
-        handoff.live = len(watch.roster.present)
+        shared_state.records = tuple(poller.commit_log.history.values())
+        shared_state.loops = self._loop_reports()
+        if shared_state.stop_round != poller.stops.round:
+            shared_state.stop_round = poller.stops.round
+            context.emit(StopRequested(round=shared_state.stop_round))
+            shared_state.notify_learner()
+        if shared_state.is_out != poller.roster.is_out:
+            shared_state.is_out = poller.roster.is_out
+            if shared_state.is_out:
+                context.emit(TakenOut(learner=context.learner))
+            shared_state.notify_learner()
+        if poller.ending.is_requested and not shared_state.length.is_cut_short:
+            shared_state.length.is_cut_short = True
+            shared_state.notify_learner()
+        if shared_state.stands_by != poller.stands_by:
+            shared_state.stands_by = poller.stands_by
+            shared_state.notify_learner()
+        live_before = shared_state.live
+        shared_state.live = len(poller.roster.present)
         if round_number is not None:
-            others_before = handoff.others
-            published = watch.snapshots.others_in(round_number)
-            handoff.others = round_number, published
-            if handoff.others != others_before or (published and handoff.live != live_before):
-                handoff.tell()
+            others_before = shared_state.others
+            published = poller.snapshots.others_in(round_number)
+            shared_state.others = round_number, published
+            if shared_state.others != others_before or (
+                published and shared_state.live != live_before
+            ):
+                shared_state.notify_learner()

@@ -20,14 +20,14 @@ aggregator (``aggregation/election.py``). It runs ``close_round``:
    the other node deletes what it has stored.
 
 Every node polls for that record, downloads the new version (``fetcher.py``), and writes it into
-its model at the next step (``node/learner/aligner.py``). Meanwhile the closer claims round r + 1, and
+its model at the next step (``node/learner/aligner.py``). Meanwhile the aggregator claims round r + 1, and
 deletes what the run no longer needs (``aggregation/term.py``).
 
 A learner keeps training after its snapshot, and retains a fraction of those steps: the *carry*.
 When it leaves, it *flushes*: it sends a *final* snapshot of each fragment, without waiting until
 they are due. In step 1, a *guard* clips a delta whose norm is much larger than the others'.
 
-A closer may die after any write. Until the record exists the snapshots stay in the mailbox, so the
+An aggregator may die after any write. Until the record exists the snapshots stay in the mailbox, so the
 node that takes over closes the round again from step 1.
 
 The rounds go on until a node has left with the run's result (``polling/run_end.py``).
@@ -59,7 +59,7 @@ from gradientmail.node.timing.controller import PeriodController
 
 
 class RoundParts(NamedTuple):
-    """The objects that one closer reuses in all its rounds."""
+    """The objects that one aggregator reuses in all its rounds."""
 
     waiter: SnapshotWaiter
     controller: PeriodController
@@ -95,7 +95,7 @@ async def close_round(
     yields before each ``Stage``, so that a ``Pipeline`` can work on the next rounds meanwhile.
     """
     number = claim.round
-    progress = context.watch.progress
+    progress = context.poller.commit_log
 
     # 1. Collect. Meanwhile, load the fragment's last version and its momentum.
     collector = Collector(context, number)
@@ -125,23 +125,23 @@ async def close_round(
     ours = record_of(context, collected, step, stored)
     if not await parts.identity.confirm(progress.history.get(number - 1)):
         return  # the run was deleted, and the mailbox holds another one
-    record = await context.watch.ending.commit(ours)
+    record = await context.poller.ending.commit(ours)
     if record is None:  # a node has left with the run's result
         await context.exchange.delete(sorted(_payload_keys(ours)))
         return
     if progress.next_round == number:
         progress.advance(record)
-    if unused := _payload_keys(ours) - _payload_keys(record):  # another closer was first
-        context.announce(RoundSuperseded(round=number))
+    if unused := _payload_keys(ours) - _payload_keys(record):  # another aggregator was first
+        context.emit(RoundSuperseded(round=number))
         await context.exchange.delete(sorted(unused))
         return
 
-    # The record may be another closer's, with the same payloads as ours but more snapshots.
+    # The record may be another aggregator's, with the same payloads as ours but more snapshots.
     sync_seconds = context.clock.now() - began
     context.measurements.committed(sync_seconds)
     parts.own_deltas.release_before(number + 1)
     parts.outer_state.put(record, stored.theta, stored.outer)
-    context.announce(committed(record, sync_seconds))
+    context.emit(committed(record, sync_seconds))
     yield Commit(record, stored.theta, collected)
 
 

@@ -96,7 +96,7 @@ async def find_run(
     clock: Clock,
     settings: Settings,
     search: Search,
-    announce: Callable[[Event], None],
+    emit: Callable[[Event], None],
 ) -> Manifest | Wanted | str | None:
     """Wait for the manifest, an upload to share, or an initial payload's key; None to create.
 
@@ -106,7 +106,7 @@ async def find_run(
     learner = settings.learner
     poll_interval = settings.poll_interval
     lease_timeout = settings.lease_timeout
-    patience = max(
+    max_wait = max(
         STALLED_POLLS * poll_interval, settings.byte_scale * search.largest / SLOWEST_UPLOAD
     )
     longest_poll = poll_interval + min(OUTAGE_SECONDS, lease_timeout / 4)
@@ -128,11 +128,11 @@ async def find_run(
         if is_gone and beats:  # the creator may renew less often than this node expects
             beat = await exchange.beat(beats[-1]) or Beat()
             is_gone = silent_seconds > 2 * (beat.every or BEAT_SECONDS)
-        if not attempt or upload_timer.seconds((attempt, uploads)) > patience or is_gone:
+        if not attempt or upload_timer.seconds((attempt, uploads)) > max_wait or is_gone:
             if await exchange.claim(None, attempt + 1, learner):
                 break
         elif beats and creator and is_due(polls, FIRST_REPORT_POLLS):
-            announce(WaitingForCreator(learner=creator, uploads=uploads))
+            emit(WaitingForCreator(learner=creator, uploads=uploads))
         claim = layout.claim_key(None, max(attempt, 1))
         if beats and claim not in search.seen:
             wanted = await exchange.wanted()
@@ -179,7 +179,7 @@ async def create_run(
     draft: Draft,
     settings: Settings,
     clock: Clock,
-    announce: Callback,
+    emit: Callback,
 ) -> tuple[Manifest, list[Payload]]:
     """Upload the initial parameters, one fragment after the other, then the manifest.
 
@@ -200,7 +200,7 @@ async def create_run(
         return sealed
 
     refs = tuple([(await seal(fragment.index)).ref for fragment in fragments])
-    upload = FirstUpload(exchange, payloads, refs, clock, settings.poll_interval, announce)
+    upload = FirstUpload(exchange, payloads, refs, clock, settings.poll_interval, emit)
     with upload.reporting():
         if is_shared:
             await upload.lead(seal)

@@ -13,10 +13,10 @@ from gradientmail.exchange.records import Manifest, Ref
 from gradientmail.mailbox.download import Download
 from gradientmail.node.learner.shared_state import Version
 from gradientmail.node.run import Fragment, Run, payload_arrays
-from gradientmail.node.syncer.commit_reader import Chains, Missing
+from gradientmail.node.syncer.commit_reader import CommitReader, Missing
 from gradientmail.node.syncer.memory.base import Memory
 from gradientmail.node.syncer.memory.scratch.budget import DOWNLOADS
-from gradientmail.node.syncer.polling.commit_log import BEYOND, Progress
+from gradientmail.node.syncer.polling.commit_log import BEYOND, CommitLog
 from gradientmail.utils.clock import Clock
 from gradientmail.utils.daemon_calls import all_ended
 
@@ -55,13 +55,13 @@ async def _has_rounds(exchange: Exchange) -> bool:
 
 
 async def download_versions(
-    chains: Chains,
-    progress: Progress,
+    commit_reader: CommitReader,
+    progress: CommitLog,
     backend: Backend,
     memory: Memory,
     *,
     clock: Clock,
-    announce: Callable[[Event], None],
+    emit: Callable[[Event], None],
 ) -> list[Version]:
     """Fetch the newest version of every fragment that ``progress`` knows, or a newer one.
 
@@ -69,21 +69,21 @@ async def download_versions(
     payload is lost or damaged, it raises ``PayloadCorrupt`` with its key. The returned arrays
     belong to ``backend``.
     """
-    run = chains.run
-    exchange = chains.exchange
+    run = commit_reader.run
+    exchange = commit_reader.exchange
     downloads = dict[int, Download]()
 
     def report(seconds: float) -> None:
         total = sum(_newest_ref(run, progress, fragment.index).size for fragment in run.fragments)
         received = sum(sum(download.parts.values()) for download in downloads.values())
         received = min(received, total)
-        announce(Downloading(received_bytes=received, total_bytes=total, seconds=seconds))
+        emit(Downloading(received_bytes=received, total_bytes=total, seconds=seconds))
 
     with reporting(clock, report):
-        versions = await _newest_versions(chains, progress, backend, memory, downloads)
+        versions = await _newest_versions(commit_reader, progress, backend, memory, downloads)
     if damage := await exchange.damage_of(progress.next_round):
         detail = f"round {progress.next_round - 1} is loaded, which may not be the newest"
-        announce(MailboxCaution(subject="damage", detail=detail, advice=damage))
+        emit(MailboxCaution(subject="damage", detail=detail, advice=damage))
     return versions
 
 
@@ -112,12 +112,12 @@ def reporting(clock: Clock, report: Callable[[float], None]) -> Generator[None]:
         task.cancel()
 
 
-def _newest_ref(run: Run, progress: Progress, fragment: int) -> Ref:
+def _newest_ref(run: Run, progress: CommitLog, fragment: int) -> Ref:
     record = progress.newest(fragment)
     return run.manifest.init[fragment] if record is None else record.theta
 
 
-def useful_keys(run: Run, progress: Progress, fragment: int) -> list[str]:
+def useful_keys(run: Run, progress: CommitLog, fragment: int) -> list[str]:
     """The keys of parameters that would spare a joining node the download of a whole fragment."""
     keys = [_newest_ref(run, progress, fragment).key]
     record = progress.newest(fragment)
@@ -127,8 +127,8 @@ def useful_keys(run: Run, progress: Progress, fragment: int) -> list[str]:
 
 
 async def _newest_versions(
-    chains: Chains,
-    progress: Progress,
+    commit_reader: CommitReader,
+    progress: CommitLog,
     backend: Backend,
     memory: Memory,
     downloads: dict[int, Download],
@@ -137,8 +137,8 @@ async def _newest_versions(
 
     The versions that are already fetched are kept, even if newer ones exist: see ``rounds_held``.
     """
-    run = chains.run
-    exchange = chains.exchange
+    run = commit_reader.run
+    exchange = commit_reader.exchange
     versions = dict[int, Version]()
     missing = dict[int, str]()
     limit = asyncio.Semaphore(DOWNLOADS)
@@ -150,7 +150,9 @@ async def _newest_versions(
             download = Download()
             downloads[fragment.index] = download
             try:
-                payload = chains.payloads.held(ref) or await chains.read(fragment, record, download)
+                payload = commit_reader.payloads.held(ref) or await commit_reader.read(
+                    fragment, record, download
+                )
             except Missing as error:
                 missing[fragment.index] = str(error)
                 return

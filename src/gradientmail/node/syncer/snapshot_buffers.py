@@ -3,7 +3,7 @@
 import asyncio
 
 from gradientmail.backend.base import Backend
-from gradientmail.node.learner.shared_state import Handoff, SnapshotBuffer, rounds_held
+from gradientmail.node.learner.shared_state import SharedState, SnapshotBuffer, rounds_held
 from gradientmail.node.run import Run
 from gradientmail.node.timing.due import publishable
 from gradientmail.utils.buffers import Take
@@ -11,18 +11,18 @@ from gradientmail.utils.clock import Offload
 
 
 class SnapshotBuffers:
-    """Puts a buffer into the handoff before the learner needs it. Used on the background thread."""
+    """Puts a buffer into the shared state before the learner needs it. Used on the background thread."""
 
     def __init__(
-        self, run: Run, handoff: Handoff, backend: Backend, take: Take, offload: Offload
+        self, run: Run, shared_state: SharedState, backend: Backend, take: Take, offload: Offload
     ) -> None:
         self._run = run
         self._backend = backend
         self._take = take
         self._offload = offload
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._preparing = asyncio.Lock()
-        self.seen = rounds_held(handoff.anchors)
+        self.seen = rounds_held(shared_state.anchors)
         """The newest round whose commit was posted to the learner."""
 
     def next_round(self, seen: int = -1) -> int | None:
@@ -30,11 +30,11 @@ class SnapshotBuffers:
 
         None if the learner needs another commit first.
         """
-        return publishable(self._handoff.publishing, max(seen, self.seen), self._run.in_flight)
+        return publishable(self._shared_state.publishing, max(seen, self.seen), self._run.in_flight)
 
     async def prepare(self, seen: int = -1) -> None:
         """Prepare the buffer for ``next_round(seen)``."""
-        prepared = self._handoff.snapshot_buffers
+        prepared = self._shared_state.snapshot_buffers
         round_number = self.next_round(seen)
         if round_number is None:
             return

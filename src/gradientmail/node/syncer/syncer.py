@@ -17,18 +17,18 @@ from gradientmail.events import Joined, MailboxCaution, TaskFailed
 from gradientmail.events.reporting import in_words, shown_address
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.base import Cautious
-from gradientmail.node.learner.shared_state import Handoff, rounds_held
-from gradientmail.node.syncer.aggregation.aggregator import Closer
+from gradientmail.node.learner.shared_state import SharedState, rounds_held
+from gradientmail.node.syncer.aggregation.aggregator import Aggregator
 from gradientmail.node.syncer.commits.base import Commits
 from gradientmail.node.syncer.commits.thin import ThinCommits
 from gradientmail.node.syncer.commits.whole import WholeCommits
-from gradientmail.node.syncer.connection import NodePresence
+from gradientmail.node.syncer.connection import NodeConnection
 from gradientmail.node.syncer.context import Context
-from gradientmail.node.syncer.evaluation_writer import Evaluations
+from gradientmail.node.syncer.evaluation_writer import EvaluationWriter
 from gradientmail.node.syncer.fetcher import Fetcher
 from gradientmail.node.syncer.last_round import await_last_round, await_others, mark_early_stop
 from gradientmail.node.syncer.own_deltas import OwnDeltas
-from gradientmail.node.syncer.pending_snapshots import Origins
+from gradientmail.node.syncer.pending_snapshots import PendingSnapshots
 from gradientmail.node.syncer.publisher import Publisher
 from gradientmail.node.syncer.relay import Relay
 from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
@@ -40,46 +40,48 @@ CAUTIONS_SECONDS = 2.0
 """A clean exit waits up to this many seconds for tasks that only produce warnings."""
 
 
-class Node:
+class Syncer:
     """Watches the run, and closes its rounds in turn. Made and used on the background thread."""
 
-    def __init__(self, presence: NodePresence, context: Context, handoff: Handoff) -> None:
+    def __init__(
+        self, connection: NodeConnection, context: Context, shared_state: SharedState
+    ) -> None:
         """Start the tasks that a node needs even if it trains nothing."""
-        self.presence = presence
+        self.connection = connection
         self.context = context
         self.settings = context.settings
         self.exchange = context.exchange
-        self.watch = context.watch
-        self.token = presence.token
+        self.poller = context.poller
+        self.token = connection.token
         self._own_deltas = OwnDeltas(context)
         self._commits: Commits = (
-            ThinCommits(context, handoff, self._own_deltas)
+            ThinCommits(context, shared_state, self._own_deltas)
             if isinstance(context.run.storage, ThinStorage)
             else WholeCommits(context)
         )
         merge_backend = self.settings.merge_backend or context.arithmetic
-        closers_context = replace(context, arithmetic=merge_backend)
-        self.closer = Closer(
-            closers_context,
+        aggregator_context = replace(context, arithmetic=merge_backend)
+        self.aggregator = Aggregator(
+            aggregator_context,
             self._own_deltas,
             self._commits,
-            presence.identity,
-            presence.stop_closing,
+            connection.identity,
+            connection.stop_closing,
         )
 
         joined = Joined(
             learner=context.learner,
-            rounds_seen=rounds_held(handoff.anchors),
-            mailbox=shown_address(presence.mailbox),
+            rounds_seen=rounds_held(shared_state.anchors),
+            mailbox=shown_address(connection.mailbox),
         )
-        context.announce(joined)
-        presence.tasks.start_endless(self.watch.run(context.failures))
-        self._closer_ended = Flag()
-        """Kept instead of the closer's task, whose frames would hold buffers after cancellation."""
-        closing = presence.tasks.start_finite(self.closer.run())
-        closing.add_done_callback(lambda _: self._closer_ended.set())
-        if isinstance(presence.mailbox, Cautious):
-            self.advise(partial(self._tell_cautions, presence.mailbox))
+        context.emit(joined)
+        connection.tasks.start_endless(self.poller.run(context.failures))
+        self._aggregator_ended = Flag()
+        """Kept instead of the aggregator's task, whose frames would hold buffers after cancellation."""
+        closing = connection.tasks.start_finite(self.aggregator.run())
+        closing.add_done_callback(lambda _: self._aggregator_ended.set())
+        if isinstance(connection.mailbox, Cautious):
+            self.advise(partial(self._tell_cautions, connection.mailbox))
 
     def advise(self, work: Callable[[], Work]) -> None:
         """Start ``work`` that only produces warnings. It may fail; an exit waits only briefly."""
@@ -88,18 +90,18 @@ class Node:
             with contextlib.suppress(GradientMailError, OSError):
                 await work()
 
-        self.presence.tasks.start_finite(optional(), CAUTIONS_SECONDS)
+        self.connection.tasks.start_finite(optional(), CAUTIONS_SECONDS)
 
     async def _tell_cautions(self, mailbox: Cautious) -> None:
         for caution in await mailbox.cautions():
             event = MailboxCaution(
                 subject=caution.subject, detail=caution.detail, advice=caution.advice
             )
-            self.context.announce(event)
+            self.context.emit(event)
 
     async def history(self, rounds: Iterable[int]) -> Mapping[int, RoundRecord]:
         """The records that this node remembers, and the readable ones of ``rounds``, by round."""
-        known = dict(self.watch.progress.history)
+        known = dict(self.poller.commit_log.history)
         unknown = sorted(set(rounds) - known.keys())
         records = await asyncio.gather(*map(self.exchange.readable_round, unknown))
         return known | {record.round: record for record in records if record}
@@ -108,11 +110,11 @@ class Node:
         """Ask all nodes to end the run. The task ends once the request is stored."""
 
         async def work() -> None:
-            request = self.watch.ending.request
-            while not self.watch.ending.is_requested:
-                await self.context.attempt("end", request, self.watch.next_round)
+            request = self.poller.ending.request
+            while not self.poller.ending.is_requested:
+                await self.context.attempt("end", request, self.poller.next_round)
 
-        return self.presence.tasks.start_finite(work())
+        return self.connection.tasks.start_finite(work())
 
     def see_run_out(
         self, *, stops_early: bool, ends_run: bool, ends_run_at: float | None = None
@@ -124,79 +126,79 @@ class Node:
         """
 
         async def work() -> None:
-            self.presence.stop_closing.set()
-            await self._closer_ended.wait()
+            self.connection.stop_closing.set()
+            await self._aggregator_ended.wait()
             try:
                 if ends_run:  # its request may still be on its way
                     await self.end_run()
-                await self.presence.give_up_lease()
+                await self.connection.give_up_lease()
                 if stops_early:
                     await mark_early_stop(self.context)
                 if ends_run_at is not None and await await_others(self.context) >= ends_run_at:
                     await self.end_run()
-                if self.watch.ending.is_due:
+                if self.poller.ending.is_due:
                     await await_last_round(self.context)
             except Exception as error:  # the model holds a commit, and the program may save it
-                self.context.announce(TaskFailed(task="end", error=in_words(error), repeated=False))
+                self.context.emit(TaskFailed(task="end", error=in_words(error), repeated=False))
 
-        return self.presence.tasks.start_finite(work(), patience=0.0)
+        return self.connection.tasks.start_finite(work(), max_wait=0.0)
 
-    async def leave(self, *, patience: float, finish: bool) -> None:
-        """Leave as ``NodePresence.leave`` does, and report if the lease could not be deleted."""
-        failure = await self.presence.leave(patience=patience, finish=finish)
+    async def leave(self, *, max_wait: float, finish: bool) -> None:
+        """Leave as ``NodeConnection.leave`` does, and report if the lease could not be deleted."""
+        failure = await self.connection.leave(max_wait=max_wait, finish=finish)
         if failure is not None:
-            self.context.announce(TaskFailed(task="lease", error=failure, repeated=False))
+            self.context.emit(TaskFailed(task="lease", error=failure, repeated=False))
 
     def release(self) -> None:
         """Release all payloads. Call it after the loop has ended."""
-        self.closer.release()
+        self.aggregator.release()
         self._own_deltas.clear()
         self.context.versions.clear()
 
 
-class TrainingNode(Node):
+class TrainingSyncer(Syncer):
     """A node with a learner: it also publishes snapshots, and fetches commits for the model."""
 
     def __init__(
         self,
-        presence: NodePresence,
+        connection: NodeConnection,
         context: Context,
-        handoff: Handoff,
+        shared_state: SharedState,
         parameters: Parameters,
     ) -> None:
-        """Start all background tasks. ``parameters`` hold the handoff's anchors."""
-        super().__init__(presence, context, handoff)
+        """Start all background tasks. ``parameters`` hold the shared state's anchors."""
+        super().__init__(connection, context, shared_state)
         self.woken = Signal()
-        """To be set whenever the learner has changed the handoff."""
+        """To be set whenever the learner has changed the shared state."""
         run = context.run
         snapshot_buffers = SnapshotBuffers(
-            run, handoff, context.backend, context.payloads.take, context.offload
+            run, shared_state, context.backend, context.payloads.take, context.offload
         )
-        self._origins = Origins(
-            run, handoff, self.watch.progress, context.learner, self.settings.carry
+        self._pending_snapshots = PendingSnapshots(
+            run, shared_state, self.poller.commit_log, context.learner, self.settings.carry
         )
-        self.evaluations = Evaluations(context, presence.leaving)
+        self.evaluations = EvaluationWriter(context, connection.leaving)
         self.fetcher = Fetcher(
-            context, handoff, parameters, snapshot_buffers, self._origins, self.woken
+            context, shared_state, parameters, snapshot_buffers, self._pending_snapshots, self.woken
         )
         publisher = Publisher(
             context,
-            handoff,
+            shared_state,
             snapshot_buffers=snapshot_buffers,
-            origins=self._origins,
+            pending_snapshots=self._pending_snapshots,
             own_deltas=self._own_deltas,
             commits=self._commits,
             evaluations=self.evaluations,
-            timekeeper=Timekeeper(context, handoff, presence.began_at),
+            timekeeper=Timekeeper(context, shared_state, connection.began_at),
             woken=self.woken,
         )
-        relay = Relay(context, handoff, snapshot_buffers, publisher, self.woken)
+        relay = Relay(context, shared_state, snapshot_buffers, publisher, self.woken)
 
         for part in (relay, publisher, self.fetcher):
-            presence.tasks.start_endless(part.run())
-        presence.tasks.start_finite(self.evaluations.run())
+            connection.tasks.start_endless(part.run())
+        connection.tasks.start_finite(self.evaluations.run())
 
     @override
     def release(self) -> None:
         super().release()
-        self._origins.clear()
+        self._pending_snapshots.clear()

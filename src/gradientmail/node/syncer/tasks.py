@@ -24,16 +24,16 @@ class Tasks:
         """Run ``work`` until it is cancelled."""
         self._endless.append(self._start(work))
 
-    def start_finite(self, work: Work, patience: float = math.inf) -> asyncio.Task[None]:
-        """Run ``work``, which ends by itself. ``finish`` gives it up to ``patience`` seconds."""
+    def start_finite(self, work: Work, max_wait: float = math.inf) -> asyncio.Task[None]:
+        """Run ``work``, which ends by itself. ``finish`` gives it up to ``max_wait`` seconds."""
         task = self._start(work)
-        self._finite.append((task, patience))
+        self._finite.append((task, max_wait))
         return task
 
-    async def finish(self, patience: float) -> None:
-        """Wait for the finite tasks, up to ``patience`` seconds for each."""
-        for task, own_patience in self._finite:
-            await asyncio.wait([task], timeout=min(own_patience, patience))
+    async def finish(self, max_wait: float) -> None:
+        """Wait for the finite tasks, up to ``max_wait`` seconds for each."""
+        for task, own_max_wait in self._finite:
+            await asyncio.wait([task], timeout=min(own_max_wait, max_wait))
 
     def cancel_endless(self) -> None:
         """Cancel the endless tasks, without waiting for them."""

@@ -1,18 +1,18 @@
 """Fills in a node's ``Timesheet`` for each of its snapshots."""
 
 from gradientmail.exchange.tally import Timesheet, stored_amount
-from gradientmail.node.learner.shared_state import Handoff, Outgoing
+from gradientmail.node.learner.shared_state import Outgoing, SharedState
 from gradientmail.node.syncer.context import Context
 
 
 class Timekeeper:
     """Divides a node's time into steps, waits and pauses. Used on the background thread."""
 
-    def __init__(self, context: Context, handoff: Handoff, began_at: float) -> None:
+    def __init__(self, context: Context, shared_state: SharedState, began_at: float) -> None:
         """Call it when the node has joined. It began to join at ``began_at`` on its clock."""
         clock = context.clock
         self._context = context
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._joined_at = clock.now()
         self._joining_seconds = self._joined_at - began_at
         self._since = max((clock.wall() or 0.0) - self._joining_seconds, 0.0)
@@ -31,8 +31,8 @@ class Timekeeper:
         """Add the steps up to ``snapshot``. Without new steps, no time counts as a pause."""
         speed = self.timesheet.speed
         pauses = self.timesheet.pauses
-        in_step = self._handoff.exchange_seconds
-        steps = snapshot.local_step - max(self._step, self._handoff.counts.resumed_at)
+        in_step = self._shared_state.exchange_seconds
+        steps = snapshot.local_step - max(self._step, self._shared_state.counts.resumed_at)
         if steps > 0 and snapshot.steps and snapshot.step_seconds:
             self._step = snapshot.local_step
             self._samples += steps * snapshot.tokens / snapshot.steps
@@ -48,7 +48,7 @@ class Timekeeper:
 
     def _report_wait(self, round_number: int, waited_so_far: float) -> float:
         """Return the seconds that are in no commit, and in no snapshot for an open round."""
-        progress = self._context.watch.progress
+        progress = self._context.poller.commit_log
         for closed in [number for number in self._sent_waits if number < progress.next_round]:
             seconds = self._sent_waits.pop(closed)
             record = progress.history.get(closed)

@@ -9,22 +9,22 @@ from gradientmail.events.reporting import in_words
 from gradientmail.exchange.exchange import REPAIR
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.node.syncer.commit_reader import Chains, Missing
+from gradientmail.node.syncer.commit_reader import CommitReader, Missing
 
 
 class Versions:
-    """The one store of committed parameters, for the learner's commits and the closer's steps.
+    """The one store of committed parameters, for the learner's commits and the aggregator's steps.
 
     Used on the background thread.
     """
 
     def __init__(
-        self, chains: Chains, newest: Sequence[tuple[int, Payload]], announce: Callback
+        self, commit_reader: CommitReader, newest: Sequence[tuple[int, Payload]], emit: Callback
     ) -> None:
         """``newest`` holds the number and the parameters of a version of each fragment."""
-        self._run = chains.run
-        self._announce = announce
-        self._chains = chains
+        self._run = commit_reader.run
+        self._emit = emit
+        self._commit_reader = commit_reader
         self._newest = list(newest)
         self._reading = [asyncio.Lock() for _ in newest]
 
@@ -57,13 +57,15 @@ class Versions:
                 return theta
             try:
                 theta = (
-                    self._chains.payloads.held(record.theta)
+                    self._commit_reader.payloads.held(record.theta)
                     or await self._rebuilt(record)
-                    or await self._chains.read(fragment, record)
+                    or await self._commit_reader.read(fragment, record)
                 )
             except Missing as error:
                 if (
-                    await self._chains.exchange.round(record.round + len(self._run.fragments))
+                    await self._commit_reader.exchange.round(
+                        record.round + len(self._run.fragments)
+                    )
                     is None
                 ):
                     raise PayloadCorrupt(f"{error}. {REPAIR}") from None
@@ -78,8 +80,8 @@ class Versions:
         if record.update is None or not oldest <= held_version < record.version:
             return None
         try:
-            return await self._chains.advance(record, held_version, base)
+            return await self._commit_reader.advance(record, held_version, base)
         except PayloadCorrupt as error:
             if not isinstance(error, Missing):
-                self._announce(TaskFailed(task="fetch", error=in_words(error), round=record.round))
+                self._emit(TaskFailed(task="fetch", error=in_words(error), round=record.round))
             return None

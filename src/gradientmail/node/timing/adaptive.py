@@ -117,7 +117,7 @@ class AdaptivePolicy(TimingPolicy):
     def _bursts(self, review: RoundReview, seconds: float) -> int:
         """Return the slowest learner's steps per period if fewer than the rounds, otherwise 0.
 
-        The closer decides this for all learners, since a round waits for its last snapshot.
+        The aggregator decides this for all learners, since a round waits for its last snapshot.
         """
         step = max(capacity_of(review.reports[learner]).step for learner in review.choice.counted)
         if not self.schedule.is_open or seconds >= (self.traffic.fragments - 0.5) * step:
@@ -150,6 +150,6 @@ def _would_merger_halve(review: RoundReview) -> bool:
     """Whether the period would be at most half as long if a merger closed the rounds."""
     if is_merger(review.closer):
         return False
-    merging = "arithmetic", review.closer  # the closer's reported compute time includes merging
+    merging = "arithmetic", review.closer  # the aggregator's reported compute time includes merging
     others = [limit for limit in _learners_limits(review) if (limit.cause, limit.node) != merging]
     return max(review.choice.closing).seconds >= 2 * max(review.choice.floor, *others).seconds

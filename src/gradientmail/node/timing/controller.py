@@ -2,7 +2,7 @@
 
 ``period.choose`` implements the rule, with a fixed period as its lower bound. For a slow link, such
 a run's rounds may last up to ``waits.STRETCH`` times as long. A learner that misses a round still
-writes its snapshot's record, so that the closer learns how much time that learner needs.
+writes its snapshot's record, so that the aggregator learns how much time that learner needs.
 """
 
 import math
@@ -45,14 +45,14 @@ def mean_step(records: Iterable[SnapshotRecord]) -> float | None:
 
 
 class PeriodController:
-    """Keeps the newest report of each live learner during one closer's term."""
+    """Keeps the newest report of each live learner during one aggregator's term."""
 
     def __init__(
         self, policy: TimingPolicy, closer: str, last: RoundRecord | None, *, is_billed: bool
     ) -> None:
-        """``last`` is the newest record before this closer's term.
+        """``last`` is the newest record before this aggregator's term.
 
-        ``is_billed`` says whether the closer's own traffic costs money. Each learner reports the
+        ``is_billed`` says whether the aggregator's own traffic costs money. Each learner reports the
         same for its traffic.
         """
         self._policy = policy

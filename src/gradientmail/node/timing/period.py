@@ -1,4 +1,4 @@
-"""A run's period, and whom its rounds wait for, as formulas. The closer and ``doctor`` share them.
+"""A run's period, and whom its rounds wait for, as formulas. The aggregator and ``doctor`` share them.
 
 Both follow from one objective. In a run of T steps with a period of H, learners that make S times
 the samples of the quickest one, and pay the worth of C steps a period, have a speedup of about::
@@ -78,7 +78,7 @@ class Traffic:
     largest: float
     """The largest fragment's share of the model."""
     keeps_delta: bool = False
-    """Whether the closer merges its own delta without uploading it."""
+    """Whether the aggregator merges its own delta without uploading it."""
     in_flight: int = 1
 
     @property
@@ -142,7 +142,7 @@ class PeriodChoice:
 def limits(
     traffic: Traffic, own: Capacity, node: str = "", *, trains: bool = True, merges: int = 0
 ) -> list[Limit]:
-    """A node's limits. If it is the closer, it ``merges`` this many learners' deltas."""
+    """A node's limits. If it is the aggregator, it ``merges`` this many learners' deltas."""
     own_deltas = traffic.deltas if trains else 0.0
     if merges:
         other_learners = merges - 1 if trains else merges
@@ -179,7 +179,7 @@ def choose(
     is_billed: bool = False,
     out: Container[str] = (),
 ) -> PeriodChoice:
-    """The period with the highest speedup, after ``steps``. ``closing`` are the closer's limits.
+    """The period with the highest speedup, after ``steps``. ``closing`` are the aggregator's limits.
 
     It has at least ``shortest`` steps. With None, the objective chooses that floor too.
 
@@ -307,23 +307,23 @@ def _prices(
 def _delay(traffic: Traffic, closing: Sequence[Limit], learning: Sequence[Limit]) -> float:
     """The mean time from a snapshot to its commit's arrival, if no round waits for another.
 
-    A round passes the links and the arithmetic of the closer and of the slowest follower in turn.
+    A round passes the links and the arithmetic of the aggregator and of the slowest follower in turn.
     """
     closers = {limit.node for limit in closing}
-    # If the closer trains, its arithmetic includes that of a learner.
-    closer_trains = any(limit.node in closers for limit in learning)
-    causes = BY_SIZE - {"arithmetic"} if closer_trains else BY_SIZE
+    # If the aggregator trains, its arithmetic includes that of a learner.
+    aggregator_trains = any(limit.node in closers for limit in learning)
+    causes = BY_SIZE - {"arithmetic"} if aggregator_trains else BY_SIZE
     followers = defaultdict[str, float](float)
     for limit in learning:
         if limit.cause in causes and limit.node not in closers:
             followers[limit.node] += limit.seconds
     if traffic.keeps_delta:  # no round waits for a whole version
         commits_share = traffic.read / traffic.stored
-    else:  # the closer's own delta goes up beside those of the followers
+    else:  # the aggregator's own delta goes up beside those of the followers
         commits_share = traffic.stored / (traffic.stored + traffic.deltas)
     shares = {"uplink": commits_share, "downlink": 1.0, "arithmetic": 1.0}
-    of_closer = sum(shares.get(limit.cause, 0.0) * limit.seconds for limit in closing)
-    in_turn = (of_closer + max(followers.values(), default=0.0)) / traffic.room
+    of_aggregator = sum(shares.get(limit.cause, 0.0) * limit.seconds for limit in closing)
+    in_turn = (of_aggregator + max(followers.values(), default=0.0)) / traffic.room
     polls = max(limit.seconds for limit in (*closing, *learning) if limit.cause == "polls")
     return in_turn / traffic.fragments + DELAY_POLLS * polls / traffic.polls
 

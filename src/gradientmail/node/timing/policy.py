@@ -32,7 +32,7 @@ class SinceSnapshot(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundReview:
-    """What the closer knows of a round that it is about to commit."""
+    """What the aggregator knows of a round that it is about to commit."""
 
     round: int
     previous: RoundRecord | None
@@ -91,4 +91,4 @@ class TimingPolicy(ABC):
 
     @abstractmethod
     def plan(self, review: RoundReview) -> RoundPlan:
-        """Decide the timing that the closer writes into the round's record."""
+        """Decide the timing that the aggregator writes into the round's record."""

@@ -101,13 +101,13 @@ def poll(commits: CommitTimes, now: float, *, quick: float, slow: float) -> floa
     return max(quick, min(seconds / POLLS_A_ROUND, slow))
 
 
-def closer_poll_pause(commits: CommitTimes) -> float:
-    """Return how often a closer checks whether another node has committed its overdue round."""
+def aggregator_poll_pause(commits: CommitTimes) -> float:
+    """Return how often an aggregator checks whether another node has committed its overdue round."""
     return max(4 * commits.poll, min(commits.length / 3, LONGEST_PAUSE))
 
 
 def quiet_pause(commits: CommitTimes, slow_poll: float) -> float:
-    """Return how often a closer polls for snapshots before it has published its own.
+    """Return how often an aggregator polls for snapshots before it has published its own.
 
     A node that is leaving may publish early.
     """
@@ -134,7 +134,7 @@ def are_leases_due(
 
 
 def listing_pause(commits: CommitTimes, now: float, *, many_missing: bool) -> float:
-    """The time between a closer's listings of snapshots, which find those of unknown learners."""
+    """The time between an aggregator's listings of snapshots, which find those of unknown learners."""
     if many_missing:  # a listing is then cheaper than requests by key
         return max(commits.poll, commits.length / 8)
     return max(1.5 * commits.length, 4 * commits.poll, min((now - commits.since) / 16, 60.0))

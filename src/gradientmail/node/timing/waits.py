@@ -1,4 +1,4 @@
-"""Formulas for how long a node waits: for snapshots, for the closer, and when it leaves.
+"""Formulas for how long a node waits: for snapshots, for the aggregator, and when it leaves.
 
 All times are seconds on one node's clock. Measured durations are medians of the last few, so a
 single pause, such as an evaluation or an outage, does not affect them.
@@ -78,7 +78,7 @@ def grace(durations: RoundDurations, *, patient: bool) -> float:
 
     The slack is the time for which learners can keep training without the commit. The grace period
     also has a minimum: a slower learner needs one poll to see that the round is closing, a step and
-    a half, and an upload, and the closer needs another poll to find that. With less time, a learner
+    a half, and an upload, and the aggregator needs another poll to find that. With less time, a learner
     that is late once would stay late.
     """
     if patient:
@@ -114,7 +114,7 @@ def stays_open(
 ) -> float:
     """How long a round stays open after its quorum, while learners that count are ``missing``.
 
-    ``last`` holds up to two records, the newest first. A closer that ``is_new`` does not know the
+    ``last`` holds up to two records, the newest first. An aggregator that ``is_new`` does not know the
     run's timing yet. If a learner ``is_ending``, it trains no further, and so has no slack.
     """
     if not missing:

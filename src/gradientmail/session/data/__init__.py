@@ -4,8 +4,8 @@ A *position* is an index into that order, which continues across epochs. Each da
 *cursor* in the mailbox that records which positions have been handed out. A *grant* is the set of
 positions that one node has claimed. To *deal* is to shard in this way.
 
-A ``Feed`` wraps a loader and fingerprints its data, and the run's catalog maps that fingerprint to
-a cursor. On the background thread, the ``Dealer`` claims grants from the cursor and puts them into
+A ``LoaderShard`` wraps a loader and fingerprints its data, and the run's catalog maps that fingerprint to
+a cursor. On the background thread, the ``ShardCoordinator`` claims grants from the cursor and puts them into
 a ``GrantQueue``. On the training thread, the feed splits them into batches (``Assignments``) and
 loads those.
 """

@@ -1,4 +1,4 @@
-"""The dealer's bookkeeping for one loader: the positions it holds, and how many more it needs."""
+"""The coordinator's bookkeeping for one loader: the positions it holds, and how many more it needs."""
 
 import math
 from typing import NamedTuple
@@ -30,7 +30,7 @@ class Moment(NamedTuple):
 
 
 class Account:
-    """The dealer's bookkeeping for one grant queue. Used on the background thread."""
+    """The coordinator's bookkeeping for one grant queue. Used on the background thread."""
 
     def __init__(self, grant_queue: GrantQueue, chain: Chain, loop: int, opened: Moment) -> None:
         self.grant_queue = grant_queue

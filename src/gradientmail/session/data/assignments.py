@@ -103,7 +103,7 @@ class Assignments:
         return self._kept[index - self._first_kept]
 
     def use(self, index: int) -> None:
-        """Tell the dealer that the next step trains on the first loader's batch ``index``."""
+        """Tell the coordinator that the next step trains on the first loader's batch ``index``."""
         granted = self.at(index).granted
         self._granted_ahead -= granted
         if self.grant_queue is not None:

@@ -19,7 +19,7 @@ from gradientmail.session.data.contents import digest
 from gradientmail.session.data.example_digests import read_example
 from gradientmail.session.data.generators import RandomScope, generators_of, global_generators
 from gradientmail.session.data.grant_queue import PositionRange, Source
-from gradientmail.session.data.loader_shard import FeedOptions
+from gradientmail.session.data.loader_shard import ShardOptions
 from gradientmail.session.data.pairs import BY_NUMBER, Pairing
 from gradientmail.session.data.parts import length_of, parts_of
 from gradientmail.session.data.passes import END, Passes
@@ -41,7 +41,7 @@ KEPT_INDICES = 2**20
 """Recent lists are cached, up to about this many indices, in case other nodes return positions."""
 
 
-class DrawnOrder:
+class CustomSamplerOrder:
     """The order of an arbitrary sampler, sharded in whole index lists.
 
     Every list counts as the same number of positions: the size of the first list, summed over all
@@ -51,7 +51,7 @@ class DrawnOrder:
 
     bookmark: Bookmark
 
-    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+    def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
         """Pair with another loader if possible; otherwise call ``find_cursor``, then ``open``."""
         self._loader = loader
         self._reader = reader

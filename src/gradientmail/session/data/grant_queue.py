@@ -16,7 +16,7 @@ from gradientmail.exchange.cursors import Span
 from gradientmail.node.learner.counts import Counts
 from gradientmail.session.data.order import POSITIONS, random_epoch
 
-PATIENCE_SECONDS = 5.0
+TIMEOUT_SECONDS = 5.0
 """A node that has run out of positions waits this long for the store, once per outage."""
 FEW_BATCHES = 4
 """The number of batches in the first grant, and in each range read without a grant."""
@@ -24,7 +24,7 @@ FEW_BATCHES = 4
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Describes a data set to the dealer: its cursor, and the units in which to claim it."""
+    """Describes a data set to the coordinator: its cursor, and the units in which to claim it."""
 
     name: str
     """The name of its cursor, which is the same on all nodes that have this data."""
@@ -56,7 +56,7 @@ class Mark(NamedTuple):
 
 
 class GrantQueue:
-    """Passes grants to the training thread, and reports its progress back to the dealer."""
+    """Passes grants to the training thread, and reports its progress back to the coordinator."""
 
     def __init__(
         self, source: Source, counts: Counts, random: Random, wake: Callable[[], None]
@@ -78,7 +78,7 @@ class GrantQueue:
         self.apart: dict[int, int] = {}
         """The unpaired loaders. Stored in the next cursor record, like the two fields above."""
         self.marks = deque[Mark]()
-        """One mark per batch. The dealer removes those that are committed or dropped."""
+        """One mark per batch. The coordinator removes those that are committed or dropped."""
         self.drawn = 0
         """The number of granted positions that the loader has requested, including prefetch."""
         self.reached = source.reached
@@ -87,23 +87,23 @@ class GrantQueue:
         self._taken = 0
         self._is_alone = False
 
-        # From the dealer
+        # From the coordinator
         self.grants = queue.SimpleQueue[Span | None]()
         """Granted spans. A None signals that the store responds, but has granted nothing yet."""
         self.refill_at = 0
-        """The dealer claims more once ``drawn`` reaches this value."""
+        """The coordinator claims more once ``drawn`` reaches this value."""
         self.readers = 1
         """The number of loaders, on all nodes, that read this data."""
         self.has_failed = False
 
-    def pieces(self, patience: float) -> Iterator[PositionRange]:
+    def pieces(self, max_wait: float) -> Iterator[PositionRange]:
         """Yield ranges of granted positions forever.
 
-        If no grant arrives for ``patience`` seconds, yield randomly chosen ranges until one does.
+        If no grant arrives for ``max_wait`` seconds, yield randomly chosen ranges until one does.
         """
         spare: Iterator[PositionRange] | None = None
         while not self._is_alone:
-            span = self._next_grant(0 if spare else patience)
+            span = self._next_grant(0 if spare else max_wait)
             if span is None:
                 spare = spare or self._spare()
                 piece = next(spare)
@@ -120,11 +120,11 @@ class GrantQueue:
         self._is_alone = True
         self.is_released = True
 
-    def _next_grant(self, patience: float) -> Span | None:
+    def _next_grant(self, max_wait: float) -> Span | None:
         self._draw(self._taken)
         with suppress(queue.Empty):
             while True:
-                if span := self.grants.get(timeout=0 if self.has_failed else patience):
+                if span := self.grants.get(timeout=0 if self.has_failed else max_wait):
                     return span
         return None
 

@@ -12,9 +12,9 @@ from gradientmail.exchange.catalog import DataDescription
 from gradientmail.session.data import legacy, samplers
 from gradientmail.session.data.assignments import Assignment, Bookmark, numbered
 from gradientmail.session.data.contents import digest
-from gradientmail.session.data.custom_sampler import DrawnOrder
+from gradientmail.session.data.custom_sampler import CustomSamplerOrder
 from gradientmail.session.data.grant_queue import PositionRange, Source
-from gradientmail.session.data.loader_shard import Feed, FeedOptions, UndealtFeed
+from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions, WholeLoader
 from gradientmail.session.data.order import random_epoch, shuffled
 from gradientmail.session.data.pairs import BY_NUMBER, Pairing, have_one_order
 from gradientmail.session.data.parts import length_of
@@ -22,18 +22,18 @@ from gradientmail.session.data.plain_order import PlainOrder
 from gradientmail.session.data.probe import probe, spread
 from gradientmail.session.data.reader import Reader
 from gradientmail.session.data.recognizer import CursorQuery
-from gradientmail.session.data.sampler_proxy import stand_in_for
+from gradientmail.session.data.sampler_proxy import proxy_for
 
 
-class ListFeed(Feed):
+class ListShard(LoaderShard):
     """Shards a sequence of batches. It is shuffled, unless it is paired with an ordered loader."""
 
-    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+    def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
         super().__init__(loader, reader, options)
         self._length = 0
         self.is_dealt = bool(options.deal)
         if not self.is_dealt:
-            self.advice = UndealtFeed.advice
+            self.advice = WholeLoader.advice
 
     def uncounted_epoch(self) -> Iterator[Any]:
         """Yield ``len(loader)`` of this node's batches."""
@@ -99,21 +99,21 @@ def _shuffled_numbers(length: int, pieces: Iterator[PositionRange]) -> Iterator[
         yield Assignment(pass_start + shuffled(position, length), granted)
 
 
-class SamplerFeed(Feed):
+class SamplerShard(LoaderShard):
     """Shards a map-style ``DataLoader``. A pass keeps its length, but has this node's batches."""
 
-    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+    def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
         super().__init__(loader, reader, options)
         self._inner: Any = samplers.indexed_loader(loader)
-        self._order: PlainOrder | DrawnOrder | None = None
-        self._stand_in = stand_in_for(self._inner)
-        self._undo.callback(self._stand_in.withdraw)
+        self._order: PlainOrder | CustomSamplerOrder | None = None
+        self._proxy = proxy_for(self._inner)
+        self._undo.callback(self._proxy.withdraw)
 
     def uncounted_epoch(self) -> Iterator[Any]:
         """Yield ``len(loader)`` of this node's batches."""
         self.deal_next_pass()
         for batch in self.loader:
-            self._stand_in.withdraw()
+            self._proxy.withdraw()
             yield batch
             if self._has_drifted():
                 self._order = None
@@ -121,11 +121,11 @@ class SamplerFeed(Feed):
 
     def deal_next_pass(self) -> None:
         """Let the loader's next pass read the node's batches."""
-        self._stand_in.install(self._keys)
+        self._proxy.install(self._keys)
 
     def count_batch(self) -> None:
         """Note that the next step trains on the next batch of the pass."""
-        self._stand_in.withdraw()
+        self._proxy.withdraw()
         super().count_batch()
 
     def _keys(self) -> Iterator[Any]:
@@ -143,7 +143,9 @@ class SamplerFeed(Feed):
         return self._order.keys()
 
 
-def _order_of(loader: Any, reader: Reader, options: FeedOptions) -> PlainOrder | DrawnOrder:
+def _order_of(
+    loader: Any, reader: Reader, options: ShardOptions
+) -> PlainOrder | CustomSamplerOrder:
     batching = samplers.batching_of(samplers.index_sampler(loader), reader.ranks)
     imitation = None
     if batching is not None:
@@ -151,7 +153,7 @@ def _order_of(loader: Any, reader: Reader, options: FeedOptions) -> PlainOrder |
         if sampling is not None:
             return PlainOrder(loader, reader, options, batching, sampling)
         imitation = legacy.imitated_sampling(batching.sampler)
-    order = DrawnOrder(loader, reader, options)
+    order = CustomSamplerOrder(loader, reader, options)
     if order.has_joined:
         return order
     cursor = order.find_cursor(imitation)

@@ -1,4 +1,4 @@
-"""``Feed``, the interface of a sharded loader, and the feed for loaders that are not sharded."""
+"""``LoaderShard``, the interface of a sharded loader, and the feed for loaders that are not sharded."""
 
 import itertools
 import sys
@@ -17,7 +17,7 @@ from gradientmail.session.data.set_epoch import set_stream_epoch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FeedOptions:
+class ShardOptions:
     """Options with which a script or a trainer reads a loader."""
 
     deal: bool | str = True
@@ -36,7 +36,7 @@ class FeedOptions:
         return self.deal if isinstance(self.deal, str) else ""
 
 
-class Feed:
+class LoaderShard:
     """Wraps a loader so that it yields only the batches assigned to this node."""
 
     is_dealt = True
@@ -46,7 +46,7 @@ class Feed:
     )
     """The advice in the warning that another node reads the same examples."""
 
-    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+    def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
         self.loader = loader
         self._reader = reader
         self._options = options
@@ -107,7 +107,7 @@ class Feed:
             self._bookmark = None
 
 
-class UndealtFeed(Feed):
+class WholeLoader(LoaderShard):
     """Reads a whole loader without sharding, but shuffles it with this node's seed."""
 
     is_dealt = False
@@ -116,7 +116,7 @@ class UndealtFeed(Feed):
         "state. Give each node a different seed or shard"
     )
 
-    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+    def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
         super().__init__(loader, reader, options)
         self._inner = samplers.indexed_loader(loader)
         self._passes = 0
@@ -167,8 +167,8 @@ class UndealtFeed(Feed):
         super().count_batch()
 
 
-def undealt_pairing(loader: Any, options: FeedOptions) -> Pairing:
-    """Return the ``Pairing`` of a loader that an ``UndealtFeed`` reads."""
+def undealt_pairing(loader: Any, options: ShardOptions) -> Pairing:
+    """Return the ``Pairing`` of a loader that an ``WholeLoader`` reads."""
     inner = samplers.indexed_loader(loader)
     is_in_order = inner is None or samplers.is_sequential(inner)
     return Pairing(

@@ -16,7 +16,7 @@ from gradientmail.session.data.assignments import Assignment, Bookmark, numbered
 from gradientmail.session.data.catalog_match import is_same_data
 from gradientmail.session.data.contents import digest
 from gradientmail.session.data.grant_queue import PositionRange, Source
-from gradientmail.session.data.loader_shard import FeedOptions
+from gradientmail.session.data.loader_shard import ShardOptions
 from gradientmail.session.data.order import new_ones_first
 from gradientmail.session.data.pairs import BY_NUMBER, Pairing
 from gradientmail.session.data.probe import Probe, probe_loader, spread
@@ -36,7 +36,7 @@ class PlainOrder:
         self,
         loader: Any,
         reader: Reader,
-        options: FeedOptions,
+        options: ShardOptions,
         batching: Batching,
         sampling: Sampling,
         cursor: FoundCursor | None = None,
@@ -103,8 +103,8 @@ class PlainOrder:
 
     def _known(self, data: DataDescription) -> int:
         """In a fork, return the length of the parent's data if ``data`` extends it; else 0."""
-        dealer = self._reader.dealer
-        earlier = [] if dealer is None else dealer.data_of_parent()
+        coordinator = self._reader.coordinator
+        earlier = [] if coordinator is None else coordinator.data_of_parent()
         for theirs in sorted(earlier, key=lambda other: -other.length):
             if 0 < theirs.length < data.length:
                 fields = self._probe(self._sampling.examples[: theirs.length]).fields

@@ -1,6 +1,6 @@
-"""Gives a feed access to its session's dealer, identically on all ranks of a node.
+"""Gives a feed access to its session's coordinator, identically on all ranks of a node.
 
-Only the first rank has a dealer. It broadcasts its answers through the ``Board``, which numbers
+Only the first rank has a coordinator. It broadcasts its answers through the ``RankBroadcast``, which numbers
 them, so all ranks must make the same calls in the same order.
 """
 
@@ -21,7 +21,7 @@ from gradientmail.session.data.assignments import (
 )
 from gradientmail.session.data.generators import SEEDS, global_generators
 from gradientmail.session.data.grant_queue import (
-    PATIENCE_SECONDS,
+    TIMEOUT_SECONDS,
     GrantQueue,
     PositionRange,
     Source,
@@ -34,17 +34,17 @@ from gradientmail.session.data.pairs import (
     seem_unrelated,
 )
 from gradientmail.session.data.recognizer import CursorQuery, FoundCursor
-from gradientmail.session.data.shard_coordinator import Dealer
-from gradientmail.utils.open_sessions import Board
+from gradientmail.session.data.shard_coordinator import ShardCoordinator
+from gradientmail.utils.open_sessions import RankBroadcast
 
 
 @dataclass(slots=True)
 class Reader:
     """One feed's access to the run's cursors, and to the session's other feeds."""
 
-    dealer: Dealer | None
+    coordinator: ShardCoordinator | None
     """None on any rank but the first."""
-    board: Board | None
+    broadcast: RankBroadcast | None
     seed: int
     samples_seen: int
     steps: StepCounter
@@ -66,7 +66,7 @@ class Reader:
     @property
     def ranks(self) -> int:
         """The number of processes in the node."""
-        return 1 if self.board is None else self.board.ranks
+        return 1 if self.broadcast is None else self.broadcast.ranks
 
     def find_cursor(self, query: Callable[[], CursorQuery]) -> FoundCursor:
         """Return the cursor of the data that ``query`` describes. Only the first rank calls it.
@@ -74,8 +74,8 @@ class Reader:
         Raises ``RunConfigMismatch`` if the run is already finished and used different data.
         """
 
-        def find(dealer: Dealer) -> FoundCursor:
-            return dealer.find_cursor(query()._replace(is_too_late=self.is_too_late))
+        def find(coordinator: ShardCoordinator) -> FoundCursor:
+            return coordinator.find_cursor(query()._replace(is_too_late=self.is_too_late))
 
         found = FoundCursor(*self.ask_first_rank(find))
         if found.is_of_other_job:
@@ -118,7 +118,7 @@ class Reader:
         neighbors = self.neighbors
         neighbors[:] = [other for other in neighbors if other.is_in_first_step]
 
-        def indices(_: Dealer) -> list[int]:
+        def indices(_: ShardCoordinator) -> list[int]:
             every = range(-len(neighbors), 0)  # ranks may have closed older ones
             return [index for index in every if have_one_order(neighbors[index].pairing, pairing)]
 
@@ -132,8 +132,8 @@ class Reader:
         pairing: Pairing,
     ) -> Bookmark:
         """Start claiming positions of ``source``, which ``cut`` turns into batches."""
-        grant_queue = None if self.dealer is None else self.dealer.open(source)
-        granted = () if grant_queue is None else grant_queue.pieces(PATIENCE_SECONDS)
+        grant_queue = None if self.coordinator is None else self.coordinator.open(source)
+        granted = () if grant_queue is None else grant_queue.pieces(TIMEOUT_SECONDS)
         shared = self._of_first_rank(granted)
         pieces = (PositionRange(*piece) for piece in shared)
         return self._enter(cursor, grant_queue, cut(pieces), pairing)
@@ -167,7 +167,7 @@ class Reader:
         """
         generators = global_generators()
         own = [generator.fingerprint() for generator in generators]
-        run, first = self.ask_first_rank(lambda dealer: (dealer.first_run_id, own))
+        run, first = self.ask_first_rank(lambda coordinator: (coordinator.first_run_id, own))
 
         def seed_pass(number: int) -> None:
             seed = zlib.crc32(ascii((run, salt, number)).encode())
@@ -176,15 +176,15 @@ class Reader:
 
         return seed_pass
 
-    def ask_first_rank(self, question: Callable[[Dealer], object]) -> Any:
+    def ask_first_rank(self, question: Callable[[ShardCoordinator], object]) -> Any:
         """Call ``question`` on the first rank, and broadcast its JSON-serializable result."""
-        answers = () if self.dealer is None else map(question, [self.dealer])
+        answers = () if self.coordinator is None else map(question, [self.coordinator])
         return next(self._of_first_rank(answers))
 
     def _of_first_rank(self, values: Iterable[object]) -> Iterator[Any]:
-        if self.board is None:
+        if self.broadcast is None:
             return iter(values)
-        return _decoded(self.board.share((), map(json.dumps, values), lambda: False))
+        return _decoded(self.broadcast.share((), map(json.dumps, values), lambda: False))
 
 
 def _decoded(lines: Iterator[str]) -> Iterator[Any]:

@@ -65,10 +65,10 @@ class FoundCursor(NamedTuple):
 class Recognizer:
     """Answers one node's cursor queries. Used on the background thread."""
 
-    def __init__(self, mailbox: Mailbox, learner: str, announce: Callable[[Event], None]) -> None:
+    def __init__(self, mailbox: Mailbox, learner: str, emit: Callable[[Event], None]) -> None:
         self._mailbox = mailbox
         self._learner = learner
-        self._announce = announce
+        self._emit = emit
         self._catalog = Catalog(mailbox)
         self._own_cursors = set[str]()
         self._told_kinds = set[str]()
@@ -89,7 +89,7 @@ class Recognizer:
         event = event_of(entry, self._learner)
         if event is not None and event.kind not in self._told_kinds:
             self._told_kinds.add(event.kind)
-            self._announce(event)
+            self._emit(event)
         first = next((other for other in entries if other.cursor == entry.cursor), entry)
         newest = await chain_of(entry.cursor).newest(lambda _: None)  # the first claim reports it
         cursor = newest or Cursor(end=0)
@@ -115,7 +115,7 @@ class Recognizer:
         first = await first_sample(self._mailbox, place, StreamSample(self._learner, batch))
         if catalog_match.is_same_data(batch, first.data):
             return True
-        self._announce(DataDiffers(learner=self._learner, other=first.learner, kind="later"))
+        self._emit(DataDiffers(learner=self._learner, other=first.learner, kind="later"))
         return False
 
     async def _new_entry(self, query: CursorQuery, entries: Sequence[CatalogEntry]) -> CatalogEntry:

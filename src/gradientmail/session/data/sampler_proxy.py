@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary, ref
 from gradientmail.session.data.samplers import sampler_attribute
 
 
-class StandIn:
+class SamplerProxy:
     """Behaves as the loader's sampler, except in the one pass for which it is installed."""
 
     def __init__(self, loader: Any) -> None:
@@ -72,13 +72,13 @@ class StandIn:
         return next, (iter([self._sampler]),)
 
 
-_by_loader = WeakValueDictionary[int, StandIn]()
+_by_loader = WeakValueDictionary[int, SamplerProxy]()
 
 
-def stand_in_for(loader: Any) -> StandIn:
+def proxy_for(loader: Any) -> SamplerProxy:
     """Return the loader's stand-in. It is reused, because persistent workers keep theirs."""
-    stand_in = _by_loader.get(id(loader))
-    if stand_in is None or stand_in.loader() is not loader:  # a former loader had this id
-        stand_in = StandIn(loader)
-        _by_loader[id(loader)] = stand_in
-    return stand_in
+    proxy = _by_loader.get(id(loader))
+    if proxy is None or proxy.loader() is not loader:  # a former loader had this id
+        proxy = SamplerProxy(loader)
+        _by_loader[id(loader)] = proxy
+    return proxy

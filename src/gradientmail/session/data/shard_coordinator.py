@@ -16,8 +16,8 @@ from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
 from gradientmail.exchange.catalog import DataDescription
 from gradientmail.exchange.cursors import Chain, Cursor, Grant, Spans
-from gradientmail.node.learner.shared_state import Handoff
-from gradientmail.node.syncer.syncer import Node
+from gradientmail.node.learner.shared_state import SharedState
+from gradientmail.node.syncer.syncer import Syncer
 from gradientmail.session.data.account import Account, Moment
 from gradientmail.session.data.committed_steps import SILENT_PERIODS, CommittedSteps
 from gradientmail.session.data.grant_queue import GrantQueue, Source
@@ -27,25 +27,25 @@ from gradientmail.session.data.spans import claim, with_returned
 from gradientmail.utils.clock import Signal, wait_or_sleep
 
 IDLE_SECONDS = 5.0
-"""The dealer checks its accounts this often unless it is woken. A check makes no request."""
+"""The coordinator checks its accounts this often unless it is woken. A check makes no request."""
 CATALOG_SECONDS = 15.0
 """A loader waits this long for the catalog, and then names its cursor as the first node would."""
 
 
-class Dealer:
+class ShardCoordinator:
     """Claims and returns positions for all loaders of a node. Coroutines run in the background."""
 
     def __init__(
         self,
-        node: Node,
-        handoff: Handoff,
+        syncer: Syncer,
+        shared_state: SharedState,
         random: Random,
         notify: Callable[[Callable[[], None]], None],
     ) -> None:
         """``notify`` schedules a function on the background thread."""
-        self._context = node.context
-        self._token = node.token
-        self._handoff = handoff
+        self._context = syncer.context
+        self._token = syncer.token
+        self._shared_state = shared_state
         self._random = random
         self._notify = notify
         self._fragments = len(self._context.run.fragments)
@@ -56,7 +56,7 @@ class Dealer:
         self._claim_seconds = deque[float](maxlen=5)
         self._queries = deque[tuple[Callable[[], Awaitable[object]], queue.SimpleQueue[Any]]]()
         self._recognizer = Recognizer(
-            self._context.exchange.mailbox, self._context.learner, self._context.announce
+            self._context.exchange.mailbox, self._context.learner, self._context.emit
         )
         manifest = self._context.run.manifest
         ancestors = manifest.parent.lineage if manifest.parent else ()
@@ -89,7 +89,7 @@ class Dealer:
 
     def open(self, source: Source) -> GrantQueue:
         """Start claiming positions of ``source`` for a loader. Call it on the training thread."""
-        grant_queue = GrantQueue(source, self._handoff.counts, self._random, self._wake)
+        grant_queue = GrantQueue(source, self._shared_state.counts, self._random, self._wake)
         chain = self._chain(source.name)
         self._accounts.append(Account(grant_queue, chain, next(self._loops), self._now()))
         self._wake()
@@ -102,17 +102,17 @@ class Dealer:
         self._notify(self._woken.set)
 
     def _now(self) -> Moment:
-        progress = self._handoff.progress() or 0.0
-        return Moment(self._context.clock.now(), self._context.watch.next_round, progress)
+        progress = self._shared_state.progress() or 0.0
+        return Moment(self._context.clock.now(), self._context.poller.next_round, progress)
 
     async def run(self) -> None:
         """Serve claims and catalog queries until the node ends."""
-        while self._handoff.failure is None:  # otherwise the mailbox may hold another run
+        while self._shared_state.failure is None:  # otherwise the mailbox may hold another run
             woken = self._woken.next
             queries = len(self._queries)  # first, loops that have ended write their last records
             async with self._turn:
                 for account in self._accounts.copy():
-                    account.settle(self._handoff.counts, is_last=False)
+                    account.settle(self._shared_state.counts, is_last=False)
                     if account.is_due():
                         await self._serve(account)
             for _ in range(queries):
@@ -132,7 +132,7 @@ class Dealer:
         async with self._turn:
             for account in self._accounts.copy():
                 account.grant_queue.is_released = True
-                account.settle(self._handoff.counts, is_last=True)
+                account.settle(self._shared_state.counts, is_last=True)
                 await self._serve(account)
 
     async def _serve(self, account: Account) -> None:
@@ -145,10 +145,10 @@ class Dealer:
                 grant_queue.marks = deque(maxlen=0)
                 self._accounts.remove(account)
                 return
-            commits = CommittedSteps(context.record, self._fragments, context.watch.next_round)
+            commits = CommittedSteps(context.record, self._fragments, context.poller.next_round)
             rivals = 1
             while not await self._try_to_write(account, commits):
-                rivals = min(4 * rivals, len(context.watch.roster.live))
+                rivals = min(4 * rivals, len(context.poller.roster.live))
                 share = self._random.random()
                 for _ in range(rivals):
                     grant_queue.grants.put(None)
@@ -179,7 +179,7 @@ class Dealer:
         if cursor is None:
             first = random_epoch(source.length, self._random) if source.length else 0
             cursor = Cursor(first + source.start)
-        live = len(context.watch.roster.present)
+        live = len(context.poller.roster.present)
         wanted, is_ending = account.wanted(now, self._usual_seconds(), max(live, 1))
         cursor = await commits.revoke(cursor, await self._abandoned(cursor, is_ending=is_ending))
         claimed, cursor = self._changed(
@@ -190,7 +190,7 @@ class Dealer:
         if is_written:
             account.grant_queue.readers = max(len(cursor.grants), 1)
             if any(grant.token != self._token for grant in cursor.grants):
-                self._handoff.shares_data = True
+                self._shared_state.shares_data = True
             account.receive(claimed)
             if not account.held:
                 self._accounts.remove(account)
@@ -202,8 +202,8 @@ class Dealer:
 
         They are those of the initial, the kept and the best model, and the round two periods ago.
         """
-        last = self._context.watch.next_round - 1
-        latest = self._context.watch.progress.latest
+        last = self._context.poller.next_round - 1
+        latest = self._context.poller.commit_log.latest
         best = [latest.best.round] if latest and latest.best else []
         return [-1, *self._context.run.kept_rounds(last), *best, last - 2 * self._fragments]
 
@@ -222,7 +222,7 @@ class Dealer:
             # Dropped positions are returned only if other readers exist. A slow node that is the
             # only reader would get them back, and never advance.
             cursor = with_returned(cursor, account.unread + (account.dropped if grants else ()))
-        number = max(context.watch.next_round, cursor.round)
+        number = max(context.poller.next_round, cursor.round)
         if account.held or claimed:
             grants += (account.grant(context.learner, self._token, claimed, number),)
         return claimed, replace(
@@ -240,20 +240,20 @@ class Dealer:
         Near the run's end, that includes silent nodes whose leases have not expired yet.
         """
         context = self._context
-        watch = context.watch
+        poller = context.poller
         others = [grant for grant in cursor.grants if grant.token != self._token]
-        if not all(watch.roster.lives(grant.learner) for grant in others):
-            await watch.refresh_leases()  # it may have joined since the last listing
-        records = watch.progress.history.values()
+        if not all(poller.roster.lives(grant.learner) for grant in others):
+            await poller.refresh_leases()  # it may have joined since the last listing
+        records = poller.commit_log.history.values()
         heard = {part.learner for record in records for part in record.participants}
-        long_ago = watch.next_round - SILENT_PERIODS * self._fragments
+        long_ago = poller.next_round - SILENT_PERIODS * self._fragments
         return [
             grant
             for grant in others
             if grant.learner == context.learner  # an earlier process
-            or not watch.roster.lives(grant.learner)
+            or not poller.roster.lives(grant.learner)
             or (is_ending and grant.round < long_ago and grant.learner not in heard)
         ]
 
     def _report(self, error: ProtocolError) -> None:
-        self._context.announce(CursorDamaged(error=str(error)))
+        self._context.emit(CursorDamaged(error=str(error)))

@@ -15,7 +15,7 @@ from gradientmail.session.data.assignments import Bookmark, numbered
 from gradientmail.session.data.contents import digest
 from gradientmail.session.data.generators import RandomScope, generators_of, global_generators
 from gradientmail.session.data.grant_queue import Source
-from gradientmail.session.data.loader_shard import Feed, FeedOptions
+from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.data.pairs import BY_NUMBER, Pairing
 from gradientmail.session.data.parts import length_of, parts_of
 from gradientmail.session.data.passes import END, Passes
@@ -32,7 +32,7 @@ SLOW_SECONDS = 30.0
 """A node warns if skipping takes this long, and again each time the duration doubles."""
 
 
-class StreamFeed(Feed):
+class StreamShard(LoaderShard):
     """Shards any iterable, by treating its passes as one endless order.
 
     The stream keeps the node's own seeds, and shares a cursor if it turns out to match the run's
@@ -47,7 +47,7 @@ class StreamFeed(Feed):
         "DataLoader, pass the DataLoader itself"
     )
 
-    def __init__(self, loader: Any, reader: Reader, options: FeedOptions) -> None:
+    def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
         super().__init__(loader, reader, options)
         self.has_ended = False
         """Whether the run has ended, or the nodes together have exhausted the stream."""
@@ -219,16 +219,16 @@ class StreamFeed(Feed):
 
     def _compare(self, batch: DataDescription) -> None:
         """Stop sharding if a node whose stream started identically had a different batch here."""
-        dealer = self._reader.dealer
+        coordinator = self._reader.coordinator
         bookmark = self._bookmark
-        if dealer is None or bookmark is None or bookmark is not bookmark.assignments.first:
+        if coordinator is None or bookmark is None or bookmark is not bookmark.assignments.first:
             return
         assignments = bookmark.assignments
         grant_queue = assignments.grant_queue
         if grant_queue is None or grant_queue.is_released:
             return
         place = digest([self.name, canonical(self._first_batch), self._passes.position])
-        if not dealer.goes_on_alike(place, batch):
+        if not coordinator.goes_on_alike(place, batch):
             grant_queue.go_alone()
             # Paired loaders and ranks must all finish the current range of positions.
             self._reads_all = self._reader.ranks == 1 and len(assignments.bookmarks) == 1

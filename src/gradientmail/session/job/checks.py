@@ -36,13 +36,15 @@ def check_job(progress: JobProgress, job: Job | None) -> Job | None:
     """
     if job is not None and progress.total_samples:
         job = replace(job, steps=int(progress.plan.steps) if _has_plan(progress) else 0)
-        if progress.node.outlook.is_finished:
+        if progress.worker.run_state.is_finished:
             _refuse_other_job(progress, job)
         else:
-            ask_store(progress.node, partial(enter_job, job=job))
-    if job is not None and not progress.node.outlook.is_finished:
-        board = progress.node.board
-        progress.node.compare(settings_of(job, progress.plan, 1 if board is None else board.ranks))
+            ask_store(progress.worker, partial(enter_job, job=job))
+    if job is not None and not progress.worker.run_state.is_finished:
+        broadcast = progress.worker.broadcast
+        progress.worker.compare(
+            settings_of(job, progress.plan, 1 if broadcast is None else broadcast.ranks)
+        )
     if progress.scale is None:
         progress.on_scale = partial(_compare_length, progress)
     else:
@@ -71,12 +73,12 @@ def _refuse_other_job(progress: JobProgress, job: Job) -> None:
         return is_unknown or _has_the_runs_length(progress) or has_about_the_runs_length(progress)
 
     is_compared = _has_plan(progress) and plan.is_comparable
-    if is_compared and not ask_store(progress.node, has_a_nodes_length):
+    if is_compared and not ask_store(progress.worker, has_a_nodes_length):
         wanted = _wanted_length(progress)
         is_longer = wanted > progress.total_samples
         raise other_job(_planned(progress, "it"), wanted if is_longer else None)
     finding = partial(find_difference, job=job, creator_step=creator_step)
-    if difference := ask_store(progress.node, finding):
+    if difference := ask_store(progress.worker, finding):
         raise other_job(difference)
 
 
@@ -154,7 +156,7 @@ def _compare_length(progress: JobProgress) -> None:
             )
     else:
         return
-    progress.node.announce(JobCaution(subject="length", detail=detail, advice=advice))
+    progress.worker.emit(JobCaution(subject="length", detail=detail, advice=advice))
 
 
 def _compare_position(progress: JobProgress) -> None:
@@ -179,7 +181,7 @@ def _compare_position(progress: JobProgress) -> None:
         advice = "If the checkpoint is from another run, start again without it"
     else:
         return
-    progress.node.announce(JobCaution(subject="position", detail=detail, advice=advice))
+    progress.worker.emit(JobCaution(subject="position", detail=detail, advice=advice))
 
 
 def warn_if_short(progress: JobProgress, step_samples: int, unit: str) -> None:
@@ -196,4 +198,4 @@ def warn_if_short(progress: JobProgress, step_samples: int, unit: str) -> None:
             "To run all of them, start a new run with "
             'GradientMailCallback(mailbox, total_samples="trainer")'
         )
-        progress.node.announce(JobCaution(subject="unit", detail=detail, advice=advice))
+        progress.worker.emit(JobCaution(subject="unit", detail=detail, advice=advice))

@@ -27,7 +27,7 @@ from gradientmail.exchange.fields import (
 from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
-from gradientmail.node.learner.shared_state import Handoff
+from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.syncer.context import Context
 from gradientmail.session.job.description import Job
 from gradientmail.session.job.plan import JobPlan
@@ -135,36 +135,36 @@ async def _read(mailbox: Mailbox, digest: str) -> NodeSettings | None:
 
 
 async def compare_while_training(
-    context: Context, handoff: Handoff, settings: NodeSettings
+    context: Context, shared_state: SharedState, settings: NodeSettings
 ) -> None:
     """Store this node's settings, and warn of each node that trains with others, until cancelled.
 
     Runs on the background thread. If the store refuses a request, it ends without a warning.
     """
-    watch = context.watch
+    poller = context.poller
     mailbox = context.exchange.mailbox
     data = canonical(settings)
     digest = hashlib.sha256(data).hexdigest()[:12]
     cache: SettingsCache = {digest: settings}
     # The rounds in flight may still hold the last snapshots of a process that was killed.
-    first_round = watch.next_round + context.run.algorithm.in_flight if watch.next_round else 0
+    first_round = poller.next_round + context.run.algorithm.in_flight if poller.next_round else 0
     compared_round = first_round
     known: list[SettingsDiffer] = []
     with suppress(Exception):
         await mailbox.put_if_absent(layout.settings_key(digest), data)
-        handoff.settings = digest
+        shared_state.settings = digest
         while True:
-            while watch.next_round <= compared_round:
-                await wait_any(watch.changed.next)
-            compared_round = watch.next_round
+            while poller.next_round <= compared_round:
+                await wait_any(poller.changed.next)
+            compared_round = poller.next_round
             records = [
-                each for each in watch.progress.history.values() if each.round >= first_round
+                each for each in poller.commit_log.history.values() if each.round >= first_round
             ]
             found = await find_differences(
-                mailbox, records, watch.roster.present, cache, first=context.learner
+                mailbox, records, poller.roster.present, cache, first=context.learner
             )
-            handoff.settings_differ = bool(found)
+            shared_state.settings_differ = bool(found)
             for event in found:
                 if event.learner == context.learner and event not in known:
-                    context.announce(event)
+                    context.emit(event)
             known = found

@@ -9,15 +9,15 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event
 from gradientmail.exchange.records import LoopState, Unit
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.mailbox.blocking import Store
-from gradientmail.node.learner.learner import Outlook
+from gradientmail.mailbox.blocking import BlockingMailbox
+from gradientmail.node.learner.learner import RunState
 from gradientmail.session.job.comparison import NodeSettings
-from gradientmail.utils.open_sessions import Board
+from gradientmail.utils.open_sessions import RankBroadcast
 
 type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, object]]
 
 
-class Terms(NamedTuple):
+class JoinResult(NamedTuple):
     """The result of joining, which every rank of a node receives."""
 
     learner_id: str
@@ -28,7 +28,7 @@ class Terms(NamedTuple):
     """The samples that the run began with, from a checkpoint or from the run that it forks."""
 
 
-class JobNode(ABC):
+class JobWorker(ABC):
     """This process's part of a node that has joined its run. Used on the training thread.
 
     The first rank speaks for the whole node. So the methods that are not abstract do nothing here,
@@ -37,7 +37,7 @@ class JobNode(ABC):
 
     store: Mailbox | None = None
     """The mailbox, if this process uses it. Of a node's ranks, only the first does."""
-    board: Board | None = None
+    broadcast: RankBroadcast | None = None
     """Broadcasts from the first rank; None in a node of one process."""
 
     @property
@@ -47,7 +47,7 @@ class JobNode(ABC):
 
     @property
     @abstractmethod
-    def outlook(self) -> Outlook:
+    def run_state(self) -> RunState:
         """The state of the run that a training loop may act on. It is the same on all ranks."""
 
     @property
@@ -60,7 +60,7 @@ class JobNode(ABC):
     def note(self) -> Callable[[Mapping[str, object]], None]:
         """The function that adds metrics to the next step."""
 
-    def announce(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         """Send an event to the node's callbacks."""
 
     def compare(self, settings: NodeSettings) -> None:
@@ -79,19 +79,19 @@ class JobNode(ABC):
         """Make ``close`` wait for the other nodes, and end the run if they leave it this far."""
 
 
-def ask_store(node: JobNode, request: StoreRequest) -> str:
+def ask_store(worker: JobWorker, request: StoreRequest) -> str:
     """Make a request on the first rank. All ranks get its answer as text, empty for None."""
 
     def answers() -> Iterator[str]:
-        if node.store is not None:
-            store = Store(node.store, "gradientmail-job")
+        if worker.store is not None:
+            store = BlockingMailbox(worker.store, "gradientmail-job")
             try:
                 answer = store.call(request(store.mailbox))
             finally:
                 store.stop()
             yield str(answer or "")
 
-    if node.board is None:
+    if worker.broadcast is None:
         return next(answers())
-    with closing(node.board.share(["job"], answers(), lambda: False)) as shared:
+    with closing(worker.broadcast.share(["job"], answers(), lambda: False)) as shared:
         return next(shared, "")

@@ -10,8 +10,8 @@ from fractions import Fraction
 from functools import partial
 
 from gradientmail.exchange.scale import propose_scale, read_scale
-from gradientmail.node.learner.learner import Outlook
-from gradientmail.session.job.job_worker import JobNode, Terms, ask_store
+from gradientmail.node.learner.learner import RunState
+from gradientmail.session.job.job_worker import JobWorker, JoinResult, ask_store
 from gradientmail.session.job.plan import UNITS, JobPlan
 
 DIGITS = 6
@@ -22,14 +22,14 @@ TINY = 10.0**-DIGITS
 class JobProgress:
     """The run's length and position in the unit of one node's plan. All ranks agree on them."""
 
-    def __init__(self, node: JobNode, terms: Terms, plan: JobPlan) -> None:
+    def __init__(self, worker: JobWorker, join_result: JoinResult, plan: JobPlan) -> None:
         """Call it on all ranks, right after joining."""
-        self.node = node
+        self.worker = worker
         self.plan = plan
-        self.stored_unit = stored = terms.unit
-        self.total_samples = terms.algorithm.total_samples or 0
+        self.stored_unit = stored = join_result.unit
+        self.total_samples = join_result.algorithm.total_samples or 0
         """The run's length in its own unit; 0 if it has none."""
-        self._first_samples = terms.first_samples
+        self._first_samples = join_result.first_samples
         is_adopted = plan.count in UNITS and stored is not None and stored.count in UNITS
         self.count = stored.count if stored and is_adopted else plan.count
         """How this node must count, as in ``JobPlan``."""
@@ -43,7 +43,7 @@ class JobProgress:
             self.scale = self._stored_scale(stored.step_samples)
         self._fixed_step_samples = plan.step_samples if self.count in ("trainer", "loop") else 0
         self._step_samples: float = self._fixed_step_samples
-        self._share_at_join = self._reported(node.outlook)
+        self._share_at_join = self._reported(worker.run_state)
         self._own_steps = 0
         self._own_samples = 0.0
         self._unconverted = 0.0
@@ -51,9 +51,11 @@ class JobProgress:
     # Length and unit
 
     def _stored_scale(self, creator_step: int) -> Fraction | None:
-        outlook = self.node.outlook
-        has_steps = outlook.samples_seen > self.plan.done * creator_step or outlook.rounds_seen >= 0
-        stored = Fraction(ask_store(self.node, read_scale) or 0)
+        run_state = self.worker.run_state
+        has_steps = (
+            run_state.samples_seen > self.plan.done * creator_step or run_state.rounds_seen >= 0
+        )
+        stored = Fraction(ask_store(self.worker, read_scale) or 0)
         return stored or (Fraction(1) if has_steps else None)  # version 0.5.0 stores none
 
     def _own_scale(self) -> Fraction:
@@ -90,7 +92,7 @@ class JobProgress:
         """Return what a step of this many ``samples`` counts as in the run. It is at least 1."""
         if self.scale is None:
             own_scale = self._own_scale()
-            agreed = ask_store(self.node, partial(propose_scale, scale=own_scale))
+            agreed = ask_store(self.worker, partial(propose_scale, scale=own_scale))
             self.scale = Fraction(agreed or own_scale)
             self.on_scale()
         if not samples and self.count != "loop":  # another rank counts this rank's batches
@@ -120,24 +122,24 @@ class JobProgress:
         The session's figure lags by the rounds in flight. This one covers at least the node's own
         steps, so that a node that trains alone has exactly the schedule of its plain script.
         """
-        return self.share_at(self.node.outlook)
+        return self.share_at(self.worker.run_state)
 
-    def share_at(self, outlook: Outlook) -> float:
+    def share_at(self, run_state: RunState) -> float:
         """Return ``share`` for the state of the run that the caller has just read."""
         alone = self._share_at_join + self._own_samples / self.length
-        return min(max(self._reported(outlook), alone), 1.0)
+        return min(max(self._reported(run_state), alone), 1.0)
 
-    def committed_share(self, outlook: Outlook) -> float:
+    def committed_share(self, run_state: RunState) -> float:
         """Return the fraction of the job that commits hold, even if the run was ended early."""
-        return min(outlook.samples_seen / (self.total_samples or self.length or math.inf), 1.0)
+        return min(run_state.samples_seen / (self.total_samples or self.length or math.inf), 1.0)
 
     @property
     def first_share(self) -> float:
         """The fraction of the job that was done when the run was created."""
         return self._first_samples / (self.total_samples or math.inf)
 
-    def _reported(self, outlook: Outlook) -> float:
-        return self.committed_share(outlook) if outlook.progress is None else outlook.progress
+    def _reported(self, run_state: RunState) -> float:
+        return self.committed_share(run_state) if run_state.progress is None else run_state.progress
 
     def reached(self, count: int) -> int:
         """Return how many of ``count`` equal parts of the job are done, as a schedule's steps."""

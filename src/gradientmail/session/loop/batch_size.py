@@ -35,10 +35,10 @@ def _lengths(value: object) -> Iterator[int]:
     if shape := getattr(value, "shape", None):
         yield shape[0]
     elif isinstance(value, Mapping):
-        for member in value.values():
-            yield from _lengths(member)
+        for worker in value.values():
+            yield from _lengths(worker)
     elif isinstance(value, (list, tuple)):
-        if value and all(isinstance(member, str) for member in value):
+        if value and all(isinstance(worker, str) for worker in value):
             yield len(value)
-        for member in value:
-            yield from _lengths(member)
+        for worker in value:
+            yield from _lengths(worker)

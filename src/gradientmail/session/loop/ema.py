@@ -26,7 +26,7 @@ class MovingAverage:
     """The script's EMA of a model. The script still updates it after its own steps."""
 
     def __init__(
-        self, model: nn.Module, average: Any, decay: float | None, announce: Callable[[Event], None]
+        self, model: nn.Module, average: Any, decay: float | None, emit: Callable[[Event], None]
     ) -> None:
         """Raise ``TypeError`` or ``ValueError`` unless ``average`` matches ``model``."""
         if decay is None or not 0 <= decay <= 1:
@@ -42,7 +42,7 @@ class MovingAverage:
         """After an evaluation, FSDP2 still shows whole tensors. All ranks must call this."""
         self._average = list(average) if isinstance(average, Iterator) else average
         self._decay = decay
-        self._announce = announce
+        self._emit = emit
         self._is_observed = True
         self._steps = 0
         """The script's steps that were observed."""
@@ -92,7 +92,7 @@ class MovingAverage:
         """Stop observing the script, and apply the steps that are owed."""
         self._reshard()
         if self._is_observed and self._steps > 2 and not self._updates:
-            self._announce(AverageNotUpdated(steps=self._steps))
+            self._emit(AverageNotUpdated(steps=self._steps))
         self._is_observed = False
         self._apply()
 

@@ -95,7 +95,7 @@ class EpochCounter:
         self.end_pass()  # of an earlier call, as in a notebook's cell that is run again
         epoch = self._first_epoch(length.span)
         while not loop.is_released:
-            if loop.session.has_joined() and loop.session.node().outlook.is_interrupted:
+            if loop.session.has_joined() and loop.session.worker().run_state.is_interrupted:
                 self.leave()
                 return
             self._epoch = epoch
@@ -120,10 +120,10 @@ class EpochCounter:
             clock = self.clock_for(reader)
             epoch = span.stop if clock.is_over else clock.timeline.epoch_of(clock.position)
         elif reader is not None or loop.session.may_have_run():
-            outlook = loop.session.node().outlook
-            share = outlook.progress or 0.0
-            if reader is not None and reader.options.name and not outlook.is_finished:
-                share = OwnData(reader.options.name, outlook.loops, share).done
+            run_state = loop.session.worker().run_state
+            share = run_state.progress or 0.0
+            if reader is not None and reader.options.name and not run_state.is_finished:
+                share = OwnData(reader.options.name, run_state.loops, share).done
             epoch = max(math.floor(round(share * span.stop, DIGITS)), span.start)
         epoch = min(epoch, span.stop - 1)
         if self._leading is None:
@@ -201,7 +201,7 @@ class EpochCounter:
         if not self.hands_out:
             timeline = clock.timeline
             steps = math.ceil(timeline.epoch_length / clock.pattern.accumulation)
-            nodes = max(loop.session.node().outlook.live, 2)
+            nodes = max(loop.session.worker().run_state.live, 2)
             if steps < nodes and timeline.stop > timeline.epoch_length:
                 loop.caution(cautions.epochs_too_short(steps))
         elif usual is not None and previous is not None and previous.is_complete:
@@ -253,7 +253,7 @@ class EpochCounter:
         After a signal the program exits. So does a loop that counts its own epochs, which would
         otherwise checkpoint the remaining ones as done.
         """
-        signal = self._loop.session.node().outlook.signal
+        signal = self._loop.session.worker().run_state.signal
         self.end_pass()
         self._loop.leave()
         if signal or not self.hands_out:

@@ -8,7 +8,7 @@ is an evaluation if the epoch has been trained, or if it begins without gradient
 from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
-from gradientmail.session.data.loader_shard import FeedOptions
+from gradientmail.session.data.loader_shard import ShardOptions
 from gradientmail.session.loop import cautions
 from gradientmail.session.loop.epoch_counter import EpochCounter
 from gradientmail.session.loop.sharded_loader import BatchReader, ShardedLoader, unwrapped
@@ -49,7 +49,7 @@ class EpochLoop:
     def shard[T](
         self,
         loader: Iterable[T],
-        options: FeedOptions,
+        options: ShardOptions,
         epochs: object,
         steps: object,
         accumulation: int | None,
@@ -151,7 +151,7 @@ class EpochLoop:
 
     def _may_leave(self, current: TrainingPass) -> bool:
         """If the script goes on with the rest of its epoch, it must have made a step in it."""
-        exits = not self._counter.hands_out or self._loop.session.node().outlook.signal
+        exits = not self._counter.hands_out or self._loop.session.worker().run_state.signal
         return bool(exits or (current.steps and not current.clock.count.open))
 
     def _count_step_outside(self) -> None:

@@ -318,14 +318,14 @@ class LoopClock:
         self.count_step()
         if self.has_finished or loop.is_released:
             return
-        node = loop.session.node()
+        worker = loop.session.worker()
         if self.position >= self.timeline.stop:  # it has left its last pass by break
             self.finish()
-        elif self.count.own and not node.outlook.stopping:
-            node.stop_early()
-            event = NodeStoppedEarly if node.outlook.live > 1 else StoppedEarly
-            node.announce(event(progress=self.done / self.timeline.stop))
-        elif not node.outlook.stopping:
+        elif self.count.own and not worker.run_state.stopping:
+            worker.stop_early()
+            event = NodeStoppedEarly if worker.run_state.live > 1 else StoppedEarly
+            worker.emit(event(progress=self.done / self.timeline.stop))
+        elif not worker.run_state.stopping:
             loop.caution(cautions.left_untrained(self.done / self.timeline.stop))
 
     def finish(self) -> None:

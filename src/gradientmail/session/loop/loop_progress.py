@@ -58,10 +58,10 @@ class LoopProgress:
         self.timeline, self.start = Timeline.of(length, data.batches, data.accumulation or 1)
         plan = plan_of(length, data)
         self._job = loop.session.begin_job(plan, loop.describe_job(length, data.samples))
-        self._node = loop.session.node()
+        self._worker = loop.session.worker()
         self._job_samples = plan.samples
-        self._outlook = self._node.outlook
-        self.is_ended = self._outlook.stop_reason is StopReason.ENDED
+        self._run_state = self._worker.run_state
+        self.is_ended = self._run_state.stop_reason is StopReason.ENDED
         """Whether a node has ended the run before its length."""
         self._has_just_read = False
         self._reported: tuple[object, ...] = ()
@@ -71,7 +71,7 @@ class LoopProgress:
         self._may_hear_of_cap = length.unit != "iterations"
         self._own_data: OwnData | None = None
         if data.name and self.timeline.epochs:
-            self._own_data = OwnData(data.name, self._outlook.loops, self._job.share)
+            self._own_data = OwnData(data.name, self._run_state.loops, self._job.share)
         self.is_shared = False
         """Whether another node has been live at the same time as this one."""
         self.done = 0
@@ -85,7 +85,7 @@ class LoopProgress:
         self._hear_of_cap(position=0)
         if length.unit == "epochs":
             self.start = self.timeline.start_of(length.span.start)
-        for report in self._outlook.loops:
+        for report in self._run_state.loops:
             if pattern.stated is None and report.state.accumulation > 1:
                 pattern.accumulation = report.state.accumulation
                 pattern.rest = Rest(min(report.state.rest, max(Rest)))
@@ -102,14 +102,14 @@ class LoopProgress:
     @property
     def is_interrupted(self) -> bool:
         """Whether a signal or ``gradientmail stop`` asks this node to leave an unfinished run."""
-        outlook = self._outlook if self._has_just_read else self._node.outlook
+        run_state = self._run_state if self._has_just_read else self._worker.run_state
         self._has_just_read = False
-        return outlook.is_interrupted
+        return run_state.is_interrupted
 
     @property
     def rate_factor(self) -> float:
         """The factor for the next step's learning rate, which changes only with a step."""
-        return self._outlook.rate_factor
+        return self._run_state.rate_factor
 
     def add(self, iterations: int) -> None:
         """Count iterations of this node. A negative number subtracts them."""
@@ -118,7 +118,7 @@ class LoopProgress:
 
     def count_step(self, position: int, reported_samples: int | None = None) -> None:
         """Pass the iterations since the last step to the session, and ``refresh``."""
-        node = self._node
+        worker = self._worker
         job = self._job
         share = self._uncounted
         self._uncounted = 0.0
@@ -128,20 +128,20 @@ class LoopProgress:
             own_data.add(own_share)
         self._report_state()
         if reported_samples is not None:
-            node.note({"samples": reported_samples})
+            worker.note({"samples": reported_samples})
         samples = job.convert(share * self._job_samples)
         self._steps += 1
         self._samples += share * self._job_samples
         job.update(self._steps, self._samples)
-        node.step(samples if node.is_main else 0)  # the first rank counts for all
+        worker.step(samples if worker.is_main else 0)  # the first rank counts for all
         self.refresh(position)
         self._has_just_read = True
 
     def _run_share(self) -> float:
         """Return the run's progress, including all that the nodes' loops have reported."""
         job = self._job
-        reported = max((report.run_samples for report in self._outlook.loops), default=0)
-        return max(job.share_at(self._outlook), reported / (job.total_samples or math.inf))
+        reported = max((report.run_samples for report in self._run_state.loops), default=0)
+        return max(job.share_at(self._run_state), reported / (job.total_samples or math.inf))
 
     @property
     def share(self) -> float:
@@ -150,23 +150,25 @@ class LoopProgress:
 
     def refresh(self, position: int) -> None:
         """Read the run's progress."""
-        self._outlook = outlook = self._node.outlook
+        self._run_state = run_state = self._worker.run_state
         self._has_just_read = False
-        self.is_ended = outlook.stop_reason is StopReason.ENDED
-        if outlook.loops:
+        self.is_ended = run_state.stop_reason is StopReason.ENDED
+        if run_state.loops:
             self._hear_of_cap(position)
         if self._own_data is not None:
-            self._own_data.update(outlook.loops, self._job.share_at(outlook))
-        self.is_shared |= outlook.live > 1
+            self._own_data.update(run_state.loops, self._job.share_at(run_state))
+        self.is_shared |= run_state.live > 1
         if self.is_shared:
             self.done = self._reported_iterations()
 
     def _reported_iterations(self) -> int:
         own_data = self._own_data
-        share = self._job.share_at(self._outlook)
+        share = self._job.share_at(self._run_state)
         if self.is_ended:
-            share = self._job.committed_share(self._outlook)
-        elif own_data is not None and own_data.is_one_of_several and not self._outlook.is_finished:
+            share = self._job.committed_share(self._run_state)
+        elif (
+            own_data is not None and own_data.is_one_of_several and not self._run_state.is_finished
+        ):
             share = min(own_data.done, 1.0)
         return self.timeline.iteration_at(share)
 
@@ -182,7 +184,7 @@ class LoopProgress:
         if own_data is not None:
             done = max(own_data.done, 0)
             state = replace(state, data=own_data.name, done=done, own=max(own_data.own, 0))
-        self._node.report_loop(state)
+        self._worker.report_loop(state)
 
     # The length of an epoch
 
@@ -209,24 +211,24 @@ class LoopProgress:
         self.done = min(self.done, self._reported_iterations())
 
     def _hear_of_cap(self, position: int) -> None:
-        for report in self._outlook.loops:
+        for report in self._run_state.loops:
             if self._may_hear_of_cap and report.state.cap < 1:
                 self.set_cap(report.state.cap, report.state.capped_since, position)
 
     def finish(self) -> None:
         """Close the session, after counting what is left. End the run if it is about complete."""
-        node = self._node
+        worker = self._worker
         if self._own_data and self._own_data.is_one_of_several and self._own_data.is_last:
             self._own_data = None
             self._uncounted = 1 - self._run_share()
         if self._uncounted * self._job_samples >= 0.5:
             self.count_step(self.timeline.stop)
-        outlook = node.outlook
+        run_state = worker.run_state
         # If steps differ in size, the commits' sample count is an estimate, and may fall short.
-        is_complete = self._job.share_at(outlook) >= NEARLY_ALL or not self.is_shared
-        if not outlook.stopping and self._own_data and self._own_data.is_one_of_several:
-            node.announce(WaitingForOtherData())
-            node.await_others(NEARLY_ALL)
-        elif not outlook.stopping and self._steps and is_complete:
-            node.end_run()
+        is_complete = self._job.share_at(run_state) >= NEARLY_ALL or not self.is_shared
+        if not run_state.stopping and self._own_data and self._own_data.is_one_of_several:
+            worker.emit(WaitingForOtherData())
+            worker.await_others(NEARLY_ALL)
+        elif not run_state.stopping and self._steps and is_complete:
+            worker.end_run()
         self._loop.session.leave()

@@ -4,10 +4,10 @@ import copy
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any
 
-from gradientmail.session.data.loader_shard import Feed, FeedOptions
+from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.data.parts import length_of
 from gradientmail.session.data.samplers import has_state, indexed_loader
-from gradientmail.session.data.streams import StreamFeed
+from gradientmail.session.data.streams import StreamShard
 from gradientmail.session.loop.batch_size import samples_or_one
 from gradientmail.session.loop.loop_progress import LoopData
 from gradientmail.session.loop.training_loop import SessionCalls
@@ -46,7 +46,7 @@ class BatchReader[T]:
     def __init__(
         self,
         loader: Iterable[T],
-        options: FeedOptions,
+        options: ShardOptions,
         accumulation: int | None,
         session: SessionCalls,
     ) -> None:
@@ -63,7 +63,7 @@ class BatchReader[T]:
         self.is_companion = False
         """Whether the script reads it beside the loader whose passes are the epochs."""
         self._session = session
-        self._feed: Feed | None = None
+        self._loader_shard: LoaderShard | None = None
         self._batches: Iterator[T] = iter(())
         self._drawn = 0
         """The batches that were taken from ``_batches``."""
@@ -78,7 +78,7 @@ class BatchReader[T]:
 
     def begin_pass(self) -> None:
         """Restart the workers, so that they see the script's changes to its data set."""
-        if self._feed is not None and self._feed.is_dealt:
+        if self._loader_shard is not None and self._loader_shard.is_dealt:
             self._batches = iter(())
 
     def draw(self, *, is_idle: bool) -> T:
@@ -93,13 +93,13 @@ class BatchReader[T]:
 
     def count(self) -> None:
         """Record that the next step trains on the batches that were drawn."""
-        while self._uncounted and self._feed is not None:
+        while self._uncounted and self._loader_shard is not None:
             self._uncounted -= 1
-            self._feed.count_batch()
+            self._loader_shard.count_batch()
 
     def put_back(self, batches: int, *, restarts: bool) -> None:
         """Undo the last draws. If it ``restarts``, an unsharded loader begins its pass again."""
-        if not isinstance(self._feed, StreamFeed):  # a stream cannot go back
+        if not isinstance(self._loader_shard, StreamShard):  # a stream cannot go back
             self._uncounted = max(self._uncounted - batches, 0)
         if restarts:
             self._batches = iter(())
@@ -114,8 +114,8 @@ class BatchReader[T]:
 
     def continue_from(self, batches: Iterator[T], drawn: int) -> None:
         """Take over a pass of the plain loader, since the script trains on it after all."""
-        feed = self._open_feed()
-        if feed.is_dealt:  # its first batches stand in for as many of the node's own
+        loader_shard = self._open_shard()
+        if loader_shard.is_dealt:  # its first batches stand in for as many of the node's own
             for _ in range(drawn):
                 self._next_assigned()
         else:
@@ -127,26 +127,28 @@ class BatchReader[T]:
         self._close_spares()
         self._batches = iter(())
         self._uncounted = 0
-        if self._feed is not None:
-            self._feed.close()
-        self._feed = None
+        if self._loader_shard is not None:
+            self._loader_shard.close()
+        self._loader_shard = None
 
-    def _open_feed(self) -> Feed:
-        self._feed = self._feed or self._session.open_feed(self.loader, self.options)
-        return self._feed
+    def _open_shard(self) -> LoaderShard:
+        self._loader_shard = self._loader_shard or self._session.open_shard(
+            self.loader, self.options
+        )
+        return self._loader_shard
 
     def _next_assigned(self) -> T:
-        feed = self._open_feed()
+        loader_shard = self._open_shard()
         batch = next(self._batches, _END)
         if batch is _END:
             self.count()
-            self._batches = feed.uncounted_epoch()
+            self._batches = loader_shard.uncounted_epoch()
             self._drawn = 0
             batch = next(self._batches, _END)
         if batch is not _END:
             self._drawn += 1
             self._uncounted += 1
-            self._session.note_batch(batch, feed)
+            self._session.note_batch(batch, loader_shard)
         return batch
 
     def _unsharded(self) -> Generator[T]:

@@ -32,8 +32,8 @@ def _numbers(
     loop.has_begun = True
     clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
     last = clock.timeline.stop - 1
-    outlook = loop.session.node().outlook
-    shift_global_seeds(outlook.seed + outlook.samples_seen)
+    run_state = loop.session.worker().run_state
+    shift_global_seeds(run_state.seed + run_state.samples_seen)
     while clock.position <= last:
         if clock.progress.is_ended:
             clock.forfeit_to(last)

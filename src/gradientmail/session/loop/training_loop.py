@@ -18,9 +18,9 @@ from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local
 from gradientmail.events import Event, LoopCaution
 from gradientmail.session.data.contents import digest
-from gradientmail.session.data.loader_shard import Feed, FeedOptions
+from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.job.description import Job
-from gradientmail.session.job.job_worker import JobNode
+from gradientmail.session.job.job_worker import JobWorker
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop import cautions
@@ -43,7 +43,7 @@ STILL_AT_RATE_0 = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 class SessionCalls:
     """What a loop needs of its ``Session``."""
 
-    node: Callable[[], JobNode]
+    worker: Callable[[], JobWorker]
     """Returns the node, and joins the run if that is still to do."""
     begin_job: Callable[[JobPlan, Job], JobProgress]
     """Joins the run, or creates it with this plan, and checks that it is this job's."""
@@ -53,8 +53,8 @@ class SessionCalls:
     has_block: Callable[[], bool]
     """Whether the script uses the session in a ``with`` block."""
     rate_factor: Callable[[], float]
-    open_feed: Callable[[object, FeedOptions], Feed]
-    note_batch: Callable[[object, Feed], None]
+    open_shard: Callable[[object, ShardOptions], LoaderShard]
+    note_batch: Callable[[object, LoaderShard], None]
     leave: Callable[[], None]
     """Closes the session from inside its loop. The script may go on calling ``step``."""
 
@@ -88,7 +88,7 @@ class TrainingLoop:
         self._model = model
         self._trained_modules = [module for module in model.modules() if _trains(module)]
         self.schedulers = Schedulers(_listed(scheduler))
-        self.ema = None if ema is None else MovingAverage(model, ema, ema_decay, self.announce)
+        self.ema = None if ema is None else MovingAverage(model, ema, ema_decay, self.emit)
         self.rate_watch = RateWatch(self.schedulers, self.caution)
         self.length: LoopLength | None = None
         self.planner: Callable[[], JobPlan | None] = lambda: None
@@ -176,19 +176,21 @@ class TrainingLoop:
         """Wrap the loading of the run's weights, which may happen after a backward pass."""
         with nullcontext() if self.ema is None else self.ema.following_join():
             yield
-        if self.session.node().outlook.rounds_seen >= 0:  # the gradients are of replaced weights
+        if (
+            self.session.worker().run_state.rounds_seen >= 0
+        ):  # the gradients are of replaced weights
             self._model.zero_grad(set_to_none=False)
         self.hooks.begin_iteration()
 
-    def announce(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         """Send an event to the node's callbacks."""
-        self.session.node().announce(event)
+        self.session.worker().emit(event)
 
     def caution(self, caution: LoopCaution) -> None:
         """Warn once of each subject."""
         if caution.subject not in self._cautions:
             self._cautions.add(caution.subject)
-            self.announce(caution)
+            self.emit(caution)
 
     # Counting steps
 
@@ -214,7 +216,7 @@ class TrainingLoop:
             drawn = self._drawn_samples
             self._drawn_samples = 0
             self._has_drawn = False
-            self.session.node().step(max(drawn, 1) if reported is None else reported)
+            self.session.worker().step(max(drawn, 1) if reported is None else reported)
 
     def report(self, samples: int | None) -> None:
         """Record the ``samples`` that the script passed to ``Session.step``."""
@@ -314,7 +316,7 @@ class TrainingLoop:
         """
         if self.is_released or self.session.has_block() or not self.session.has_joined():
             return
-        if self.session.node().board is not None or threading.get_ident() != self._thread:
+        if self.session.worker().broadcast is not None or threading.get_ident() != self._thread:
             return  # the other ranks, or the training thread, may be anywhere
         if self.has_ended_run:
             self.end()

@@ -19,7 +19,7 @@ END = "/"
 """The leader posts this after a queue's last unit. No unit has this id."""
 
 
-class StoreBoard:
+class StoreBroadcast:
     """The leader posts each queue's units under numbered keys, and the followers read them."""
 
     def __init__(self, link: Link) -> None:

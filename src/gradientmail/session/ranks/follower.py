@@ -4,10 +4,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from gradientmail.errors import SessionClosed
-from gradientmail.node.learner.learner import Outlook
+from gradientmail.node.learner.learner import RunState
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Order, Part
-from gradientmail.session.ranks.rank import JointCall, MeetingEnd, MeetingStart, Rank, Skip
+from gradientmail.session.ranks.rank import CollectiveEnd, CollectiveStart, JointCall, Rank, Skip
 from gradientmail.session.ranks.rendezvous import TOGETHER
 
 
@@ -30,18 +30,18 @@ class Follower(Rank):
         self.steps += 1
         self._steps_left -= 1
         if self._steps_left <= 0:
-            self.meet("step", lambda: None)
+            self.run_collective("step", lambda: None)
 
-    def _attend(self, call: JointCall, work: Callable[[], object]) -> MeetingEnd:
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> CollectiveEnd:
         del work  # only the leader runs it
         channel = self.link.training
         awaited = f"rank {self._leader} to call {call}"
-        first: MeetingStart | Skip = channel.receive(awaited)
-        while not isinstance(first, MeetingStart):
+        first: CollectiveStart | Skip = channel.receive(awaited)
+        while not isinstance(first, CollectiveStart):
             if call == "step":
                 channel.expect()
-                steps, outlook_fields = first
-                return MeetingEnd(call, Outlook(*outlook_fields), steps, unused=[])
+                steps, run_state_fields = first
+                return CollectiveEnd(call, RunState(*run_state_fields), steps, unused=[])
             first = channel.receive(awaited)  # ignore a Skip sent early for the next step
         if first.call != call:
             raise RuntimeError(
@@ -57,7 +57,7 @@ class Follower(Rank):
             channel.expect()
         return ending
 
-    def _follow_orders(self) -> MeetingEnd:
+    def _follow_orders(self) -> CollectiveEnd:
         """Carry out orders until the meeting ends, however long the leader waits for a commit."""
         channel = self.link.training
         self.part.reshard()

@@ -6,18 +6,18 @@ from contextlib import suppress
 
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.errors import SessionClosed
-from gradientmail.node.learner.learner import Learner, Outlook
+from gradientmail.node.learner.learner import Learner, RunState
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Part
-from gradientmail.session.ranks.rank import JointCall, MeetingEnd, MeetingStart, Rank, Skip
+from gradientmail.session.ranks.rank import CollectiveEnd, CollectiveStart, JointCall, Rank, Skip
 from gradientmail.session.ranks.whole_parameters import WholeParameters
 
-MEETING_SECONDS = 0.1
+COLLECTIVE_SECONDS = 0.1
 """Meetings are scheduled at most this many seconds apart, rounded up to whole steps.
 
 That is hundreds of times the duration of a meeting that has nothing to do.
 """
-MEETINGS_IN_GAP = 4
+COLLECTIVES_IN_GAP = 4
 """At least this many meetings are scheduled per round, because only a meeting applies a commit."""
 PING_SECONDS = 1.0
 """Seconds between the leader's checks that all followers are alive and have no stop signal."""
@@ -56,18 +56,18 @@ class Leader(Rank):
         if self._steps_left > 1:
             return
         if self._skipped is None and not self._learner.needs_model():
-            self._skip_meeting()
+            self._skip_collective()
         if self._steps_left > 0:
             return
         if self._skipped is None:
-            self.meet("step", self._learner.act)
+            self.run_collective("step", self._learner.act)
         else:
-            steps, outlook_fields = self._skipped
-            self.outlook = Outlook(*outlook_fields)
+            steps, run_state_fields = self._skipped
+            self.run_state = RunState(*run_state_fields)
             self._steps_left = steps
             self._skipped = None
 
-    def _skip_meeting(self) -> None:
+    def _skip_collective(self) -> None:
         """Tell the followers that the next meeting is cancelled, unless a round is due by then.
 
         If possible, the message is sent a step early, so that no follower has to wait for it.
@@ -75,15 +75,15 @@ class Leader(Rank):
         learner = self._learner
         due_in = learner.steps_to_count() - self._steps_left
         if due_in > 0:
-            steps = steps_to_meeting(due_in, self._gap, learner.step_time.seconds)
+            steps = steps_to_collective(due_in, self._gap, learner.step_time.seconds)
             try:
-                self._skipped = steps, tuple(learner.outlook())
+                self._skipped = steps, tuple(learner.run_state())
                 self.link.training.send(self._skipped)
             except BaseException as error:  # such as Ctrl-C: the message may or may not be sent
                 self.leave(error)
                 raise
 
-    def _attend(self, call: JointCall, work: Callable[[], object]) -> MeetingEnd:
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> CollectiveEnd:
         channel = self.link.training
         result = None
         error = None
@@ -107,26 +107,28 @@ class Leader(Rank):
         try:
             return ending._replace(error=error)
         finally:
-            del error  # it refers to this frame: see ``meet``
+            del error  # it refers to this frame: see ``run_collective``
 
     def _open(self, call: JointCall) -> None:
-        self.link.training.send(MeetingStart(call))
+        self.link.training.send(CollectiveStart(call))
         self.part.reshard()
         samples = sum(self.link.training.answers(f"the other ranks to call {call}"))
         if samples:
             self._learner.add_samples(samples)
 
-    def _ending(self, call: JointCall, result: object, error: Exception | None) -> MeetingEnd:
+    def _ending(self, call: JointCall, result: object, error: Exception | None) -> CollectiveEnd:
         has_learner = self._on_lost_rank is not None
-        outlook = self._learner.outlook() if has_learner else self.outlook
+        run_state = self._learner.run_state() if has_learner else self.run_state
         steps = 1
         if call == "step":  # other calls apply no commits, so they must not delay the next meeting
             learner = self._learner
             self._gap = learner.snapshots.gap()
-            steps = steps_to_meeting(learner.steps_to_count(), self._gap, learner.step_time.seconds)
+            steps = steps_to_collective(
+                learner.steps_to_count(), self._gap, learner.step_time.seconds
+            )
         sent = None if error is None else portable(error, self.link.members.ranks[0])
         unused = self.parameters.take_unused()
-        return MeetingEnd(call, outlook, steps, unused, result, error=sent)
+        return CollectiveEnd(call, run_state, steps, unused, result, error=sent)
 
     def _watch(self) -> None:
         """Detect a lost rank, even while the training thread hangs in the user's own collective."""
@@ -135,12 +137,12 @@ class Leader(Rank):
                 self.link.watch(PING_SECONDS)
                 signal = self.parameters.ping()
                 if signal:
-                    self._learner.hurry(signal)
+                    self._learner.note_stop_signal(signal)
         if self._on_lost_rank is not None and not self.link.parting:
             self._on_lost_rank(self.link.lost())
 
 
-def steps_to_meeting(due_in: float, gap: int, step_seconds: float) -> int:
+def steps_to_collective(due_in: float, gap: int, step_seconds: float) -> int:
     """Steps until the next meeting: at most ``due_in``, but at least 1."""
-    affordable = math.ceil(MEETING_SECONDS / step_seconds) if step_seconds else 1
-    return int(max(min(due_in, gap // MEETINGS_IN_GAP, affordable), 1))
+    affordable = math.ceil(COLLECTIVE_SECONDS / step_seconds) if step_seconds else 1
+    return int(max(min(due_in, gap // COLLECTIVES_IN_GAP, affordable), 1))

@@ -11,7 +11,7 @@ from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.shards import resharding
 from gradientmail.events import Callback, Event, log_events
-from gradientmail.events.reporting import Announcer
+from gradientmail.events.reporting import EventEmitter
 from gradientmail.node.arguments import bound
 from gradientmail.node.learner.metrics import add_metrics
 from gradientmail.session.ranks.layout import Hop, Layout, RankPieces
@@ -61,7 +61,7 @@ class Part:
         self._buffers = buffers
         if not link.is_leader:
             callbacks = [callback for callback in callbacks if callback is not log_events]
-        self._announce = Announcer(tuple(callbacks))
+        self._emit = EventEmitter(tuple(callbacks))
         self.backend = TorchBackend()
         self.reshard = resharding(model)
         self._layout = Layout({})
@@ -114,9 +114,9 @@ class Part:
         """Store the layout of all ranks' pieces."""
         self._layout = layout
 
-    def announce(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         """Call this rank's callbacks. Only the leader logs."""
-        self._announce(event)
+        self._emit(event)
 
     def capture(
         self, number: int, names: Sequence[str], is_snapshot: bool, whole: Arrays | None = None

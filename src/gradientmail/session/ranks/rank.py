@@ -4,8 +4,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-from gradientmail.node.learner.learner import Outlook
-from gradientmail.session.ranks.broadcast import StoreBoard
+from gradientmail.node.learner.learner import RunState
+from gradientmail.session.ranks.broadcast import StoreBroadcast
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Part
 
@@ -15,22 +15,22 @@ type JointCall = Literal["Session", "step", "state_dict", "load_state_dict", "cl
 type Skip = tuple[int, tuple[Any, ...]]
 """The message that cancels a step's meeting. Followers do not answer it.
 
-It holds the number of steps until the next meeting, then the fields of ``Outlook``. This is the
+It holds the number of steps until the next meeting, then the fields of ``RunState``. This is the
 most frequent message, and a plain tuple is the quickest to pickle.
 """
 
 
-class MeetingStart(NamedTuple):
+class CollectiveStart(NamedTuple):
     """The message that starts a meeting. Each follower answers with its new sample count."""
 
     call: JointCall
 
 
-class MeetingEnd(NamedTuple):
+class CollectiveEnd(NamedTuple):
     """The message that ends a meeting, with its result and the schedule of the next one."""
 
     call: JointCall
-    outlook: Outlook
+    run_state: RunState
     steps: int
     """Steps until the next meeting.
 
@@ -59,38 +59,38 @@ class Rank(ABC):
     def __init__(self, link: Link, part: Part) -> None:
         self.link = link
         self.part = part
-        self.board = StoreBoard(link)
-        self.outlook = Outlook()
+        self.broadcast = StoreBroadcast(link)
+        self.run_state = RunState()
         """The state of the run as of the last meeting, the same on all ranks."""
         self.steps = 0
         """The steps that this rank has made in its session."""
         self._steps_left = 0
-        self._is_meeting = False
+        self._is_collective = False
 
     @abstractmethod
     def step(self, samples: int) -> None:
         """Count an optimizer step, and meet the other ranks if a meeting is scheduled for it."""
 
-    def meet[T](self, call: JointCall, work: Callable[[], T]) -> T:
+    def run_collective[T](self, call: JointCall, work: Callable[[], T]) -> T:
         """Run ``work`` on the leader while the followers carry out its orders.
 
         Every rank returns the result of ``work``, or raises its error. Raises ``SessionClosed`` if
         a rank has left.
         """
-        if self._is_meeting:
+        if self._is_collective:
             raise RuntimeError(
                 f"{call} interrupted another call of this session. In a group, a signal handler or "
                 "a callback cannot use the session: let it set a flag, or call sys.exit"
             )
         try:
-            self._is_meeting = True
+            self._is_collective = True
             ending = self._attend(call, work)
         except BaseException as error:  # such as Ctrl-C, which leaves the ranks out of sync
             self.leave(error)
             raise
         finally:
-            self._is_meeting = False
-        self.outlook = ending.outlook
+            self._is_collective = False
+        self.run_state = ending.run_state
         self._steps_left = ending.steps
         if ending.is_last:
             self.leave()
@@ -102,7 +102,7 @@ class Rank(ABC):
         return ending.result
 
     @abstractmethod
-    def _attend(self, call: JointCall, work: Callable[[], object]) -> MeetingEnd:
+    def _attend(self, call: JointCall, work: Callable[[], object]) -> CollectiveEnd:
         """Take this rank's part in one meeting."""
 
     def leave(self, error: BaseException | None = None) -> None:
@@ -115,5 +115,5 @@ class Rank(ABC):
 
     def release_model(self) -> None:
         """After leaving, drop the model, unless an interrupted meeting still uses it."""
-        if self.link.broken.is_set() and not self._is_meeting:
+        if self.link.broken.is_set() and not self._is_collective:
             self.part.release_model()

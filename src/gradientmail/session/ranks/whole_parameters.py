@@ -94,9 +94,9 @@ class WholeParameters(Parameters):
         answers = self._order(Part.call, ModuleParameters.not_finite)
         return sorted({name for names in answers for name in names})
 
-    def announce(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         """Call the callbacks on the training thread of every rank."""
-        self._order(Part.announce, event)
+        self._order(Part.emit, event)
 
     def capture(self, arrays: Arrays) -> Callable[[], None]:
         """Have each rank copy its pieces; the returned function gathers them into ``arrays``."""

@@ -45,7 +45,7 @@ def expected_delta(backend: Backend, run: Run, outgoing: Outgoing) -> memoryview
 def delta_arrays(
     backend: Backend, run: Run, fragment: Fragment, delta: Payload
 ) -> dict[str, Array]:
-    """Decode a delta's payload in the same way as a closer does."""
+    """Decode a delta's payload in the same way as an aggregator does."""
     return {spec.name: run.encoded(delta).whole(backend, spec, memory) for spec in fragment.specs}
 
 

@@ -78,7 +78,7 @@ def _batches(grant_queue: GrantQueue) -> Iterator[None]:
     """Take one batch from the queue at each ``next``. A wait for a grant would stop all nodes."""
     positions = (
         piece.is_granted
-        for piece in grant_queue.pieces(patience=0)
+        for piece in grant_queue.pieces(max_wait=0)
         for _ in range(piece.start, piece.stop)
     )
     for are_granted in batched(positions, grant_queue.source.per_batch):
@@ -233,7 +233,7 @@ class Life:
         """
         self._told_to_leave = self._processes
         if signalled and self.node is not None:
-            self.node.learner.hurry(SIGTERM)
+            self.node.learner.note_stop_signal(SIGTERM)
         for task in self._joining:
             task.cancel()
         await self.ended()
@@ -282,7 +282,7 @@ class Life:
             offload=work,
             posted=partial(self.recording.expect, own.name),
         )
-        node.announce = partial(self._check_event, node, process)
+        node.emit = partial(self._check_event, node, process)
         try:
             await self._take_part(node, work, process)
         except LearnerReplaced as error:
@@ -314,7 +314,7 @@ class Life:
             await node.clock.sleep(self.idle_seconds)
         overrun = 0
         while process > self._told_to_leave:
-            overrun += node.handoff.length.is_reached
+            overrun += node.shared_state.length.is_reached
             if overrun > self.own.overrun_steps:
                 break
             if self.is_training:
@@ -331,9 +331,9 @@ class Life:
         if missed and self.fault_free:
             self._report("progress", f"left with rounds {missed} in flight")
         self._check_settled(node, missed)
-        was_hurried = node.learner.signal or node.handoff.is_out
-        if node.handoff.length.is_reached and not (
-            missed or was_hurried or process in self._warned
+        was_signalled = node.learner.signal or node.shared_state.is_out
+        if node.shared_state.length.is_reached and not (
+            missed or was_signalled or process in self._warned
         ):
             self.recording.results.append((self.own.name, node.learner.rounds_seen))
 
@@ -377,7 +377,7 @@ class Life:
         assert isinstance(model, Vector)
         if missed:
             return
-        for version in node.handoff.anchors:
+        for version in node.shared_state.anchors:
             for name, committed in version.arrays.items():
                 if model.values[name].tolist() != committed.tolist():
                     self._report("convergence", f"{name} differs from the newest commit")
@@ -387,7 +387,7 @@ class Life:
         run = self.recording.run
         records = self.recording.records
         assert run is not None
-        for fragment, version in enumerate(node.handoff.anchors):
+        for fragment, version in enumerate(node.shared_state.anchors):
             if version.number == 0:
                 ref = run.manifest.init[fragment]
             else:

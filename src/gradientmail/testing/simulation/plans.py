@@ -198,7 +198,7 @@ def ending_plan(seed: int) -> Plan:
     """Draw a plan of a few rounds, whose run reaches its length, or is ended by a node, or both.
 
     Nodes may overrun the end, or evaluate through it. Soon after the end is due, one store call of
-    the first node goes wrong. That node is usually the closer.
+    the first node goes wrong. That node is usually the aggregator.
     """
     random = Random(f"ending {seed}")
     count = random.choice((2, 2, 2, 3))
@@ -324,7 +324,7 @@ def long_plan(seed: int) -> Plan:
     """Draw a plan of several hours, in which many short-lived nodes join and are killed.
 
     Each short-lived node has a unique id, like a session with the default id. One or two other
-    nodes run throughout. One more node is paused for so long that the closer deletes its lease.
+    nodes run throughout. One more node is paused for so long that the aggregator deletes its lease.
     Each round takes minutes, which keeps the number of rounds small.
     """
     random = Random(f"long plan {seed}")

@@ -102,7 +102,7 @@ class RecordingMailbox(MemoryMailbox):
         self._expected: dict[tuple[int, str], dict[str, memoryview]] = {}
         """By round, learner and sha256: each delta that the learner may publish."""
         self._kept: list[Payload] = []
-        """The deltas of open rounds that a closer has not uploaded, as this store expects them."""
+        """The deltas of open rounds that an aggregator has not uploaded, as this store expects them."""
         self._plain: dict[str, str] = {}
         """By key of a compressed parameter payload: the sha256 of its uncompressed bytes."""
         self.results: list[tuple[str, int]] = []
@@ -278,7 +278,7 @@ class RecordingMailbox(MemoryMailbox):
 
     def _check_snapshot(self, number: int, learner: str, key: str, data: bytes) -> None:
         record = SnapshotRecord.from_bytes(data)
-        if number < len(self.records):  # no closer will merge it, and its payload may be swept
+        if number < len(self.records):  # no aggregator will merge it, and its payload may be swept
             if record.payload.key in self._objects:
                 self._delta(record)
             return

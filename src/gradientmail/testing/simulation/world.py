@@ -23,13 +23,13 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.arguments import bound
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.shared_state import Handoff, Outgoing
-from gradientmail.node.running_node import Lifecycle, Machine
-from gradientmail.node.syncer.connection import NodePresence
+from gradientmail.node.learner.shared_state import Outgoing, SharedState
+from gradientmail.node.running_node import Executors, RunningNode
+from gradientmail.node.syncer.connection import NodeConnection
 from gradientmail.node.syncer.settings import Settings
-from gradientmail.node.syncer.syncer import TrainingNode
+from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.session.data.grant_queue import GrantQueue, Source
-from gradientmail.session.data.shard_coordinator import Dealer
+from gradientmail.session.data.shard_coordinator import ShardCoordinator
 from gradientmail.session.main_worker import LEAVE_SECONDS
 from gradientmail.testing.simulation.vector import Vector, VectorBackend
 from gradientmail.testing.simulation.virtual_time import VirtualClock
@@ -57,8 +57,8 @@ class Training:
     """Whether ``change`` multiplies its learning rate by the learner's ``rate_factor``."""
 
 
-class _NoticingHandoff(Handoff):
-    """A handoff that also wakes the simulated training when there is news.
+class _NoticingSharedState(SharedState):
+    """A shared state that also wakes the simulated training when there is news.
 
     The training runs as a task on the event loop, not as a thread, so it waits for ``noticed``.
     """
@@ -67,15 +67,15 @@ class _NoticingHandoff(Handoff):
     posted: Callable[[Outgoing], None] | None
 
     @override
-    def tell(self) -> None:
-        Handoff.tell(self)
+    def notify_learner(self) -> None:
+        SharedState.notify_learner(self)
         self.noticed.set()
 
     @override
     def post(self, outgoing: Outgoing) -> None:
         if self.posted is not None:
             self.posted(outgoing)
-        Handoff.post(self, outgoing)
+        SharedState.post(self, outgoing)
 
 
 @dataclass(slots=True)
@@ -90,7 +90,7 @@ class SimulatedNode:
     clock: VirtualClock = field(default_factory=VirtualClock)
     offload: Offload = inline
     events: list[Event] = field(default_factory=list)
-    announce: Callable[[Event], None] | None = None
+    emit: Callable[[Event], None] | None = None
     """Called with every event. If it is None, the events are collected in ``events``."""
     posted: Callable[[Outgoing], None] | None = None
     """Called with every snapshot, before its delta overwrites the copied parameters."""
@@ -98,14 +98,14 @@ class SimulatedNode:
     backend: Backend | None = None
     busy: float = 0.0
     """The seconds that the present call of ``step`` has taken. A backend may add to them."""
-    life: Lifecycle = field(init=False)
-    node: TrainingNode = field(init=False)
-    handoff: Handoff = field(init=False)
+    life: RunningNode = field(init=False)
+    node: TrainingSyncer = field(init=False)
+    shared_state: SharedState = field(init=False)
     learner: Learner = field(init=False)
-    _presence: NodePresence | None = None
+    _connection: NodeConnection | None = None
     _news: Signal = field(default_factory=Signal)
     _stepped_at: float = 0.0
-    _dealer: Dealer | None = None
+    _coordinator: ShardCoordinator | None = None
     _dealing: asyncio.Task[None] | None = None
 
     async def join(self) -> None:
@@ -117,13 +117,13 @@ class SimulatedNode:
             backend = VectorBackend()
         else:
             backend = self.backend or backend_for(model)
-        handoff = _NoticingHandoff(wake=self._wake)
-        handoff.noticed = self._news
-        handoff.posted = self.posted
-        self.handoff = handoff
-        machine = Machine(self.clock, Random(self.seed), self.offload, hashing, has_disk=False)
-        joiner = Joiner(self.mailbox, self.settings, backend, handoff, machine, self._tell)
-        self._presence = joiner.presence
+        shared_state = _NoticingSharedState(wake=self._wake)
+        shared_state.noticed = self._news
+        shared_state.posted = self.posted
+        self.shared_state = shared_state
+        executors = Executors(self.clock, Random(self.seed), self.offload, hashing, has_disk=False)
+        joiner = Joiner(self.mailbox, self.settings, backend, shared_state, executors, self._tell)
+        self._connection = joiner.connection
         # A learner that blocks would stop the only thread, so ``train`` waits instead.
         learner = partial(
             Learner, now=lambda: self._stepped_at + self.busy, cpu_time=lambda: 0.0, blocks=False
@@ -131,26 +131,28 @@ class SimulatedNode:
         self.life = await joiner.join(
             bound(backend, model, buffers), self.algorithm, make_learner=learner
         )
-        self.node = self.life.node
+        self.node = self.life.syncer
         self.learner = self.life.learner
         self.learner.snapshots.rate_factor.is_applied = self.training.scales_rate
 
     def deal(self, source: Source) -> GrantQueue:
         """Begin to claim positions in ``source``, as ``Session.batches`` does."""
-        if self._dealer is None:
+        if self._coordinator is None:
             random = Random(self.seed)
-            self._dealer = Dealer(self.node, self.handoff, random, operator.call)
-            self._dealing = asyncio.ensure_future(self._dealer.run())
-        return self._dealer.open(source)
+            self._coordinator = ShardCoordinator(
+                self.node, self.shared_state, random, operator.call
+            )
+            self._dealing = asyncio.ensure_future(self._coordinator.run())
+        return self._coordinator.open(source)
 
     def _tell(self, event: Event) -> None:
-        if self.announce is None:
+        if self.emit is None:
             self.events.append(event)
         else:
-            self.announce(event)
+            self.emit(event)
 
     async def _wait(self, seconds: float) -> None:
-        if not self.handoff.news:
+        if not self.shared_state.news:
             await wait_or_sleep(self.clock, seconds, self._news.next)
 
     async def train(self, steps: int) -> None:
@@ -193,7 +195,7 @@ class SimulatedNode:
         """If the algorithm has ``overlap_steps``, wait as the real learner does in ``step``."""
         while self.learner.is_ahead():
             began = self.clock.now()
-            if not self.handoff.news:
+            if not self.shared_state.news:
                 await self._news.next.wait()
             self.learner.note_wait(self.clock.now() - began)
             self.learner.take_news()
@@ -201,19 +203,19 @@ class SimulatedNode:
     async def close(self) -> tuple[int, ...]:
         """Leave cleanly; return the rounds in flight that were not committed in time."""
         missed = await self.life.finish(self._wait, self._tell)
-        patience = self.life.limited(LEAVE_SECONDS)
-        if self._dealer is not None:
+        max_wait = self.life.limited(LEAVE_SECONDS)
+        if self._coordinator is not None:
             with suppress(TimeoutError):  # the other nodes then return its positions
-                await asyncio.wait_for(self._dealer.close(), patience)
+                await asyncio.wait_for(self._coordinator.close(), max_wait)
         self._stop_dealing()
-        await self.node.leave(patience=patience, finish=True)
+        await self.node.leave(max_wait=max_wait, finish=True)
         return missed
 
     async def kill(self) -> None:
         """End as SIGKILL does: every task stops where it is and nothing is written."""
         self._stop_dealing()
-        if self._presence is not None:
-            await self._presence.abandon()
+        if self._connection is not None:
+            await self._connection.abandon()
 
     def _stop_dealing(self) -> None:
         if self._dealing is not None:

@@ -11,7 +11,7 @@ FOLLOWING = election.ElectionFacts(
     has_read_claims=True,
     holds_claim=False,
     is_vacant=False,
-    closer_lives=True,
+    aggregator_lives=True,
     waited=5.0,
     timeout=30.0,
 )

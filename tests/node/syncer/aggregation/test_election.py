@@ -225,7 +225,7 @@ def test_two_closers_of_one_round_make_one_record(seed: int) -> None:
         await asyncio.gather(*both)
         # A follower holds nothing of the rounds that others close.
         merging = [task for task in asyncio.all_tasks() if "Term._merge" in repr(task.get_coro())]
-        assert len(merging) <= sum(bool(node.node.closer.claim) for node in (closer, other))
+        assert len(merging) <= sum(bool(node.node.aggregator.claim) for node in (closer, other))
         await asyncio.gather(closer.close(), other.close())
         superseded = [e.round for e in happened(closer, RoundSuperseded)]
         committed = [e.round for e in happened(closer, RoundCommitted)]

@@ -30,7 +30,7 @@ def test_the_closer_waits_anew_for_a_node_that_joins_during_a_commit(monkeypatch
     async def find_the_newcomer(self, collector):
         if (collector.round, world.archive.rounds()) == (SLOW + 1, SLOW):
             await newcomer.join()
-            await self._watch.refresh_leases()
+            await self._poller.refresh_leases()
         await look_around(self, collector)
 
     async def main():

@@ -55,7 +55,7 @@ def test_a_pause_does_not_delay_a_takeover(before, after):
     async def main():
         _, a, b = await pair(DiLoCo(48, 4))
         await asyncio.gather(*(train(node, before, 200, after) for node in (a, b)))
-        _, name = await a.node.exchange.last_claim(a.node.watch.next_round)
+        _, name = await a.node.exchange.last_claim(a.node.poller.next_round)
         closer, follower = (a, b) if name == "a" else (b, a)
         await closer.kill()
         follower.events.clear()
@@ -102,9 +102,9 @@ def test_the_patience_of_close_covers_a_first_round_on_a_slow_link() -> None:
         await node.join()
         await node.train(4)
         began = asyncio.get_running_loop().time()
-        while node.node.watch.next_round == 0:
+        while node.node.poller.next_round == 0:
             await asyncio.sleep(1)
-            assert asyncio.get_running_loop().time() - began < node.handoff.patience
+            assert asyncio.get_running_loop().time() - began < node.shared_state.max_wait
         await node.kill()
 
     link = asyncio.Lock()
@@ -133,10 +133,10 @@ def test_followers_wait_while_the_closer_downloads_all_deltas() -> None:
         await asyncio.gather(*(node.join() for node in nodes))
         await asyncio.gather(*(node.train(4) for node in nodes))
         began = asyncio.get_running_loop().time()
-        while nodes[-1].node.watch.next_round == 0:
+        while nodes[-1].node.poller.next_round == 0:
             await asyncio.sleep(1)
             assert all(
-                asyncio.get_running_loop().time() - began < n.handoff.patience for n in nodes
+                asyncio.get_running_loop().time() - began < n.shared_state.max_wait for n in nodes
             )
         assert [event for node in nodes for event in happened(node, TookOver)] == []
         await asyncio.gather(*(node.kill() for node in nodes))
@@ -156,7 +156,7 @@ def test_one_slow_upload_does_not_delay_the_takeover_of_a_run_that_knows_its_pac
         await node.join()
         while node.learner.rounds_seen < 9:
             await node.train(1)
-        assert node.handoff.patience < 15 + 60
+        assert node.shared_state.max_wait < 15 + 60
         await node.kill()
 
     run_virtual(main, limit_seconds=2000)
@@ -180,7 +180,7 @@ def test_the_slow_round_of_a_large_fragment_is_not_taken_over_in_later_periods()
         await asyncio.gather(*(node.join() for node in nodes))
         training = asyncio.gather(*(node.train(10**6) for node in nodes))
         await asyncio.sleep(300)
-        assert nodes[0].node.watch.next_round > 40
+        assert nodes[0].node.poller.next_round > 40
         training.cancel()
         await asyncio.gather(training, return_exceptions=True)
         assert [event for node in nodes for event in happened(node, TookOver)] == []

@@ -23,8 +23,8 @@ from gradientmail import DiLoCo, GradientMailError, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.dedicated_aggregator import Merger
-from gradientmail.node.running_node import Machine
+from gradientmail.node.dedicated_aggregator import DedicatedAggregator
+from gradientmail.node.running_node import Executors
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 from gradientmail.testing.simulation.world import train_together
@@ -42,7 +42,7 @@ async def check(world):
     late = world.node("late")
     await late.join()
     found = records(world.archive)[-world.algorithm.fragments :]
-    assert {anchor.payload.ref.key for anchor in late.handoff.anchors} >= {
+    assert {anchor.payload.ref.key for anchor in late.shared_state.anchors} >= {
         x["theta"]["key"] for x in found
     }
     await late.kill()
@@ -272,8 +272,10 @@ async def merger(world, seconds, wrap=lambda box: box):
     """The events of a merger that is killed after ``seconds``."""
     settings = Settings("merge--1", 1.0, 5.0, 15.0)
     heard = []
-    machine = Machine(VirtualClock(), Random(0), inline, inline, has_disk=False)
-    node = Merger(wrap(world.store.view()), settings, NumpyBackend(), machine, heard.append)
+    executors = Executors(VirtualClock(), Random(0), inline, inline, has_disk=False)
+    node = DedicatedAggregator(
+        wrap(world.store.view()), settings, NumpyBackend(), executors, heard.append
+    )
     try:
         with suppress(TimeoutError):
             await asyncio.wait_for(node.run(), seconds)
@@ -293,7 +295,7 @@ def test_a_merger_is_preferred_never_awaited_and_replaced_when_it_dies(options):
         training = asyncio.ensure_future(run_linked(world))
         await asyncio.sleep(95)
         heard = await merger(world, 200)
-        assert world.nodes[1].learner.outlook().live == 2
+        assert world.nodes[1].learner.run_state().live == 2
         await training
         return [event.round for event in heard if isinstance(event, events.RoundCommitted)]
 

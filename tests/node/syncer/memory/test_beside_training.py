@@ -35,7 +35,7 @@ def test_a_merged_snapshot_is_released_while_the_next_one_uploads():
 
     model = {name: np.zeros(3, np.float32) for name in "ab"}
     with gm.Session(model, Stuck(), algorithm=gm.DiLoCo(2, 2), learner_id="a", **QUICK) as session:
-        anchor = weakref.ref(session._member.handoff.anchors[0].payload)
+        anchor = weakref.ref(session._worker.shared_state.anchors[0].payload)
         until(lambda: session.step(samples=1) or anchor() is None)
         found = session.rounds_seen, anchor()
         done.set()
@@ -51,7 +51,7 @@ def test_work_in_the_scratch_folder_pauses_only_while_step_copies(tmp_path, monk
     monkeypatch.setattr(mapped_files, "sleep", lambda _: slept.append(threading.get_ident()))
 
     def pauses():
-        files = session._member.node.context.memory._files
+        files = session._worker.syncer.context.memory._files
         slept.clear()
         files.page_in(files.copy(memoryview(bytes(3 * 2**16))), write=False)
         return slept.count(threading.get_ident())
@@ -67,12 +67,12 @@ def test_work_in_the_scratch_folder_pauses_only_while_step_copies(tmp_path, monk
     algorithm = gm.DiLoCo(1, 1, overlap_steps=0)
     box = gm.MemoryMailbox()
     with gm.Session(model, box, algorithm=algorithm, scratch=tmp_path, **QUICK) as session:
-        handoff = type(session._member.handoff)
+        shared_state = type(session._worker.shared_state)
         monkeypatch.setattr(NumpyParameters, "apply", probing("commit", apply))
         monkeypatch.setattr(
             NumpyParameters, "capture", probing("snapshot", NumpyParameters.capture)
         )
-        monkeypatch.setattr(handoff, "wait", probing("waiting", handoff.wait))
+        monkeypatch.setattr(shared_state, "wait", probing("waiting", shared_state.wait))
         session.step(samples=1)
         found["between"] = pauses()
     assert found == {"snapshot": 6, "waiting": 0, "commit": 6, "between": 0}

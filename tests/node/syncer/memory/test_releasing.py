@@ -32,7 +32,7 @@ from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.memory.base import Memory
 from gradientmail.node.syncer.memory.scratch.folder import Scratch
 from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.utils.buffers import HOST, BufferPool
 from gradientmail.utils.clock import MonotonicClock, inline
@@ -96,7 +96,7 @@ class Round:
             run=self.run,
             exchange=self.exchange,
             # A collector looks at what it is given.
-            watch=SimpleNamespace(progress=Progress(self.exchange, 1)),
+            poller=SimpleNamespace(progress=CommitLog(self.exchange, 1)),
             **dict.fromkeys(("measurements", "versions", "observe", "failures")),
             payloads=self.payloads,
             memory=Memory(take),
@@ -105,7 +105,7 @@ class Round:
             arithmetic=BACKEND,
             clock=MonotonicClock(),
             offload=inline,
-            announce=lambda event: None,
+            emit=lambda event: None,
         )
         self.collector = Collector(self.node, 0)
 
@@ -274,7 +274,7 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
         pool = BufferPool()
         values = [2.0 + number % 3 for number in range(contributions)]
         how = {"memory": pool.take, "clock": MonotonicClock(), "offload": inline}
-        files = Scratch(MappedFiles(tmp_path), **how, announce=pytest.fail)
+        files = Scratch(MappedFiles(tmp_path), **how, emit=pytest.fail)
         round_ = Round(
             delta_dtype, merge=merge, mailbox=Lending(pool), take=pool.take, overflow=files
         )

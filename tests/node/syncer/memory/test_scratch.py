@@ -161,14 +161,14 @@ def test_invariants_hold_when_scratch_folders_fail(tmp_path, monkeypatch, reques
     def enter_with_scratch(joiner, *arguments):
         files = MappedFiles(tmp_path)
         files.writable &= random.random() < 0.7
-        parts = {"memory": joiner._pool.take, "clock": joiner._clock, "announce": joiner._announce}
+        parts = {"memory": joiner._pool.take, "clock": joiner._clock, "emit": joiner._emit}
         folder = scratch.Scratch(files, offload=disk, **parts)
         joiner._memory = folder
         joiner._overflow = folder
         return enter(joiner, *arguments)
 
     monkeypatch.setattr(Joiner, "_download", enter_with_scratch)
-    monkeypatch.setattr(scratch, "PATIENCE_SECONDS", 0.3)
+    monkeypatch.setattr(scratch, "TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr(scratch, "SMALL", 1)
     monkeypatch.setattr("gradientmail.node.syncer.context.deltas_in_memory", lambda *_: (1, 1))
     for seed in range(max((request.config.getoption("--schedules") or 0) // 4, sized(2, 8))):
@@ -193,7 +193,7 @@ def test_a_forked_child_holds_no_file(tmp_path):
 def test_a_folder_that_hangs_does_not_keep_a_node_from_joining(tmp_path, monkeypatch):
     thawed = threading.Event()
     monkeypatch.setattr(budget, "_prepare", lambda _: thawed.wait(100) and "")
-    monkeypatch.setattr("gradientmail.node.syncer.memory.scratch.folder.PATIENCE_SECONDS", 0.5)
+    monkeypatch.setattr("gradientmail.node.syncer.memory.scratch.folder.TIMEOUT_SECONDS", 0.5)
     _, heard = train(tmp_path / "run", tmp_path, after_step=lambda _: thawed.set())
     assert [event.error for event in faults(heard)] == ["it does not answer"]
 

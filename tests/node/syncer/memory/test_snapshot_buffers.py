@@ -41,7 +41,7 @@ def test_the_next_rounds_buffer_is_warm_before_the_upload_ends() -> None:
                 break
             time.sleep(0.01)
         assert box.uploading
-        assert list(session._member.handoff.snapshot_buffers) == [1]
+        assert list(session._worker.shared_state.snapshot_buffers) == [1]
     finally:
         session.__exit__(KeyboardInterrupt, None, None)
 
@@ -57,14 +57,14 @@ def test_no_buffer_is_made_for_the_snapshot_that_is_being_copied(
     with gm.Session(
         model, algorithm=ALGORITHM, mailbox=gm.MemoryMailbox(), callbacks=(), **QUICK
     ) as session:
-        parameters = session._member.parameters
-        snapshot_buffers = session._member.node.fetcher._snapshot_buffers
+        parameters = session._worker.parameters
+        snapshot_buffers = session._worker.syncer.fetcher._snapshot_buffers
         found: list[list[int]] = []
         capture = parameters.capture
 
         def capture_meanwhile(arrays: Any) -> Callable[[], None]:
-            session._member.thread.call(snapshot_buffers.prepare())
-            found.append(list(session._member.handoff.snapshot_buffers))
+            session._worker.thread.call(snapshot_buffers.prepare())
+            found.append(list(session._worker.shared_state.snapshot_buffers))
             return capture(arrays)
 
         monkeypatch.setattr(parameters, "capture", capture_meanwhile)

@@ -102,7 +102,7 @@ def test_quick_steps_are_not_hurried_for_less_than_a_poll() -> None:
     async def train(node, delay: float) -> None:
         for number in range(6):
             await node.train(5)
-            while node.node.watch.next_round <= number:  # noqa: ASYNC110
+            while node.node.poller.next_round <= number:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             await asyncio.sleep(delay)
 

@@ -82,7 +82,7 @@ def test_rounds_during_the_first_download_are_neither_missed_nor_timed(trains, m
         opened = world.archive.rounds()
         await (b.train(50) if trains else asyncio.sleep(35))
         warnings = happened(b, LearnerMissing)
-        seconds = b.node.watch._commit_times.length
+        seconds = b.node.poller._commit_times.length
         await b.kill()
         await training
         await a.kill()

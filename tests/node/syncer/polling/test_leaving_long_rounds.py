@@ -25,7 +25,7 @@ async def after(rounds):
 def test_the_final_snapshots_of_a_follower_are_merged_after_it_has_gone():
     async def main():
         closer, follower = await after(4)
-        follower.life.hurry(signal.SIGTERM)
+        follower.life.note_stop_signal(signal.SIGTERM)
         await asyncio.gather(follower.close(), closer.train(65))
         await closer.kill()
         return closer, follower
@@ -44,7 +44,7 @@ def test_a_follower_that_leaves_after_the_closer_merges_its_own_final_snapshots(
         await closer.close()
         await asyncio.sleep(10)
         training.cancel()
-        follower.life.hurry(signal.SIGTERM)
+        follower.life.note_stop_signal(signal.SIGTERM)
         return await follower.close()
 
     assert run_virtual(main) == ()

@@ -110,12 +110,12 @@ def test_an_old_follower_neither_sweeps_the_new_run_nor_loads_its_commits(new_st
     async def main() -> None:
         world, old = await follower_sleeps_through_a_new_run(new_steps)
         before = await world.archive.list("blobs/rounds/")
-        seen = old.node.watch.next_round
+        seen = old.node.poller.next_round
         old.mailbox.connected = True
         await asyncio.sleep(100)
         assert await world.archive.list("blobs/rounds/") == before
-        assert all(arrival.record.round < seen for arrival in old.handoff.arrivals)
-        assert "another run" in str(old.handoff.failure)
+        assert all(arrival.record.round < seen for arrival in old.shared_state.arrivals)
+        assert "another run" in str(old.shared_state.failure)
         assert not await world.archive.list("leases/")
         await old.kill()
 
@@ -167,11 +167,11 @@ def test_a_follower_that_sleeps_during_a_request_loads_no_commit_of_the_new_run(
         await wipe(world)
         await new.join()
         await new.train(200)
-        seen = old.node.watch.next_round
+        seen = old.node.poller.next_round
         awake.set()
         await asyncio.sleep(10)
-        assert all(arrival.record.round < seen for arrival in old.handoff.arrivals)
-        assert "another run" in str(old.handoff.failure)
+        assert all(arrival.record.round < seen for arrival in old.shared_state.arrivals)
+        assert "another run" in str(old.shared_state.failure)
         await asyncio.gather(old.kill(), new.kill())
 
     awake = asyncio.Event()

@@ -50,7 +50,7 @@ def test_a_learner_that_renews_less_often_is_lost_after_two_of_its_intervals():
         await slow.kill()
         await train_until(quick, lambda: happened(quick, LearnerLost))
         assert 120 <= asyncio.get_running_loop().time() <= 140
-        assert quick.handoff.patience > 120
+        assert quick.shared_state.max_wait > 120
         await quick.close()
 
     run_virtual(main, limit_seconds=2000)
@@ -74,7 +74,7 @@ async def arrives(world, name, timeout):
 
 
 def others_live_for(node):
-    return node.node.watch.roster.live - {node.settings.learner}
+    return node.node.poller.roster.live - {node.settings.learner}
 
 
 @pytest.mark.parametrize("name", ["base", "work"])

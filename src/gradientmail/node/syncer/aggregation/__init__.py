@@ -1,1 +1,1 @@
-"""The aggregator (*closer*): election, collecting snapshots, merging, committing and cleanup."""
+"""The aggregator: election, collecting snapshots, merging, committing and cleanup."""

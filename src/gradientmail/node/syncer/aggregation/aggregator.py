@@ -1,7 +1,7 @@
-"""Waits until this node is elected as the aggregator (*closer*), and then closes rounds.
+"""Waits until this node is elected as the aggregator, and then closes rounds.
 
 It imports no framework: the backend handles tensors, the exchange handles bytes, and the watch
-tracks the mailbox. Any node can take over after any commit, because the closer's whole state is
+tracks the mailbox. Any node can take over after any commit, because the aggregator's whole state is
 also in the mailbox. The exception is the outer optimizer's state, if the run's ``Commits`` do not
 store it.
 """
@@ -9,7 +9,7 @@ store it.
 from gradientmail.node.syncer.aggregation.election import Election, RoundClaim
 from gradientmail.node.syncer.aggregation.outer_state import OuterStateCache
 from gradientmail.node.syncer.aggregation.sweeper import Sweeper
-from gradientmail.node.syncer.aggregation.term import CloserParts, Term
+from gradientmail.node.syncer.aggregation.term import AggregatorParts, AggregatorTerm
 from gradientmail.node.syncer.commits.base import Commits
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.own_deltas import OwnDeltas
@@ -19,7 +19,7 @@ from gradientmail.utils.clock import Flag
 TASK = "close round"
 
 
-class Closer:
+class Aggregator:
     """Closes rounds when it is this node's turn. Used on the background thread."""
 
     def __init__(
@@ -32,19 +32,19 @@ class Closer:
     ) -> None:
         """``stopping`` abandons a round that is collecting, but finishes one that is committing."""
         self._context = context
-        self._watch = context.watch
+        self._poller = context.poller
         self._stopping = stopping
         election = Election(
             context.learner,
             context.exchange,
-            context.watch,
+            context.poller,
             context.measurements,
             context.clock,
-            context.announce,
+            context.emit,
             stopping,
             loses_momentum=not commits.stores_outer,
         )
-        self._parts = CloserParts(
+        self._parts = AggregatorParts(
             election=election,
             own_deltas=own_deltas,
             identity=identity,
@@ -52,9 +52,9 @@ class Closer:
             sweeper=Sweeper(context, identity),
             commits=commits,
             stopping=self._stopping,
-            first_round=context.watch.next_round,
+            first_round=context.poller.next_round,
         )
-        self._term: Term | None = None
+        self._term: AggregatorTerm | None = None
 
     @property
     def claim(self) -> RoundClaim | None:
@@ -80,8 +80,8 @@ class Closer:
             self._parts.commits.yield_uplink()
 
     async def _attend(self) -> int | None:
-        """Follow a round, or serve a term as closer. Report a failure, and return its round."""
-        round_number = self._watch.next_round
+        """Follow a round, or serve a term as aggregator. Report a failure, and return its round."""
+        round_number = self._poller.next_round
         failures = self._context.failures
         try:
             term = await self._await_turn(round_number)
@@ -98,14 +98,16 @@ class Closer:
         failures.worked(TASK)
         return None
 
-    async def _await_turn(self, round_number: int) -> Term | None:
+    async def _await_turn(self, round_number: int) -> AggregatorTerm | None:
         """Return the term that closes the round; None if it is committed or this node stops."""
         if self._term is not None and self._term.lasts:  # a failure has interrupted it
             return self._term
         self._term = None
         attempt = await self._parts.election.wait(round_number)
         if attempt is not None:
-            self._term = Term(self._context, self._parts, RoundClaim(round_number, attempt))
+            self._term = AggregatorTerm(
+                self._context, self._parts, RoundClaim(round_number, attempt)
+            )
             self._parts.sweeper.take_over(round_number)
         elif not self._stopping.is_set():
             self._parts.outer_state.clear()  # a follower holds no tensors for closing

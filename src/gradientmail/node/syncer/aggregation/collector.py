@@ -119,7 +119,7 @@ class Collector:
         is too slow to be waited for misses most fragments, and adds only this fragment's share.
         """
         context = self._context
-        progress = context.watch.progress
+        progress = context.poller.commit_log
         total = context.run.manifest.samples if progress.latest is None else progress.latest.samples
         if total is None:
             return None
@@ -135,7 +135,7 @@ class Collector:
 
     def new_samples(self) -> dict[str, int]:
         """The samples that each contributor has trained on since its previous contribution."""
-        history = self._context.watch.progress.history
+        history = self._context.poller.commit_log.history
         records = (history[number] for number in sorted(history))
         last = {part.learner: part for record in records for part in record.participants}
         newest = last | {part.learner: part for part in self.participants()}
@@ -148,9 +148,9 @@ class Collector:
         """Check the snapshots that polling has newly found; return whether there were any."""
         fresh = [
             (learner, raw)
-            for learner, raw in sorted(self._context.watch.snapshots.of(self.round).items())
+            for learner, raw in sorted(self._context.poller.snapshots.of(self.round).items())
             if learner not in self.accepted and self._judged.get(learner) != raw
-            if learner not in self._context.watch.roster.out
+            if learner not in self._context.poller.roster.out
         ]
         await all_ended(self.take(learner, raw) for learner, raw in fresh)
         return bool(fresh)
@@ -176,9 +176,9 @@ class Collector:
             self.accepted[learner] = record
             return
         reason, detail = verdict
-        if record.kept and reason == "missing":  # a former closer may yet upload it
+        if record.kept and reason == "missing":  # a former aggregator may yet upload it
             del self._judged[learner]
-            self._context.watch.snapshots.forget(self.round, learner)
+            self._context.poller.snapshots.forget(self.round, learner)
         # If another node has committed the round, a missing payload was garbage-collected.
         elif reason != "missing" or not await self._context.exchange.readable_round(self.round):
             self._reject(learner, reason, detail)
@@ -219,7 +219,7 @@ class Collector:
             )
             for learner, snapshot in self.accepted.items()
         }
-        judging = Guard(run, self.fragment, context.watch.progress.history.values(), moves)
+        judging = Guard(run, self.fragment, context.poller.commit_log.history.values(), moves)
         if judging.long and self.fragment.has_slices:
             periods = judging.periods()
             has_no_yardstick = periods.keys() <= judging.long.keys()
@@ -273,7 +273,7 @@ class Collector:
 
     def _reject(self, learner: str, reason: str, detail: str) -> None:
         self.rejected[learner] = reason
-        self._context.announce(
+        self._context.emit(
             SnapshotRejected(round=self.round, learner=learner, reason=reason, detail=detail)
         )
 

@@ -1,8 +1,8 @@
 """The election of the node that closes a round.
 
-The holder of the newest claim closes the round. A closer that commits a round claims the next one
+The holder of the newest claim closes the round. An aggregator that commits a round claims the next one
 at once, so it keeps the role unless it names a successor. The other nodes wait for the round's
-record, and read the claims only if it is late, or they know of no live closer. A node takes over
+record, and read the claims only if it is late, or they know of no live aggregator. A node takes over
 if the claimant's lease is gone or stale, or if no record has appeared within the takeover timeout,
 measured on its own clock.
 
@@ -16,7 +16,7 @@ from gradientmail.events import Callback, HandedOver, RoundClaimed, TookOver
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import is_merger
 from gradientmail.node.syncer.measurements import Measurements
-from gradientmail.node.syncer.polling.run_poller import Watch
+from gradientmail.node.syncer.polling.run_poller import RunPoller
 from gradientmail.node.timing import waits
 from gradientmail.utils.clock import Clock, Flag, wait_any, wait_or_sleep
 
@@ -40,8 +40,8 @@ class ElectionFacts(NamedTuple):
     holds_claim: bool
     is_vacant: bool
     """Whether the round has no claim, and this node expects no other node to make one."""
-    closer_lives: bool
-    """Whether the claimant, or else the last known closer, holds a lease."""
+    aggregator_lives: bool
+    """Whether the claimant, or else the last known aggregator, holds a lease."""
     waited: float
     """The seconds for which this node has waited for the round's record."""
     timeout: float
@@ -65,7 +65,7 @@ def decide(facts: ElectionFacts) -> Turn:
         return Turn.CLOSE
     if not facts.has_read_claims:
         return Turn.FOLLOW
-    if facts.is_vacant or not facts.closer_lives:
+    if facts.is_vacant or not facts.aggregator_lives:
         return Turn.CLAIM_FOR_LEASE
     return Turn.CLAIM_FOR_SILENCE if facts.waited > facts.timeout else Turn.FOLLOW
 
@@ -77,20 +77,20 @@ class Election:
         self,
         learner: str,
         exchange: Exchange,
-        watch: Watch,
+        poller: RunPoller,
         measurements: Measurements,
         clock: Clock,
-        announce: Callback,
+        emit: Callback,
         stopping: Flag,
         *,
         loses_momentum: bool,
     ) -> None:
         self._learner = learner
         self._exchange = exchange
-        self._watch = watch
+        self._poller = poller
         self._measurements = measurements
         self._clock = clock
-        self._announce = announce
+        self._emit = emit
         self._stopping = stopping
         self._loses_momentum = loses_momentum
         """Whether a takeover resets the momentum. Its timer then runs only while the round has a
@@ -110,9 +110,9 @@ class Election:
             return False
         self._closer = successor or own
         if successor is None:
-            self._announce(RoundClaimed(round=round_number, claim=1))
+            self._emit(RoundClaimed(round=round_number, claim=1))
         else:
-            self._announce(HandedOver(round=round_number, successor=successor))
+            self._emit(HandedOver(round=round_number, successor=successor))
         return successor is None
 
     async def wait(self, round_number: int) -> int | None:
@@ -127,15 +127,15 @@ class Election:
         has_read_claims = fresh
         self._fresh = False
         claim = await self._exchange.last_claim(round_number) if has_read_claims else None
-        while self._watch.next_round == round_number and not self._stopping.is_set():
-            changed = self._watch.changed.next
+        while self._poller.next_round == round_number and not self._stopping.is_set():
+            changed = self._poller.changed.next
             attempt, closer = claim or (0, self._closer)
             facts = ElectionFacts(
-                stands_by=self._watch.stands_by,
+                stands_by=self._poller.stands_by,
                 has_read_claims=has_read_claims,
                 holds_claim=claim is not None and closer == self._learner,
                 is_vacant=fresh and claim is None,
-                closer_lives=self._watch.roster.lives(closer),
+                aggregator_lives=self._poller.roster.lives(closer),
                 waited=self._clock.now() - began,
                 timeout=self._timeout(),
             )
@@ -145,7 +145,7 @@ class Election:
                 return None
             self._closer = closer
             if turn is Turn.CLOSE:
-                self._announce(RoundClaimed(round=round_number, claim=attempt))
+                self._emit(RoundClaimed(round=round_number, claim=attempt))
                 return attempt
             if turn is not Turn.FOLLOW:
                 newest, is_own = await self._take_over(round_number, claim, turn, began)
@@ -155,22 +155,22 @@ class Election:
                     claim = newest
                     began = self._clock.now()
                     continue
-            pause = self._watch.poll if self._has_doubts() else self._watch.until_late
+            pause = self._poller.poll if self._has_doubts() else self._poller.until_late
             if claim is not None:  # no need to poll: the watch signals a lost lease
                 pause = max(pause, began + self._timeout() - self._clock.now())
-            is_idle = self._loses_momentum and not self._watch.snapshots.of(round_number)
+            is_idle = self._loses_momentum and not self._poller.snapshots.of(round_number)
             await wait_or_sleep(self._clock, pause, changed, self._stopping)
             if is_idle:
                 began = self._clock.now()
-            if self._watch.next_round == round_number and claim is None and self._has_doubts():
+            if self._poller.next_round == round_number and claim is None and self._has_doubts():
                 claim = await self._exchange.last_claim(round_number)
                 has_read_claims = True
         return None
 
     def _has_doubts(self) -> bool:
         """Whether the role may have changed hands. A merger always expects to be given it."""
-        is_late = self._clock.now() >= self._watch.late_at
-        return is_late or is_merger(self._learner) or not self._watch.roster.lives(self._closer)
+        is_late = self._clock.now() >= self._poller.late_at
+        return is_late or is_merger(self._learner) or not self._poller.roster.lives(self._closer)
 
     def _timeout(self) -> float:
         return waits.takeover(self._measurements.slowest())
@@ -185,22 +185,22 @@ class Election:
         """
         previous = self._closer
         if turn is Turn.CLAIM_FOR_LEASE and previous not in (None, self._learner):
-            await self._watch.refresh_leases()
-            if self._watch.roster.lives(previous):
+            await self._poller.refresh_leases()
+            if self._poller.roster.lives(previous):
                 return claim, False
         newest = await self._exchange.last_claim(round_number)
-        if newest != claim or self._watch.next_round != round_number:
+        if newest != claim or self._poller.next_round != round_number:
             return newest, False
         attempt = 1 if claim is None else claim[0] + 1
         if not await self._exchange.claim(round_number, attempt, self._learner):
             return await self._exchange.last_claim(round_number), False
         if previous is None or previous == self._learner:
-            self._announce(RoundClaimed(round=round_number, claim=attempt))
+            self._emit(RoundClaimed(round=round_number, claim=attempt))
         else:
             waited = self._clock.now() - began
             event = TookOver(
                 round=round_number, previous=previous, reason=turn.value, after_seconds=waited
             )
-            self._announce(event)
+            self._emit(event)
         self._closer = self._learner
         return (attempt, self._learner), True

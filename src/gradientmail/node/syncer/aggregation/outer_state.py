@@ -1,4 +1,4 @@
-"""Holds the outer optimizer's state of each fragment on the closer, and loads it on demand."""
+"""Holds the outer optimizer's state of each fragment on the aggregator, and loads it on demand."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -96,7 +96,7 @@ class OuterStateCache:
     async def _load(self, round_number: int) -> bool:
         context = self._context
         fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
-        record = context.watch.progress.newest(fragment.index)
+        record = context.poller.commit_log.newest(fragment.index)
         self._ready = None
         await self._turn_to(fragment)
         try:
@@ -107,12 +107,12 @@ class OuterStateCache:
                 theta = await context.versions.read(record)
                 outer = await self._outer(record, fragment) if theta else None
         except PayloadCorrupt:
-            await context.watch.progress.read_next()
-            if context.watch.next_round == round_number:
+            await context.poller.commit_log.read_next()
+            if context.poller.next_round == round_number:
                 raise
             return False
         if theta is None:
-            await context.watch.progress.read_next()
+            await context.poller.commit_log.read_next()
             return False
         spare = None if outer and outer.is_exclusive else await self._spare(fragment)
         version = record.version if record else 0
@@ -132,14 +132,14 @@ class OuterStateCache:
                 self._damaged.add(record.round)
                 raise
             round_number = record.round + len(context.run.fragments)
-            context.announce(
+            context.emit(
                 MomentumLost(round=round_number, fragment=fragment.index, error=str(error))
             )
             return None
-        open_round = context.watch.next_round
+        open_round = context.poller.next_round
         if outer is None and open_round >= self._reported_until:  # once for all fragments
             self._reported_until = open_round + len(context.run.fragments)
-            context.announce(MomentumReset(round=open_round))
+            context.emit(MomentumReset(round=open_round))
         return outer
 
     async def _spare(self, fragment: Fragment) -> memoryview | None:

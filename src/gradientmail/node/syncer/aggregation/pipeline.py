@@ -21,7 +21,7 @@ class Pipeline:
 
     def __init__(self, context: Context, parts: RoundParts) -> None:
         self._context = context
-        self._watch = context.watch
+        self._poller = context.poller
         self._parts = parts
         self._begun: dict[int, AsyncGenerator[Stage | Commit]] = {}
         """By round, the calls of ``close_round`` that may not have ended."""
@@ -32,17 +32,17 @@ class Pipeline:
 
     async def close(self, claim: RoundClaim) -> Commit | None:
         """Commit the claimed round; None if another node does so first, or this one stops."""
-        self._watch.seek("closer", claim.round, undisputed=claim.attempt == 1)
-        self._watch.seek("next round", None)
+        self._poller.seek("closer", claim.round, undisputed=claim.attempt == 1)
+        self._poller.seek("next round", None)
         is_merged = await (self._ahead or self._merge(claim))
         self._ahead = None
         stages = self._begun[claim.round]
         commit = None
-        if self._watch.next_round != claim.round:
-            self._context.announce(RoundSuperseded(round=claim.round))
+        if self._poller.next_round != claim.round:
+            self._context.emit(RoundSuperseded(round=claim.round))
         elif is_merged:
             if len(self._context.run.fragments) > 1:  # else the next round starts from this commit
-                self._watch.seek("next round", claim.round + 1)
+                self._poller.seek("next round", claim.round + 1)
                 self._ahead = asyncio.ensure_future(self._merge(RoundClaim(claim.round + 1, 1)))
             commit = await anext(stages, None)
         await self._begun.pop(claim.round).aclose()
@@ -69,8 +69,8 @@ class Pipeline:
 
     async def abandon(self) -> None:
         """Drop all rounds that have begun. The pipeline can be used again afterwards."""
-        self._watch.seek("closer", None)
-        self._watch.seek("next round", None)
+        self._poller.seek("closer", None)
+        self._poller.seek("next round", None)
         tasks = [task for task in (self._ahead, self._prefetching) if task is not None]
         self._ahead = None
         self._prefetching = None

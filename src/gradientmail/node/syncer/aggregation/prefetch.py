@@ -12,7 +12,7 @@ from gradientmail.utils.daemon_calls import all_ended
 
 def is_worthwhile(context: Context, round_number: int) -> bool:
     """Whether deltas are small enough to hold, and transfers or merges nearly limit the period."""
-    latest = context.watch.progress.latest
+    latest = context.poller.commit_log.latest
     period = latest.period if latest else None
     fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
     return fragment.is_quantized and period is not None and 2 * period.sized > period.even
@@ -24,7 +24,7 @@ async def prefetch(context: Context, round_number: int) -> list[Payload | None]:
     The cache finds them again while the result is held. The round's ``Collector`` repeats and
     reports whatever fails here.
     """
-    snapshots = context.watch.snapshots
+    snapshots = context.poller.snapshots
     fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
     in_memory, at_once = context.deltas_in_memory(fragment)
     beyond_memory = asyncio.Semaphore(at_once)

@@ -17,7 +17,7 @@ from gradientmail.utils.daemon_calls import all_ended
 
 
 class QuorumFacts(NamedTuple):
-    """The inputs of ``decide``: what the closer knows about a round's snapshots."""
+    """The inputs of ``decide``: what the aggregator knows about a round's snapshots."""
 
     accepted: int
     """The number of snapshots that can be merged."""
@@ -33,7 +33,7 @@ class QuorumFacts(NamedTuple):
 
 
 class QuorumState(Enum):
-    """The state of a round. The closer keeps collecting in every state except ``CLOSE``."""
+    """The state of a round. The aggregator keeps collecting in every state except ``CLOSE``."""
 
     AWAIT_COMMIT = auto()
     LACK_QUORUM = auto()
@@ -79,7 +79,7 @@ class SnapshotWaiter:
     ) -> None:
         """``first_round`` is the round that was open when this node joined."""
         self._context = context
-        self._watch = context.watch
+        self._poller = context.poller
         self._controller = controller
         self._commits = commits
         self._stopping = stopping
@@ -89,15 +89,16 @@ class SnapshotWaiter:
 
     async def collect(self, collector: Collector) -> Waited | None:
         """Collect until the round can close; None if it is already committed or this node stops."""
-        watch = self._watch
+        poller = self._poller
         clock = self._context.clock
         began = clock.now()
         quorum_at = began
         is_in_grace = False
         while (
-            not (self._stopping.is_set() or watch.stands_by) and watch.next_round <= collector.round
+            not (self._stopping.is_set() or poller.stands_by)
+            and poller.next_round <= collector.round
         ):
-            changed = watch.changed.next
+            changed = poller.changed.next
             if await collector.take_new():
                 continue
             own = collector.accepted.get(self._context.learner)
@@ -113,10 +114,10 @@ class SnapshotWaiter:
                     is_in_grace = False
                 case QuorumState.LACK_QUORUM:
                     if facts.have_all_reported:
-                        watch.snapshots.forget_others(collector.round)
+                        poller.snapshots.forget_others(collector.round)
                     self._tell_what_lacks(collector)
                     is_in_grace = False
-                    await wait_or_sleep(clock, watch.until_late, changed, self._stopping)
+                    await wait_or_sleep(clock, poller.until_late, changed, self._stopping)
                 case QuorumState.AWAIT_FINALS:
                     self._commits.yield_uplink()
                     await wait_any(changed, self._finals_sent, self._stopping)
@@ -132,11 +133,11 @@ class SnapshotWaiter:
         return None
 
     def _facts(self, collector: Collector, quorum_at: float | None, now: float) -> QuorumFacts:
-        is_ahead = self._watch.next_round < collector.round
+        is_ahead = self._poller.next_round < collector.round
         return QuorumFacts(
             accepted=len(collector.accepted),
             quorum_size=self._quorum_size,
-            have_all_reported=self._watch.roster.live <= collector.reported,
+            have_all_reported=self._poller.roster.live <= collector.reported,
             needs_last_commit=is_ahead
             and (self._is_new(collector.round) or bool(self._missing(collector))),
             is_sending_finals=not self._finals_sent.is_set(),
@@ -146,13 +147,13 @@ class SnapshotWaiter:
     async def _finish(self, collector: Collector, *, everyone: bool) -> None:
         """Fetch remaining snapshots, unless ``everyone`` has reported, and end the collection."""
         if not everyone:  # a poll requests only some of the snapshots
-            await self._watch.snapshots.ask_for_all(collector.round)
+            await self._poller.snapshots.ask_for_all(collector.round)
             await collector.take_new()
         await collector.settle()
 
     def _tell_what_lacks(self, collector: Collector) -> None:
         durations = self._context.measurements.slowest(mean_step(collector.accepted.values()))
-        live = self._watch.roster.live
+        live = self._poller.roster.live
         accepted = collector.accepted.keys()
         rejected = collector.rejected.keys()
         fact = QuorumLacking(
@@ -162,21 +163,21 @@ class SnapshotWaiter:
 
     async def _look_around(self, collector: Collector) -> None:
         """Before closing, find other snapshots of the round, and learners that have just joined."""
-        watch = self._watch
+        poller = self._poller
         round_number = collector.round
         if len(collector.accepted) < self._quorum_size or self._is_new(round_number):
-            await watch.list_snapshots(round_number)
-            await watch.refresh_leases()
+            await poller.list_snapshots(round_number)
+            await poller.refresh_leases()
         elif self._were_all_in_time():
-            await watch.look_for_newcomers()
+            await poller.look_for_newcomers()
         else:  # the listing finds the snapshots of learners that are late, or have left
-            await all_ended((watch.list_snapshots(round_number), watch.look_for_newcomers()))
+            await all_ended((poller.list_snapshots(round_number), poller.look_for_newcomers()))
 
     def _were_all_in_time(self) -> bool:
         """Whether the last round has merged all live learners, and none that has left since."""
-        latest = self._watch.progress.latest
+        latest = self._poller.commit_log.latest
         merged = {part.learner for part in latest.participants} if latest else set[str]()
-        return self._watch.roster.live == merged
+        return self._poller.roster.live == merged
 
     def _is_new(self, round_number: int) -> bool:
         """Whether this node has seen too few rounds to know the run's timing."""
@@ -184,14 +185,14 @@ class SnapshotWaiter:
 
     def _missing(self, collector: Collector) -> set[str]:
         """Return the learners that are worth waiting for and have not reported."""
-        return self._controller.expected(self._watch.roster.live - collector.reported)
+        return self._controller.expected(self._poller.roster.live - collector.reported)
 
     def _grace(self, collector: Collector) -> float:
         round_number = collector.round
         options = self._context.run.algorithm
         accepted = collector.accepted
         is_new = self._is_new(round_number)
-        history = self._watch.progress.history
+        history = self._poller.commit_log.history
         # With these two options, merging every step matters more than speed.
         is_in_step = options.flush_on_close and options.overlap_steps == 0
         return waits.stays_open(

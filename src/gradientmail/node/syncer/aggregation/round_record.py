@@ -31,14 +31,14 @@ class CollectedRound(NamedTuple):
 def plan_next(context: Context, controller: PeriodController, collector: Collector) -> RoundPlan:
     """Choose the period, and the learners to wait for, for the rounds after this one."""
     run = context.run
-    watch = context.watch
-    previous = watch.progress.history.get(collector.round - 1)
+    poller = context.poller
+    previous = poller.commit_log.history.get(collector.round - 1)
     samples = previous.samples_so_far if previous else run.manifest.samples
     return controller.plan(
         previous,
         accepted=collector.accepted,
-        late=watch.snapshots.take_late(),
-        live=watch.roster.live,
+        late=poller.snapshots.take_late(),
+        live=poller.roster.live,
         own_capacity=context.capacity(),
         durations=context.measurements.durations(),
         samples_left=(run.algorithm.total_samples or math.inf) - samples,
@@ -52,7 +52,7 @@ def record_of(
     collector = collected.collector
     round_number = collector.round
     schedule = context.run.schedule
-    previous = context.watch.progress.history.get(round_number - 1)
+    previous = context.poller.commit_log.history.get(round_number - 1)
     offers = [snapshot.best for _, snapshot in sorted(collector.accepted.items()) if snapshot.best]
     record = RoundRecord(
         round=round_number,
@@ -87,7 +87,7 @@ def record_of(
         best=best_after(context.run, previous, offers),
     )
     if step.clamped:
-        context.announce(ParametersOutOfRange(round=round_number, tensors=step.clamped))
+        context.emit(ParametersOutOfRange(round=round_number, tensors=step.clamped))
     return record
 
 

@@ -8,7 +8,7 @@ from gradientmail.node.syncer.context import Context
 def tally_after(context: Context, collector: Collector) -> Tally | None:
     """Return the tally that includes this round; None once an older version has taken part."""
     snapshots = collector.accepted
-    previous = context.watch.progress.history.get(collector.round - 1)
+    previous = context.poller.commit_log.history.get(collector.round - 1)
     before = Tally() if previous is None else previous.tally
     sheets = {name: each.timesheet for name, each in sorted(snapshots.items()) if each.timesheet}
     if before is None or len(sheets) < len(snapshots):

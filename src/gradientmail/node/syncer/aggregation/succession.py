@@ -1,9 +1,9 @@
-"""Decides when the closer hands its role to another node.
+"""Decides when the aggregator hands its role to another node.
 
 A merger, which is the node of ``gradientmail merge``, gets the role as soon as it sends a new
 heartbeat. A learner gets it if its link would close rounds clearly faster, and one of two
-conditions holds: the closer's link is the bottleneck, or the mailbox is a local folder for the
-learner but not for the closer. In the second case, as on an ssh host, the deltas no longer have to
+conditions holds: the aggregator's link is the bottleneck, or the mailbox is a local folder for the
+learner but not for the aggregator. In the second case, as on an ssh host, the deltas no longer have to
 be downloaded at all.
 """
 
@@ -19,7 +19,7 @@ from gradientmail.node.timing import period
 from gradientmail.node.timing.controller import capacity_of
 
 QUICKER = 1.5
-"""A successor's link must close rounds this many times as fast as the closer's."""
+"""A successor's link must close rounds this many times as fast as the aggregator's."""
 ROUNDS = 3
 """A successor's link must be faster in this many consecutive rounds."""
 NOISE_SECONDS = 1.0
@@ -27,7 +27,7 @@ NOISE_SECONDS = 1.0
 
 
 class Succession:
-    """The choice of the next closer, during one term of this node. It does no I/O."""
+    """The choice of the next aggregator, during one term of this node. It does no I/O."""
 
     def __init__(
         self, run: Run, own: str, roster: Roster, predecessor: str = "", *, is_remote: bool = False
@@ -63,15 +63,15 @@ class Succession:
     def _quicker_learner(
         self, record: RoundRecord, snapshots: Mapping[str, SnapshotRecord], own: period.Capacity
     ) -> str | None:
-        """Return the learner with the fastest link, if a change of closer is worthwhile."""
+        """Return the learner with the fastest link, if a change of aggregator is worthwhile."""
 
-        def period_as_closer(node: str, link: period.Capacity) -> float:
+        def period_as_aggregator(node: str, link: period.Capacity) -> float:
             link = period.Capacity(link.uplink, link.downlink)
             trains = not is_merger(node)
             limits = period.limits(self._run.traffic, link, trains=trains, merges=len(snapshots))
             return max(limits).seconds
 
-        own_period = period_as_closer(self._own, own)
+        own_period = period_as_aggregator(self._own, own)
         shortest = shortest_period(self._run.algorithm) or period.FEWEST_STEPS
         wanted = shortest * (record.estimates.step or float("inf"))
         wanted = max(wanted, NOISE_SECONDS * len(self._run.fragments))
@@ -84,7 +84,7 @@ class Succession:
             if holds_up or (self._is_remote and not snapshot.remote)
         }
         periods = {
-            learner: period_as_closer(learner, capacity_of(snapshot))
+            learner: period_as_aggregator(learner, capacity_of(snapshot))
             for learner, snapshot in candidates.items()
             if snapshot.uplink and not snapshot.final and learner != self._own
         }

@@ -1,8 +1,8 @@
 """Garbage collection: deletes objects that no node needs, so that only the records accumulate.
 
 ``retention`` defines what is stale. After each commit, a *sweep* deletes the stale keys that the
-closer knows, which needs no listing. A *thorough* sweep lists the mailbox to find the rest: late
-snapshots, leftovers of a crash, and the payloads of a closer that lost a race.
+aggregator knows, which needs no listing. A *thorough* sweep lists the mailbox to find the rest: late
+snapshots, leftovers of a crash, and the payloads of an aggregator that lost a race.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ RACERS = 4
 
 
 class Sweeper:
-    """Collects garbage while the closer works on the next round. Used on the background thread."""
+    """Collects garbage while the aggregator works on the next round. Used on the background thread."""
 
     def __init__(self, context: Context, identity: RunIdentity) -> None:
         self._identity = identity
@@ -33,7 +33,7 @@ class Sweeper:
         """The newest commit at this node's last thorough sweep."""
 
     def take_over(self, round_number: int) -> None:
-        """Begin the sweeps before ``round_number`` that a dead closer has missed."""
+        """Begin the sweeps before ``round_number`` that a dead aggregator has missed."""
         self._listed = None
         if round_number > 0 and not self._is_catching_up():
             sweep = self._context.attempt(
@@ -72,12 +72,12 @@ class Sweeper:
             self._listed = None  # so that the next sweep lists everything
             raise
         is_due = round_number - (self._listed or 0) >= 4 * self._fragments
-        if (is_due or context.watch.snapshots.were_late) and not self._is_catching_up():
-            context.watch.snapshots.were_late = False
+        if (is_due or context.poller.snapshots.were_late) and not self._is_catching_up():
+            context.poller.snapshots.were_late = False
             await self._sweep_thoroughly(round_number)
-        if beats := context.watch.roster.silent_beats():
+        if beats := context.poller.roster.silent_beats():
             await sweep_beats(context.exchange.mailbox, beats)
-            await context.watch.refresh_leases()
+            await context.poller.refresh_leases()
 
     async def _known_keys(self, collected: CollectedRound) -> list[str]:
         """The round's inputs, and the payloads that its commit has made stale."""
@@ -99,10 +99,12 @@ class Sweeper:
         return [*await retention.stale(keys), *await retention.expired()]
 
     async def _sweep_thoroughly(self, round_number: int) -> None:
-        """Delete all stale keys. Only a closer's first such sweep lists from round 0 on."""
+        """Delete all stale keys. Only an aggregator's first such sweep lists from round 0 on."""
         context = self._context
         exchange = context.exchange
-        if not await self._identity.confirm(context.watch.progress.history.get(round_number - 1)):
+        if not await self._identity.confirm(
+            context.poller.commit_log.history.get(round_number - 1)
+        ):
             return
         since = (self._listed or 0) - 2 * self._fragments - LISTED_ROUNDS
         blobs = (layout.BLOBS_ROUNDS, layout.BLOBS_SNAPSHOTS) if since > 0 else (layout.BLOBS,)

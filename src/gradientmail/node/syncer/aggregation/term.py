@@ -18,7 +18,7 @@ from gradientmail.node.timing.controller import PeriodController
 from gradientmail.utils.clock import Flag
 
 
-class CloserParts(NamedTuple):
+class AggregatorParts(NamedTuple):
     """What all terms of a node share."""
 
     election: Election
@@ -32,24 +32,24 @@ class CloserParts(NamedTuple):
     """The round that was open when this node joined."""
 
 
-class Term:
+class AggregatorTerm:
     """Closes rounds for as long as this node holds the claim. Used on the background thread.
 
     Leaving ``async with term`` drops the work on later rounds, whatever has ended the term. After a
     failure it may be entered again, while it ``lasts``.
     """
 
-    def __init__(self, context: Context, parts: CloserParts, claim: RoundClaim) -> None:
+    def __init__(self, context: Context, parts: AggregatorParts, claim: RoundClaim) -> None:
         self._context = context
-        self._watch = context.watch
+        self._poller = context.poller
         self._parts = parts
         self.claim = claim
-        latest = context.watch.progress.latest
+        latest = context.poller.commit_log.latest
         predecessor = latest.merger if latest and claim.attempt == 1 else ""
         self._succession = Succession(
             context.run,
             context.learner,
-            context.watch.roster,
+            context.poller.roster,
             predecessor,
             is_remote=context.settings.is_remote,
         )
@@ -74,8 +74,8 @@ class Term:
     @property
     def lasts(self) -> bool:
         """Whether this node has claimed the open round, and is not leaving."""
-        is_leaving = self._parts.stopping.is_set() or self._watch.stands_by
-        return self.claim.round == self._watch.next_round and not is_leaving
+        is_leaving = self._parts.stopping.is_set() or self._poller.stands_by
+        return self.claim.round == self._poller.next_round and not is_leaving
 
     async def __aenter__(self) -> None:
         """Begin the term. Nothing is done ahead before the first commit."""
@@ -84,19 +84,19 @@ class Term:
         """Tell the publisher that another node may merge its deltas, and drop the next rounds."""
         if self._parts.own_deltas.merges_them:
             self._parts.own_deltas.merges_them = False
-            self._watch.changed.set()
+            self._poller.changed.set()
         await self._pipeline.abandon()
 
     async def close_round(self) -> None:
         """Commit the claimed round, unless another node does so first or this one stops."""
-        if self._watch.progress.blocked is not None:  # the watch reports that
-            self._watch.seek("closer", None)
-            await self._watch.wait_past(self.claim.round, 0.0, self._parts.stopping)
+        if self._poller.commit_log.blocked is not None:  # the watch reports that
+            self._poller.seek("closer", None)
+            await self._poller.wait_past(self.claim.round, 0.0, self._parts.stopping)
         elif commit := await self._pipeline.close(self.claim):
             await self._go_on(commit)
 
     async def _go_on(self, commit: Commit) -> None:
-        """Claim the next round and sweep, unless another node should be the closer."""
+        """Claim the next round and sweep, unless another node should be the aggregator."""
         parts = self._parts
         record, theta, collected = commit
         snapshots = collected.collector.accepted

@@ -53,7 +53,7 @@ class Commits(Protocol):
 
     @property
     def holds_back_finals(self) -> bool:
-        """Whether this node, as the closer, would merge its final deltas without an upload."""
+        """Whether this node, as the aggregator, would merge its final deltas without an upload."""
         ...
 
     async def before_snapshot(self, *, final: bool) -> None:
@@ -61,7 +61,7 @@ class Commits(Protocol):
         ...
 
     async def send_delta(self, outgoing: Outgoing, sealed: Sealed, *, is_finite: bool) -> SentDelta:
-        """Make one attempt to put a delta where the round's closer finds it."""
+        """Make one attempt to put a delta where the round's aggregator finds it."""
         ...
 
     async def store(self, round_number: int, step: ComputedStep) -> StoredStep:

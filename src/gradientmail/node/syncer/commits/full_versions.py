@@ -1,7 +1,7 @@
 """Uploads full versions of the fragments in the background, in a run with incremental commits.
 
 No round waits for such an upload. The fragment's next record names the version once it is stored,
-and only then are the earlier updates deleted. If a closer dies first, the next one finds the
+and only then are the earlier updates deleted. If an aggregator dies first, the next one finds the
 fragment overdue, and stores a later version.
 """
 
@@ -24,7 +24,7 @@ class FullVersionUploader:
 
     def newest(self, fragment: int) -> int:
         """Return the fragment's newest version that is known to be stored in full."""
-        last = self._context.watch.progress.newest(fragment)
+        last = self._context.poller.commit_log.newest(fragment)
         return max(self._stored.get(fragment, 0), 0 if last is None else last.whole)
 
     def begin_if_due(self, record: RoundRecord, theta: Payload, *, is_ending: bool) -> None:

@@ -3,9 +3,9 @@
 The full parameters are uploaded only occasionally (``full_versions``), and the outer optimizer's
 state never is.
 
-The closer also *holds back* its own deltas: it does not upload them, since it merges them itself.
+The aggregator also *holds back* its own deltas: it does not upload them, since it merges them itself.
 Their records are stored, marked as ``kept``, and tell the other learners that a round is due.
-Another closer treats such a record as a snapshot that has not arrived yet. So a node uploads what
+Another aggregator treats such a record as a snapshot that has not arrived yet. So a node uploads what
 it has held back when it loses the role or gets a signal. If it dies, only its own steps in those
 deltas are lost.
 """
@@ -17,7 +17,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import RoundRecord, Update
 from gradientmail.exchange.sealing import Payload, Sealed
-from gradientmail.node.learner.shared_state import Handoff, Outgoing
+from gradientmail.node.learner.shared_state import Outgoing, SharedState
 from gradientmail.node.syncer.commits.base import ComputedStep, SentDelta, StoredStep
 from gradientmail.node.syncer.commits.full_versions import FullVersionUploader
 from gradientmail.node.syncer.commits.whole import upload, upload_delta
@@ -31,9 +31,9 @@ class ThinCommits:
 
     stores_outer = False
 
-    def __init__(self, context: Context, handoff: Handoff, own_deltas: OwnDeltas) -> None:
+    def __init__(self, context: Context, shared_state: SharedState, own_deltas: OwnDeltas) -> None:
         self._context = context
-        self._handoff = handoff
+        self._shared_state = shared_state
         self._own_deltas = own_deltas
         self._held_back = own_deltas.held_back
         self._full_versions = FullVersionUploader(context)
@@ -44,11 +44,11 @@ class ThinCommits:
     @property
     def holds_back_finals(self) -> bool:
         """Only if quantized: otherwise a flush's deltas take as much memory as the model."""
-        return self._context.run.fragments[0].is_quantized and not self._handoff.signal
+        return self._context.run.fragments[0].is_quantized and not self._shared_state.signal
 
     def _holds_back(self, *, final: bool) -> bool:
         """Whether this node will merge a delta itself. After a signal, it may be killed first."""
-        can_hold_back = self.holds_back_finals if final else not self._handoff.signal
+        can_hold_back = self.holds_back_finals if final else not self._shared_state.signal
         return self._own_deltas.merges_them and can_hold_back
 
     async def before_snapshot(self, *, final: bool) -> None:
@@ -56,11 +56,11 @@ class ThinCommits:
         own_deltas = self._own_deltas
         if self._holds_back(final=final):
             return
-        if self._handoff.signal and self._held_back:
+        if self._shared_state.signal and self._held_back:
             own_deltas.finals_sent.clear()  # the signal may have come during a flush
         while self._held_back:
             await own_deltas.retry_while_open(min(self._held_back), self._upload_held_back)
-            own_deltas.release_before(self._context.watch.next_round)
+            own_deltas.release_before(self._context.poller.next_round)
 
     async def send_delta(self, outgoing: Outgoing, sealed: Sealed, *, is_finite: bool) -> SentDelta:
         """Hold the delta back if this node will merge it; otherwise upload it."""

@@ -11,7 +11,7 @@ HELD_BYTES = 16 * 2**20
 
 
 def deltas_in_memory(delta: float, fp32: float) -> tuple[int, int]:
-    """How many of a round's deltas the closer holds in RAM, and how many it downloads at once.
+    """How many of a round's deltas the aggregator holds in RAM, and how many it downloads at once.
 
     It holds two, or as many as fit into 16 MiB or a float32 fragment. It sets the rest aside.
     """

@@ -16,7 +16,7 @@ BEYOND = 64
 """The search for the newest valid record reads up to this many of the highest keys one by one."""
 
 
-class Progress:
+class CommitLog:
     """Keeps each fragment's newest record, and older records whose payloads still exist.
 
     Nodes never delete a round's record or skip a round number. Used on the background thread.

@@ -27,11 +27,11 @@ class RunIdentity:
     """Compares the mailbox's run with the one this node joined. Used on the background thread."""
 
     def __init__(
-        self, exchange: Exchange, announce: Callable[[Event], None], on_replaced: Callable[[], None]
+        self, exchange: Exchange, emit: Callable[[Event], None], on_replaced: Callable[[], None]
     ) -> None:
         """``on_replaced`` is called whenever a check finds another run."""
         self._exchange = exchange
-        self._announce = announce
+        self._emit = emit
         self._on_replaced = on_replaced
         self._witness: RoundRecord | None = None
         """A record that was in the mailbox together with this run's manifest."""
@@ -52,7 +52,7 @@ class RunIdentity:
         except ProtocolError:
             found = None
         if found is None:
-            self._announce(DAMAGED)
+            self._emit(DAMAGED)
         elif found.run_id != self._exchange.run_id:
             self._on_replaced()
             return False

@@ -18,13 +18,11 @@ from gradientmail.exchange.records import RoundRecord
 class Roster:
     """The learners that one node knows of. It does no I/O. Used on the background thread."""
 
-    def __init__(
-        self, learner: str, lease_timeout: float, announce: Callable[[Event], None]
-    ) -> None:
+    def __init__(self, learner: str, lease_timeout: float, emit: Callable[[Event], None]) -> None:
         """``learner`` is this node's id. It always counts as live, unless it is a merger's."""
         self._learner = learner
         self._lease_timeout = lease_timeout
-        self._announce = announce
+        self._emit = emit
         self.book = LeaseBook(lease_timeout)
         self.out = frozenset[str]()
         """The nodes removed by ``gradientmail stop --node``. The others count them as gone."""
@@ -61,7 +59,7 @@ class Roster:
             node: beat for node, beat in beats.items() if records and (beat or 0) > first_beat
         }
         if self._left_over:
-            self._announce(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
+            self._emit(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
 
     def update(self) -> bool:
         """Update from the lease ``book`` and ``out``. Return whether a node has joined or left."""
@@ -115,4 +113,4 @@ class Roster:
             (LearnerLeft, sorted(gone - lost)),
         ):
             for event in of_each(kind, learners):
-                self._announce(event)
+                self._emit(event)

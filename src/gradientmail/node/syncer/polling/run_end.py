@@ -2,11 +2,11 @@
 
 A run's end is *due* once its commits hold ``total_samples``, or a node has requested it. The run is
 *over* once its next round can no longer be committed. A leaving node brings that about by creating
-one object, in a race with the closer that only one of them can win (``last_round.py``):
+one object, in a race with the aggregator that only one of them can win (``last_round.py``):
 
-* It shuts the round's *gate*. Once the commits hold ``total_samples``, every closer creates that
+* It shuts the round's *gate*. Once the commits hold ``total_samples``, every aggregator creates that
   object, as open, before it commits.
-* Or it *seals* the round: it takes the key of the round's record. That also stops a closer that has
+* Or it *seals* the round: it takes the key of the round's record. That also stops an aggregator that has
   passed the gate, or knows of no request. Version 0.7.0 takes a seal for a damaged record, so the
   gate is preferred.
 """
@@ -15,17 +15,19 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.run import Run
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.utils.clock import Signal
 
 
-class Ending:
+class RunEnd:
     """What one node knows of its run's end. Used on the background thread."""
 
-    def __init__(self, exchange: Exchange, run: Run, progress: Progress, changed: Signal) -> None:
+    def __init__(
+        self, exchange: Exchange, run: Run, commit_log: CommitLog, changed: Signal
+    ) -> None:
         self._exchange = exchange
         self._run = run
-        self._progress = progress
+        self._commit_log = commit_log
         self._changed = changed
         self.is_requested = False
         """Whether the mailbox holds a node's request to end the run."""
@@ -36,8 +38,8 @@ class Ending:
 
     @property
     def has_its_length(self) -> bool:
-        """Whether the commits have reached ``total_samples``. Every closer can see that."""
-        latest = self._progress.latest
+        """Whether the commits have reached ``total_samples``. Every aggregator can see that."""
+        latest = self._commit_log.latest
         samples = self._run.manifest.samples if latest is None else latest.samples_so_far
         total = self._run.algorithm.total_samples
         return total is not None and samples >= total
@@ -49,13 +51,13 @@ class Ending:
 
     @property
     def is_gate_open(self) -> bool:
-        """Whether a closer is known to have passed the next round's gate."""
-        return self._open_round == self._progress.next_round
+        """Whether an aggregator is known to have passed the next round's gate."""
+        return self._open_round == self._commit_log.next_round
 
     @property
     def is_over(self) -> bool:
         """Whether the run's last round is committed."""
-        return self._barred_round == self._progress.next_round
+        return self._barred_round == self._commit_log.next_round
 
     def note_request(self) -> None:
         """The mailbox holds a request for the end."""
@@ -70,7 +72,7 @@ class Ending:
 
     async def poll(self) -> None:
         """If the end is due, check whether the run is over."""
-        number = self._progress.next_round
+        number = self._commit_log.next_round
         if not self.is_due or self.is_over:
             return
         if await self._exchange.is_shut(number) or await self._exchange.is_sealed(number):
@@ -85,20 +87,20 @@ class Ending:
         return stored
 
     async def shut_gate(self) -> None:
-        """Shut the next round's gate, unless a closer has passed it."""
-        number = self._progress.next_round
+        """Shut the next round's gate, unless an aggregator has passed it."""
+        number = self._commit_log.next_round
         if await self._exchange.create_gate(number, shut=True):
             self._note_barred(number)
         else:
             self._open_round = number
 
     async def seal(self) -> None:
-        """Seal the next round. If a closer has committed it, read its record instead."""
-        number = self._progress.next_round
+        """Seal the next round. If an aggregator has committed it, read its record instead."""
+        number = self._commit_log.next_round
         if await self._exchange.seal(number):
             self._note_barred(number)
         else:
-            await self._progress.read_next()
+            await self._commit_log.read_next()
 
     def _note_barred(self, round_number: int) -> None:
         self._barred_round = round_number

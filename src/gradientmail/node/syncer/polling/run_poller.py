@@ -22,10 +22,10 @@ from gradientmail.node.run import Run
 from gradientmail.node.syncer.facts import LeasesRead, Observe, RoundRead
 from gradientmail.node.syncer.failures import Failures
 from gradientmail.node.syncer.polling.agenda import Agenda
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.node.syncer.polling.identity import RunIdentity
 from gradientmail.node.syncer.polling.roster import Roster
-from gradientmail.node.syncer.polling.run_end import Ending
+from gradientmail.node.syncer.polling.run_end import RunEnd
 from gradientmail.node.syncer.polling.snapshots import ASKED_BY_KEY, SHARE, FoundSnapshots
 from gradientmail.node.syncer.polling.stop_requests import StopRequests
 from gradientmail.node.syncer.rate_limit import Pace, PacedMailbox
@@ -34,23 +34,23 @@ from gradientmail.node.timing import polls
 from gradientmail.utils.clock import Clock, Flag, Signal, wait_or_sleep
 
 LISTING_SHARE = 0.1
-"""The closer spends at most this fraction of its time looking for new learners."""
+"""The aggregator spends at most this fraction of its time looking for new learners."""
 
 type Seeker = Literal["learner", "closer", "next round"]
-"""Who wants a round's snapshots. The closer collects the next round's while it commits."""
+"""Who wants a round's snapshots. The aggregator collects the next round's while it commits."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listeners:
     """The callbacks that a watch notifies."""
 
-    announce: Callable[[Event], None]
+    emit: Callable[[Event], None]
     observe: Observe
     on_leases: Callable[[Sequence[str]], None]
     """Gets the keys of all leases whenever they are listed."""
 
 
-class Watch:
+class RunPoller:
     """This node's view of the run. Used on the background thread."""
 
     def __init__(
@@ -72,13 +72,13 @@ class Watch:
         self._fragments = len(run.fragments)
         self.changed = Signal()
         """Set whenever a record, a snapshot or a live learner is new, or a learner is gone."""
-        self.progress = Progress(exchange, len(run.fragments), self._on_record)
-        self.roster = Roster(settings.learner, settings.lease_timeout, listeners.announce)
+        self.commit_log = CommitLog(exchange, len(run.fragments), self._on_record)
+        self.roster = Roster(settings.learner, settings.lease_timeout, listeners.emit)
         self.snapshots = FoundSnapshots(
-            exchange, self.progress, self.roster, settings.learner, self.changed
+            exchange, self.commit_log, self.roster, settings.learner, self.changed
         )
         self.stops = StopRequests(run.algorithm.in_flight)
-        self.ending = Ending(exchange, run, self.progress, self.changed)
+        self.ending = RunEnd(exchange, run, self.commit_log, self.changed)
         self._commits = polls.CommitTimes(settings.shortest_poll, clock.now())
         self._latencies = deque([0.0] * 2, maxlen=polls.TIMED_REQUESTS)
         """The latencies of recent record requests. The zeros offset a slow start in the median."""
@@ -105,7 +105,7 @@ class Watch:
     @property
     def next_round(self) -> int:
         """The first round that is not committed, as far as this node knows."""
-        return self.progress.next_round
+        return self.commit_log.next_round
 
     @property
     def stands_by(self) -> bool:
@@ -137,7 +137,7 @@ class Watch:
     @property
     def keeps_up(self) -> bool:
         """Whether the last round has merged this node's delta, so that the next will await it."""
-        return self.progress.merges(self._settings.learner) and not self.ending.is_due
+        return self.commit_log.merges(self._settings.learner) and not self.ending.is_due
 
     async def wait_past(self, round_number: int, seconds: float, *flags: Flag) -> None:
         """Wait one poll, or up to ``seconds`` while the round is open. Any flag ends the wait."""
@@ -150,7 +150,7 @@ class Watch:
     def seek(self, seeker: Seeker, round_number: int | None, *, undisputed: bool = False) -> None:
         """Poll for the snapshots of ``round_number`` on behalf of ``seeker``; stop if it is None.
 
-        A closer is ``undisputed`` if nobody else has claimed the round.
+        An aggregator is ``undisputed`` if nobody else has claimed the round.
         """
         if seeker == "closer":
             self._undisputed = round_number if undisputed else None
@@ -211,13 +211,13 @@ class Watch:
         is_first = math.isinf(self._leases_listed_at)
         self._leases_listed_at = self._clock.now()
         self._leases_listed_in = self.next_round
-        self.stops.observe(keys, self.progress.latest)
+        self.stops.observe(keys, self.commit_log.latest)
         if layout.END in keys:
             self.ending.note_request()
         self.roster.out = layout.out_among(keys)
         self.roster.book.observe(keys, self._leases_listed_at)
         if is_first:
-            self.roster.find_left_over(keys, self.progress.history.values())
+            self.roster.find_left_over(keys, self.commit_log.history.values())
         self._update_roster()
         self._listeners.on_leases(keys)
 
@@ -230,7 +230,7 @@ class Watch:
 
     async def run(self, failures: Failures) -> None:
         """Poll until cancelled. If a poll fails, report it and continue."""
-        self.stops.begin(self.progress.latest)
+        self.stops.begin(self.commit_log.latest)
         while True:
             poke = self._poke.next
             try:
@@ -256,7 +256,9 @@ class Watch:
         """When to ask for the next record."""
         commits = self._commit_times
         if self._undisputed is not None:
-            return max(self._record_asked_at + polls.closer_poll_pause(commits), commits.late_at)
+            return max(
+                self._record_asked_at + polls.aggregator_poll_pause(commits), commits.late_at
+            )
         if self.agenda.record_wait is not None:
             return self.agenda.record_wait.next_request(commits.poll)
         next_poll = self._record_asked_at + commits.poll
@@ -284,7 +286,7 @@ class Watch:
 
     async def _poll(self) -> None:
         self._update_pace()
-        was_blocked = self.progress.blocked is not None
+        was_blocked = self.commit_log.blocked is not None
         try:
             await self._poll_record()
         except ProtocolError:
@@ -303,18 +305,18 @@ class Watch:
         publisher = "" if wait is None else self._settings.learner
         was_found = False
         try:
-            was_found = await self.progress.read_next(published_by=publisher)
+            was_found = await self.commit_log.read_next(published_by=publisher)
         finally:
             self._is_joining = False
             if wait is not None:
                 wait.answered(now, is_found=was_found)
-        if self.progress.merges(publisher) or not was_found:  # else it took several requests
+        if self.commit_log.merges(publisher) or not was_found:  # else it took several requests
             self._latencies.append(self._clock.now() - now)
 
     def _update_pace(self) -> None:
         self._paced.pace = Pace(
             nodes=len(self.roster.live) + len(self.roster.merger_beats()),
-            is_closer=self._sought.get("closer") is not None,
+            is_aggregator=self._sought.get("closer") is not None,
             periods=self.next_round // self._fragments,
             round_seconds=fmean(self._commits.lengths or (0.0,)),
         )
@@ -344,17 +346,17 @@ class Watch:
         self._snapshots_asked_at[round_number] = now
         try:
             if self._is_closing(round_number):
-                await self._poll_as_closer(round_number)
+                await self._poll_as_aggregator(round_number)
             else:
                 await self.snapshots.poll_as_learner(round_number)
         finally:
             is_found = self.snapshots.others_in(round_number) > known
             self.agenda.asked_for_snapshots(round_number, now, is_found=is_found)
 
-    async def _poll_as_closer(self, round_number: int) -> None:
+    async def _poll_as_aggregator(self, round_number: int) -> None:
         now = self._clock.now()
         many_missing = len(self.snapshots.missing(round_number)) > SHARE * ASKED_BY_KEY
-        await self.snapshots.poll_as_closer(round_number)
+        await self.snapshots.poll_as_aggregator(round_number)
         pause = polls.listing_pause(self._commit_times, now, many_missing=many_missing)
         if now - self._snapshots_listed_at >= pause:
             await self.list_snapshots(round_number)
@@ -368,7 +370,7 @@ class Watch:
         self.snapshots.forget_closed()
         self.agenda.committed(record.round, self._clock.now())
         self._snapshots_asked_at.clear()
-        self._listeners.announce(seen(record))
+        self._listeners.emit(seen(record))
         self.roster.observe_round(record)
         if not self._is_joining:
             self._commits = self._commits.after_commit(self._clock.now())

@@ -9,14 +9,14 @@ from contextlib import suppress
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange.exchange import LISTED_ROUNDS, Exchange
 from gradientmail.exchange.records import SnapshotRecord
-from gradientmail.node.syncer.polling.commit_log import Progress
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.node.syncer.polling.roster import Roster
 from gradientmail.utils.clock import Signal
 
 ASKED_BY_KEY = 12
 """At most this many snapshots are requested by key at once. For more, a listing is cheaper."""
 SHARE = 3
-"""At each poll the closer requests ``1 / SHARE`` of the missing snapshots, in rotation."""
+"""At each poll the aggregator requests ``1 / SHARE`` of the missing snapshots, in rotation."""
 
 
 class FoundSnapshots:
@@ -26,11 +26,11 @@ class FoundSnapshots:
     """
 
     def __init__(
-        self, exchange: Exchange, progress: Progress, roster: Roster, own: str, changed: Signal
+        self, exchange: Exchange, commit_log: CommitLog, roster: Roster, own: str, changed: Signal
     ) -> None:
         """``own`` is this node's learner id. ``changed`` is set whenever a record is new."""
         self._exchange = exchange
-        self._progress = progress
+        self._commit_log = commit_log
         self._roster = roster
         self._own = own
         self._changed = changed
@@ -57,7 +57,7 @@ class FoundSnapshots:
     def add(self, round_number: int, learner: str, record: bytes) -> None:
         """Remember a record, which may be this node's own."""
         if (
-            round_number >= self._progress.next_round
+            round_number >= self._commit_log.next_round
             and self.of(round_number).get(learner) != record
         ):
             self._found.setdefault(round_number, {})[learner] = record
@@ -77,7 +77,7 @@ class FoundSnapshots:
         """Forget the rounds that are committed."""
         for known in (self._found, self._turns):
             for round_number in list(known):
-                if round_number < self._progress.next_round:
+                if round_number < self._commit_log.next_round:
                     del known[round_number]
 
     def take_late(self) -> Sequence[SnapshotRecord]:
@@ -91,7 +91,7 @@ class FoundSnapshots:
         listed = await self._exchange.snapshots(round_number - LISTED_ROUNDS)
         late = dict[str, int]()
         for listed_round, learner in listed:
-            record = self._progress.history.get(listed_round)
+            record = self._commit_log.history.get(listed_round)
             if record and not record.part_of(learner) and learner not in dict(record.rejected):
                 late[learner] = listed_round
         for raw in await asyncio.gather(*map(self._exchange.snapshot, late.values(), late)):
@@ -99,7 +99,7 @@ class FoundSnapshots:
                 report = SnapshotRecord.from_bytes(raw or b"")
                 self._late[report.learner] = report
         # Set this only after reading them, since it makes the sweep delete them.
-        swept_round = self._progress.next_round - 2  # the newest commit's sweep may be under way
+        swept_round = self._commit_log.next_round - 2  # the newest commit's sweep may be under way
         self.were_late = bool(late) or any(number <= swept_round for number, _ in listed)
         seen = self.of(round_number)
         await self._ask(
@@ -119,7 +119,7 @@ class FoundSnapshots:
         else:
             await self._ask(round_number, missing)
 
-    async def poll_as_closer(self, round_number: int) -> None:
+    async def poll_as_aggregator(self, round_number: int) -> None:
         """Request the next share of the missing records, unless that takes too many requests."""
         share = math.ceil(len(self.missing(round_number)) / SHARE)
         if share <= ASKED_BY_KEY:
@@ -130,7 +130,7 @@ class FoundSnapshots:
     async def poll_as_learner(self, round_number: int) -> None:
         """Request the next missing record, and that of the fastest learner, which comes first."""
         asked = self._rotated(round_number, 1)[:1]
-        latest = self._progress.latest
+        latest = self._commit_log.latest
         if (
             latest is not None
             and latest.round + 1 == round_number

@@ -34,7 +34,7 @@ class Budget:
 
     anchors: int
     outer: int
-    """The outer state of all fragments, which only the closer holds."""
+    """The outer state of all fragments, which only the aggregator holds."""
     theta: int
     """The size of the largest fragment's parameters. ``delta`` is the size of the largest delta,
     and ``fp32`` that of the largest fragment in float32."""
@@ -98,7 +98,7 @@ class Budget:
 
     @property
     def disk(self) -> int:
-        """Bytes in the closer's scratch folder."""
+        """Bytes in the aggregator's scratch folder."""
         return self.anchors + self.outer + self.working
 
     @property
@@ -111,7 +111,7 @@ class Budget:
         return (self.ranks - 1) * 2 * (self.rounded or self).theta
 
     def follower(self, files: MappedFiles | None) -> int:
-        """Bytes of unevictable memory that this node needs while another node is the closer."""
+        """Bytes of unevictable memory that this node needs while another node is the aggregator."""
         if self.rounded is not None:
             return self.rounded.follower(files)
         # Each round in flight holds a copy of its fragment and a delta. A commit may also arrive.
@@ -121,7 +121,7 @@ class Budget:
         return max(transit, min(DOWNLOADS * self.theta, self.anchors)) + self.other_ranks
 
     def closer(self, files: MappedFiles | None) -> int:
-        """Bytes of unevictable memory that this node needs while it is the closer."""
+        """Bytes of unevictable memory that this node needs while it is the aggregator."""
         if self.rounded is not None:
             return self.rounded.closer(files)
         others = min(sum(deltas_in_memory(self.delta, self.fp32)), 64) - 1
@@ -153,7 +153,7 @@ def plan_memory(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[
 
 
 def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -> MemoryPlanned:
-    """Return the estimate as an event; ``MemoryShort`` if a closer would exceed ``available``."""
+    """Return the estimate as an event; ``MemoryShort`` if an aggregator would exceed ``available``."""
     room = budget.disk
     if files is not None:
         with suppress(OSError):

@@ -20,7 +20,7 @@ from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles, is
 from gradientmail.utils.buffers import SMALL, BufferPool
 from gradientmail.utils.clock import Clock, Flag, MonotonicClock, Offload, wait_or_sleep
 
-PATIENCE_SECONDS = 20.0
+TIMEOUT_SECONDS = 20.0
 """A disk call times out after this many seconds, plus the time that its bytes would take at the
 rate ``SLOWEST_DISK``."""
 SLOWEST_DISK = 20e6
@@ -33,7 +33,7 @@ async def open_scratch(
     *,
     memory: Callable[[int], memoryview],
     gives_way: Callable[[], bool],
-    announce: Callable[[Event], None],
+    emit: Callable[[Event], None],
 ) -> tuple[Memory, Memory]:
     """Choose a session's two ``Memory`` objects, and report how much RAM they need.
 
@@ -48,21 +48,21 @@ async def open_scratch(
         return files, overflow, events
 
     try:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             files, overflow_files, events = await asyncio.to_thread(plan, where)
     except TimeoutError:
         folder = "$TMPDIR" if where == "auto" else str(where)
-        announce(ScratchFailed(folder=folder, error="it does not answer"))
+        emit(ScratchFailed(folder=folder, error="it does not answer"))
         files, overflow_files, events = plan(None)
     for event in events:
-        announce(event)
+        emit(event)
     ram = Memory(memory)
     if overflow_files is None:
         return ram, ram
     overflow_files.gives_way = gives_way
     offload = cast("Offload", asyncio.to_thread)
     clock = MonotonicClock()
-    opened = Scratch(overflow_files, memory=memory, clock=clock, offload=offload, announce=announce)
+    opened = Scratch(overflow_files, memory=memory, clock=clock, offload=offload, emit=emit)
     return (opened, opened) if files else (ram, opened)
 
 
@@ -76,14 +76,14 @@ class Scratch(Memory):
         memory: Callable[[int], memoryview],
         clock: Clock,
         offload: Offload,
-        announce: Callable[[Event], None],
+        emit: Callable[[Event], None],
     ) -> None:
         """``memory`` supplies buffers when files cannot; ``offload`` runs the disk calls."""
         super().__init__(memory)
         self._files = files
         self._clock = clock
         self._offload = offload
-        self._announce = announce
+        self._emit = emit
         self._working = BufferPool(allocate=files.blank)
         self._failures = 0
         self._works = True
@@ -144,21 +144,21 @@ class Scratch(Memory):
         if self._overdue is not None and not self._overdue.is_set():
             return None
         ended = Flag()
-        patience = PATIENCE_SECONDS + nbytes / SLOWEST_DISK
+        max_wait = TIMEOUT_SECONDS + nbytes / SLOWEST_DISK
         call = asyncio.ensure_future(self._outcome(work))
         call.add_done_callback(lambda _: ended.set())
-        if await wait_or_sleep(self._clock, patience, ended):
+        if await wait_or_sleep(self._clock, max_wait, ended):
             outcome = call.result()
         else:
             self._overdue = ended
-            outcome = f"too slow, no answer for {patience:.0f} s"
+            outcome = f"too slow, no answer for {max_wait:.0f} s"
         self._works = not isinstance(outcome, str)
         if not isinstance(outcome, str):
             return outcome
         self._failures += 1
         if is_due(self._failures):
             folder = str(self._files.folder)
-            self._announce(ScratchFailed(folder=folder, error=outcome, times=self._failures))
+            self._emit(ScratchFailed(folder=folder, error=outcome, times=self._failures))
         return None
 
     async def _outcome(self, work: Callable[[], memoryview]) -> memoryview | str:
