@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from gradientmail.exchange.lease_book import kept_seconds
-from gradientmail.testing.schedules import simulate
 from gradientmail.testing.simulation.plans import ALGORITHMS, Fault, NodePlan, Plan, long_plan
+from gradientmail.testing.simulation.simulator import simulate
 
 
 @pytest.mark.parametrize("crashes", [4, 16])

@@ -9,9 +9,9 @@ from tests.simulation.breakages import Breakage
 from tests.simulation.breakages_of_formats import FORMAT_BREAKAGES
 from tests.simulation.breakages_that_nodes_survive import SILENT_BREAKAGES
 
-from gradientmail.testing.schedules import Simulation, simulate
 from gradientmail.testing.simulation.plans import Plan
 from gradientmail.testing.simulation.recording_mailbox import SIMULATED_INVARIANTS
+from gradientmail.testing.simulation.simulator import Simulation, simulate
 
 BREAKAGES = [*breakages.BREAKAGES, *FORMAT_BREAKAGES, *SILENT_BREAKAGES]
 SEEDS = 12

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import MissingExtra
 from gradientmail.exchange import layout
-from gradientmail.testing.schedules import Simulation, main, simulate
+from gradientmail.testing.schedules import main
 from gradientmail.testing.simulation.plans import (
     ALGORITHMS,
     BASIC_FAULTS,
@@ -32,6 +32,7 @@ from gradientmail.testing.simulation.plans import (
     with_random_formats,
     with_several_rounds_a_step,
 )
+from gradientmail.testing.simulation.simulator import Simulation, simulate
 from gradientmail.testing.simulation.store import Connection
 from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.verification import Violation
@@ -259,7 +260,7 @@ def test_the_same_seed_gives_the_same_history() -> None:
     seed = 3
     code = (
         "from gradientmail.testing.simulation.plans import random_plan\n"
-        "from gradientmail.testing.schedules import simulate\n"
+        "from gradientmail.testing.simulation.simulator import simulate\n"
         f"print(simulate(random_plan({seed})).history)"
     )
     command = [sys.executable, "-c", code]

@@ -12,8 +12,8 @@ import gradientmail as gm
 from gradientmail.events import EndNotStored, StopIgnored
 from gradientmail.exchange import layout
 from gradientmail.node.syncer.last_round import Facts, State, decide
-from gradientmail.testing.schedules import simulate
 from gradientmail.testing.simulation.plans import Strike, ending_plan
+from gradientmail.testing.simulation.simulator import simulate
 from gradientmail.testing.simulation.virtual_time import run_virtual
 
 

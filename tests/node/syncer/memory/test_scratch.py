@@ -20,8 +20,8 @@ from gradientmail.node.joiner import Joiner
 from gradientmail.node.syncer.memory.scratch import budget, mapped_files
 from gradientmail.node.syncer.memory.scratch import folder as scratch
 from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles, is_mapped
-from gradientmail.testing.schedules import simulate
 from gradientmail.testing.simulation.plans import random_plan
+from gradientmail.testing.simulation.simulator import simulate
 from gradientmail.utils.buffers import BufferPool
 
 linux = pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="reads /proc")
