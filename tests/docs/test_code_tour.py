@@ -1,4 +1,4 @@
-"""docs/how-it-works.md shows the package as it is: its folders, and where each thing happens."""
+"""docs/code-tour.md shows the package as it is: its folders, and where each thing happens."""
 
 import ast
 import re
@@ -7,7 +7,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "gradientmail"
-PAGE = (ROOT / "docs" / "how-it-works.md").read_text("utf-8")
+PAGE = "".join(
+    (ROOT / "docs" / name).read_text("utf-8") for name in ("how-it-works.md", "code-tour.md")
+)
 STOPS = re.findall(r"`([\w.]+)`\s+in\s+`([\w/]+\.py)`", PAGE)
 """Every "`Class.method` in `module.py`" of the page."""
 
