@@ -1,1 +1,1 @@
-"""The aggregator: election, collecting snapshots, merging, committing and cleanup."""
+"""The aggregator: its election, collecting snapshots, merging, commits and garbage collection."""

@@ -1,9 +1,9 @@
-"""Waits until this node is elected as the aggregator, and then closes rounds.
+"""Waits until this node is elected as the aggregator, and then merges and commits (closes) rounds.
 
-It imports no framework: the backend handles tensors, the exchange handles bytes, and the watch
-tracks the mailbox. Any node can take over after any commit, because the aggregator's whole state is
-also in the mailbox. The exception is the outer optimizer's state, if the run's ``Commits`` do not
-store it.
+It imports no framework: the backend handles tensors, the ``Exchange`` reads and writes the mailbox,
+and the ``RunPoller`` polls it. Any node can take over after any commit, because the aggregator's
+whole state is also in the mailbox. The exception is the outer optimizer's state, which incremental
+commits do not store.
 """
 
 from gradientmail.node.syncer.aggregation.election import Election, RoundClaim
@@ -20,7 +20,10 @@ TASK = "close round"
 
 
 class Aggregator:
-    """Closes rounds when it is this node's turn. Used on the background thread."""
+    """The task that merges and commits rounds whenever this node is elected as the aggregator.
+
+    Every node runs one, so that any node can take over. Used on the background thread.
+    """
 
     def __init__(
         self,

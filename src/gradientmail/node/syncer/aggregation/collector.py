@@ -1,6 +1,7 @@
 """Collects one round's snapshots: checks, fetches and measures each one as it appears.
 
-An accepted snapshot is called a contribution. Its payload is held, as it came, until the merge.
+An accepted snapshot is called a *contribution*. Its pseudo-gradient (delta) is held, still encoded,
+until the merge.
 """
 
 import asyncio
@@ -47,7 +48,11 @@ def judge(
 
 
 class Collector:
-    """The contributions to one round. Used on the background thread, one call at a time."""
+    """The aggregator's collection of one round's snapshots, each either accepted or rejected.
+
+    It downloads their pseudo-gradients, and applies outlier clipping before the merge. Used on the
+    background thread, one call at a time.
+    """
 
     def __init__(self, context: Context, round_number: int) -> None:
         """An empty collection for ``round_number``."""
@@ -65,7 +70,7 @@ class Collector:
         """The deltas of the accepted snapshots, until they are merged."""
         self._lengths: dict[str, float] = {}
         self._verdicts: dict[str, tuple[float, Direction]] = {}
-        """For each outlier delta, the guard's scale factor and the direction to record."""
+        """For each outlier, the factor that clips it, and the direction to record."""
         self.usual: Usual | None = None
         """The fragment's reference delta after this round."""
         self._context = context
@@ -115,7 +120,7 @@ class Collector:
         multiplied by its current samples per step. A contributor that has resumed from a saved
         state continues the count of the learner that saved it.
 
-        Only merged steps count. So a delta that the guard leaves out adds nothing. A learner that
+        Only merged steps count. So a delta that outlier clipping drops adds nothing. A learner that
         is too slow to be waited for misses most fragments, and adds only this fragment's share.
         """
         context = self._context
@@ -208,7 +213,7 @@ class Collector:
         return payload.squares or tensors.squares(backend, self.fragment.specs)
 
     async def settle(self) -> None:
-        """End the collection, and let the guard clip outliers among the deltas."""
+        """End the collection, and apply outlier clipping to the deltas."""
         context = self._context
         run = context.run
         if not run.rules.guard:

@@ -1,10 +1,10 @@
-"""The election of the node that closes a round.
+"""The election of a round's aggregator: the node that merges and commits (closes) it.
 
-The holder of the newest claim closes the round. An aggregator that commits a round claims the next one
-at once, so it keeps the role unless it names a successor. The other nodes wait for the round's
-record, and read the claims only if it is late, or they know of no live aggregator. A node takes over
-if the claimant's lease is gone or stale, or if no record has appeared within the takeover timeout,
-measured on its own clock.
+The holder of the newest claim closes the round. An aggregator that commits a round claims the next
+one at once, so it keeps the role unless it names a successor. The other nodes wait for the round's
+record, and read the claims only if it is late, or they know of no live aggregator. A node takes
+over if the claimant's lease is gone or stale, or if no record has appeared within the takeover
+timeout, measured on its own clock.
 
 Claims only avoid duplicate work: if two nodes close one round, the first record created counts.
 """
@@ -25,14 +25,14 @@ type StoredClaim = tuple[int, str | None]
 
 
 class RoundClaim(NamedTuple):
-    """The right to close a round. The first ``attempt`` is 1."""
+    """A node's claim to be a round's aggregator. ``attempt`` is 1, plus 1 for each takeover."""
 
     round: int
     attempt: int
 
 
 class ElectionFacts(NamedTuple):
-    """What a node knows of an open round at one moment."""
+    """The inputs of ``decide``: what a node knows about who is an open round's aggregator."""
 
     stands_by: bool
     """Whether this node was taken out, or the run is over."""
@@ -48,7 +48,10 @@ class ElectionFacts(NamedTuple):
 
 
 class Turn(Enum):
-    """What a node does about an open round. The reasons to claim it are those of ``TookOver``."""
+    """A node's role in an open round: to stand by, merge it, wait for its commit, or take over.
+
+    The values of the two ``CLAIM`` members are the reasons that the event ``TookOver`` gives.
+    """
 
     STAND_BY = "stand by"
     CLOSE = "close"
@@ -71,7 +74,10 @@ def decide(facts: ElectionFacts) -> Turn:
 
 
 class Election:
-    """This node's part in the election. Used on the background thread."""
+    """This node's part in electing the aggregator: it claims rounds, and takes over if need be.
+
+    Used on the background thread.
+    """
 
     def __init__(
         self,
@@ -156,7 +162,7 @@ class Election:
                     began = self._clock.now()
                     continue
             pause = self._poller.poll if self._has_doubts() else self._poller.until_late
-            if claim is not None:  # no need to poll: the watch signals a lost lease
+            if claim is not None:  # no need to poll: the poller signals a lost lease
                 pause = max(pause, began + self._timeout() - self._clock.now())
             is_idle = self._loses_momentum and not self._poller.snapshots.of(round_number)
             await wait_or_sleep(self._clock, pause, changed, self._stopping)
@@ -168,7 +174,7 @@ class Election:
         return None
 
     def _has_doubts(self) -> bool:
-        """Whether the role may have changed hands. A merger always expects to be given it."""
+        """Whether the role may have changed hands. A dedicated aggregator always expects it."""
         is_late = self._clock.now() >= self._poller.late_at
         return is_late or is_merger(self._learner) or not self._poller.roster.lives(self._closer)
 

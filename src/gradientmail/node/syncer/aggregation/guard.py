@@ -1,4 +1,7 @@
-"""Applies outlier clipping (``algorithm/guard.py``) to a round. Its state is the recent records."""
+"""Applies outlier clipping (the guard) to one round's pseudo-gradients (deltas).
+
+The formulas are in ``algorithm/guard.py``. Its only state is the recent round records.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -14,7 +17,10 @@ FEW = 16
 
 
 class Guard:
-    """Finds the outliers (*long* deltas) among one round's deltas, and decides how to clip them."""
+    """Outlier clipping for one round: finds pseudo-gradients with too large a norm (``long``).
+
+    It then chooses the factor that scales each of them down.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,7 @@
-"""Merges a round's deltas, and takes the outer step. ``algorithm`` has the formulas."""
+"""Merges a round's pseudo-gradients (deltas), and takes the outer step.
+
+The formulas are in ``algorithm/merge.py`` and ``algorithm/outer.py``.
+"""
 
 from gradientmail.algorithm import rules
 from gradientmail.algorithm.outer import FragmentState, Transition, step_of

@@ -20,7 +20,7 @@ from gradientmail.node.syncer.context import Context
 
 @dataclass(frozen=True, slots=True)
 class CommittedState:
-    """A committed version of a fragment, with its outer state."""
+    """What an outer step starts from: a fragment's last commit, and the outer optimizer's state."""
 
     version: int
     theta: Payload
@@ -40,7 +40,11 @@ class CommittedState:
 
 
 class OuterStateCache:
-    """The outer state that the newest records refer to. Used on the background thread."""
+    """The aggregator's cache of each fragment's outer state: its momentum and master weights.
+
+    It downloads what another aggregator has stored, as after a takeover. Used on the background
+    thread.
+    """
 
     def __init__(self, context: Context, *, is_stored: bool) -> None:
         """Unless the outer state ``is_stored`` in the mailbox, this cache has the only copy."""

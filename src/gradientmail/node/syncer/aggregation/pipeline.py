@@ -1,8 +1,8 @@
 """Overlaps the stages of consecutive rounds, so that neither the network nor the cores idle.
 
-While round r is stored, round r + 1 is collected and merged. While that is merged, the deltas of
-round r + 2 are downloaded. This work is speculative: it assumes that this node also closes those
-rounds, and writes nothing to the mailbox. So ``abandon`` may drop it at any time.
+While the aggregator stores round r, it collects and merges round r + 1. While it merges that, it
+downloads the pseudo-gradients of round r + 2. This work is speculative: it assumes that this node
+stays the aggregator, and writes nothing to the mailbox. So ``abandon`` may drop it at any time.
 """
 
 import asyncio
@@ -17,7 +17,10 @@ from gradientmail.node.syncer.round import Commit, RoundParts, Stage, close_roun
 
 
 class Pipeline:
-    """Closes rounds in a row. Used on the background thread."""
+    """Commits consecutive rounds, collecting and merging the next while the current one uploads.
+
+    Used by the aggregator, on the background thread.
+    """
 
     def __init__(self, context: Context, parts: RoundParts) -> None:
         self._context = context

@@ -1,4 +1,4 @@
-"""Downloads a round's deltas while the round before is merged, so that the link does not idle."""
+"""Downloads a round's pseudo-gradients (deltas) while the aggregator merges the round before."""
 
 import asyncio
 from contextlib import suppress

@@ -1,6 +1,6 @@
 """Waits for a round's snapshots: first for a quorum, then a grace period for stragglers.
 
-``PeriodController`` says which learners are worth waiting for, and ``timing.waits`` for how long.
+``PeriodController`` says which nodes are worth waiting for, and ``timing.waits`` for how long.
 """
 
 from enum import Enum, auto
@@ -33,7 +33,7 @@ class QuorumFacts(NamedTuple):
 
 
 class QuorumState(Enum):
-    """The state of a round. The aggregator keeps collecting in every state except ``CLOSE``."""
+    """What the aggregator still waits for before it merges a round; ``CLOSE`` means nothing."""
 
     AWAIT_COMMIT = auto()
     LACK_QUORUM = auto()
@@ -65,7 +65,11 @@ class Waited(NamedTuple):
 
 
 class SnapshotWaiter:
-    """Gathers the facts for ``decide``, and acts on the result. Used on the background thread."""
+    """Collects a round's snapshots until it has a quorum and the grace period has ended.
+
+    It gathers the facts for ``decide``, and acts on the result. Used by the aggregator, on the
+    background thread.
+    """
 
     def __init__(
         self,

@@ -20,7 +20,7 @@ MOST_REJECTED = 10_000
 
 
 class CollectedRound(NamedTuple):
-    """A round whose contributions are complete."""
+    """A round whose collection has ended: its snapshots, its wait, and the next rounds' timing."""
 
     collector: Collector
     claim: int

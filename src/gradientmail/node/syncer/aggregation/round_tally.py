@@ -1,4 +1,4 @@
-"""Adds a round's measurements to the run's ``Tally``."""
+"""Adds a round's times and samples to the ``Tally``, the totals that give the run's speedup."""
 
 from gradientmail.exchange.tally import Tally, stored_amount
 from gradientmail.node.syncer.aggregation.collector import Collector

@@ -1,10 +1,10 @@
 """Decides when the aggregator hands its role to another node.
 
-A merger, which is the node of ``gradientmail merge``, gets the role as soon as it sends a new
-heartbeat. A learner gets it if its link would close rounds clearly faster, and one of two
-conditions holds: the aggregator's link is the bottleneck, or the mailbox is a local folder for the
-learner but not for the aggregator. In the second case, as on an ssh host, the deltas no longer have to
-be downloaded at all.
+A dedicated aggregator (merger), which ``gradientmail merge`` starts, gets the role as soon as it
+sends a new heartbeat. A training node gets it if its link would commit rounds clearly faster, and
+one of two conditions holds: the aggregator's link is the bottleneck, or the mailbox is a local
+folder for that node but not for the aggregator. In the second case, as on an ssh server, the
+pseudo-gradients no longer have to be downloaded at all.
 """
 
 from collections import Counter
@@ -27,7 +27,10 @@ NOISE_SECONDS = 1.0
 
 
 class Succession:
-    """The choice of the next aggregator, during one term of this node. It does no I/O."""
+    """Decides after each of this node's commits whether another node should be the aggregator.
+
+    It prefers a dedicated aggregator, and then a node with a much faster link. It does no I/O.
+    """
 
     def __init__(
         self, run: Run, own: str, roster: Roster, predecessor: str = "", *, is_remote: bool = False

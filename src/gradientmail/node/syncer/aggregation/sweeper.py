@@ -1,8 +1,9 @@
 """Garbage collection: deletes objects that no node needs, so that only the records accumulate.
 
-``retention`` defines what is stale. After each commit, a *sweep* deletes the stale keys that the
-aggregator knows, which needs no listing. A *thorough* sweep lists the mailbox to find the rest: late
-snapshots, leftovers of a crash, and the payloads of an aggregator that lost a race.
+``node/syncer/retention.py`` defines what is stale. After each commit, one pass (a sweep) deletes
+the stale keys that the aggregator knows, which needs no listing. A *thorough* pass lists the
+mailbox to find the rest: late snapshots, leftovers of a crash, and the payloads of an aggregator
+that lost a race.
 """
 
 import asyncio
@@ -20,7 +21,10 @@ RACERS = 4
 
 
 class Sweeper:
-    """Collects garbage while the aggregator works on the next round. Used on the background thread."""
+    """The aggregator's garbage collector: after each commit, it deletes what no node needs.
+
+    It runs while the aggregator works on the next round. Used on the background thread.
+    """
 
     def __init__(self, context: Context, identity: RunIdentity) -> None:
         self._identity = identity

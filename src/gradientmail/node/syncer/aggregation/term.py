@@ -1,4 +1,4 @@
-"""A term: the rounds that one node closes in a row, and what it does between two of them."""
+"""An aggregator's *term*: the rounds that one node commits in a row, and its work between them."""
 
 from typing import NamedTuple
 
@@ -19,7 +19,10 @@ from gradientmail.utils.clock import Flag
 
 
 class AggregatorParts(NamedTuple):
-    """What all terms of a node share."""
+    """The components of a node's ``Aggregator`` that it keeps from one time in the role to another.
+
+    Each ``AggregatorTerm`` receives them.
+    """
 
     election: Election
     own_deltas: OwnDeltas
@@ -33,10 +36,10 @@ class AggregatorParts(NamedTuple):
 
 
 class AggregatorTerm:
-    """Closes rounds for as long as this node holds the claim. Used on the background thread.
+    """One node's time as the aggregator: it commits rounds for as long as it holds the claim.
 
-    Leaving ``async with term`` drops the work on later rounds, whatever has ended the term. After a
-    failure it may be entered again, while it ``lasts``.
+    Leaving ``async with term`` drops the work on later rounds, and after a failure the term may be
+    entered again while it ``lasts``. Used on the background thread.
     """
 
     def __init__(self, context: Context, parts: AggregatorParts, claim: RoundClaim) -> None:
@@ -89,14 +92,14 @@ class AggregatorTerm:
 
     async def close_round(self) -> None:
         """Commit the claimed round, unless another node does so first or this one stops."""
-        if self._poller.commit_log.blocked is not None:  # the watch reports that
+        if self._poller.commit_log.blocked is not None:  # the poller reports that
             self._poller.seek("closer", None)
             await self._poller.wait_past(self.claim.round, 0.0, self._parts.stopping)
         elif commit := await self._pipeline.close(self.claim):
             await self._go_on(commit)
 
     async def _go_on(self, commit: Commit) -> None:
-        """Claim the next round and sweep, unless another node should be the aggregator."""
+        """Claim the next round and collect garbage, unless another node should take over."""
         parts = self._parts
         record, theta, collected = commit
         snapshots = collected.collector.accepted
