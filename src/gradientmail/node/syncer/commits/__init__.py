@@ -1,1 +1,1 @@
-"""The kinds of commit: what a round uploads, and what it leaves out."""
+"""Full and incremental commits: what a round uploads to the mailbox, and what it leaves out."""

@@ -23,7 +23,7 @@ class ComputedStep(NamedTuple):
 
 
 class StoredStep(NamedTuple):
-    """The payloads that a round's record names.
+    """The result of an outer step once it is stored: the payloads that the round's record names.
 
     Other nodes can rebuild ``theta`` from them and the earlier commits.
     """
@@ -36,7 +36,7 @@ class StoredStep(NamedTuple):
 
 
 class SentDelta(NamedTuple):
-    """A delta that a snapshot's record may name."""
+    """A snapshot's pseudo-gradient (delta), either uploaded or kept for this node's own merge."""
 
     payload: Payload
     is_held_back: bool = False
@@ -44,7 +44,11 @@ class SentDelta(NamedTuple):
 
 
 class Commits(Protocol):
-    """Sends one node's deltas and commits. Used on the background thread."""
+    """The interface for uploading a node's pseudo-gradients (deltas) and its commits.
+
+    ``WholeCommits`` implements it for full commits, and ``ThinCommits`` for incremental ones. Used
+    on the background thread.
+    """
 
     @property
     def stores_outer(self) -> bool:

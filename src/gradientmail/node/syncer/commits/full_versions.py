@@ -14,7 +14,10 @@ from gradientmail.node.syncer.context import Context
 
 
 class FullVersionUploader:
-    """Uploads one full version at a time. Used on the background thread."""
+    """Uploads a fragment's full parameters now and then, in a run with incremental commits.
+
+    It uploads one at a time, and no round waits for it. Used on the background thread.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context

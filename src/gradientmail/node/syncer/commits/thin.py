@@ -3,11 +3,11 @@
 The full parameters are uploaded only occasionally (``full_versions``), and the outer optimizer's
 state never is.
 
-The aggregator also *holds back* its own deltas: it does not upload them, since it merges them itself.
-Their records are stored, marked as ``kept``, and tell the other learners that a round is due.
-Another aggregator treats such a record as a snapshot that has not arrived yet. So a node uploads what
-it has held back when it loses the role or gets a signal. If it dies, only its own steps in those
-deltas are lost.
+The aggregator also *holds back* its own pseudo-gradients (deltas): it does not upload them, since
+it merges them itself. Their records are stored, marked as ``kept``, and tell the other nodes that a
+round is due. Another aggregator treats such a record as a snapshot that has not arrived yet. So a
+node uploads what it has held back when it loses the role or gets a stop signal. If it dies, only
+its own steps in those pseudo-gradients are lost.
 """
 
 import asyncio
@@ -27,7 +27,10 @@ from gradientmail.utils.daemon_calls import all_ended
 
 
 class ThinCommits:
-    """``Commits`` that upload as little as the other nodes need."""
+    """Incremental commits: the aggregator uploads only a quantized update for each round.
+
+    It keeps the outer state and its own pseudo-gradients in memory. This implements ``Commits``.
+    """
 
     stores_outer = False
 

@@ -1,4 +1,4 @@
-"""Full commits: every delta is uploaded, and so is every payload of every commit."""
+"""Full commits: a round uploads every pseudo-gradient (delta), the parameters and outer state."""
 
 from functools import partial
 
@@ -12,7 +12,10 @@ from gradientmail.utils.daemon_calls import all_ended
 
 
 class WholeCommits:
-    """``Commits`` that upload everything before the round's record."""
+    """Full commits: the new parameters and the outer state are uploaded before the round's record.
+
+    This implements ``Commits``.
+    """
 
     stores_outer = True
     holds_back_finals = False
