@@ -20,7 +20,10 @@ def deltas_in_memory(delta: float, fp32: float) -> tuple[int, int]:
 
 
 class Memory:
-    """Holds a node's payloads. All methods except ``take`` run on the background thread."""
+    """Provides the buffers for a node's payloads, in RAM. The subclass ``Scratch`` uses files.
+
+    All methods except ``take`` run on the background thread.
+    """
 
     def __init__(self, take: Take) -> None:
         self._take = take

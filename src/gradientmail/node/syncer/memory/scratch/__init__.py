@@ -1,1 +1,1 @@
-"""Estimates a node's need for host memory, and moves most of its state into a scratch folder."""
+"""Estimates a node's need for CPU memory, and offloads most of its state to a scratch folder."""

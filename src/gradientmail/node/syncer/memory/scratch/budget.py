@@ -1,4 +1,4 @@
-"""Estimates the host memory of a node, and chooses its scratch folder."""
+"""Estimates the CPU memory that a node needs, and chooses the scratch folder to offload to."""
 
 import tempfile
 from collections.abc import Callable
@@ -153,7 +153,7 @@ def plan_memory(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[
 
 
 def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -> MemoryPlanned:
-    """Return the estimate as an event; ``MemoryShort`` if an aggregator would exceed ``available``."""
+    """Return the estimate as an event; ``MemoryShort`` if merging would exceed ``available``."""
     room = budget.disk
     if files is not None:
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""A node's scratch folder. When the folder fails, the node reports that and uses memory."""
+"""Offloads payloads to a scratch folder on disk. If that fails, the node warns and uses RAM."""
 
 import asyncio
 from collections.abc import Callable
@@ -67,7 +67,10 @@ async def open_scratch(
 
 
 class Scratch(Memory):
-    """Holds buffers in files."""
+    """A ``Memory`` that saves RAM by keeping payloads in memory-mapped files in a scratch folder.
+
+    If the disk fails or is too slow, it emits ``ScratchFailed`` and falls back to RAM.
+    """
 
     def __init__(
         self,

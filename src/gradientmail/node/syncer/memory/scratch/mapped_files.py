@@ -34,7 +34,10 @@ GIVE_WAY_SECONDS = 0.05
 
 
 class MappedFiles:
-    """Makes buffers in one folder. Methods run on any thread, block, and may raise ``OSError``."""
+    """Makes buffers that are backed by unnamed, memory-mapped files in one folder.
+
+    Methods run on any thread, block, and may raise ``OSError``.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
