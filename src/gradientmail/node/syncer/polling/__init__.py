@@ -1,1 +1,1 @@
-"""A node's view of its run: commits, snapshots, live learners, and when to poll next."""
+"""Polling the mailbox: how a node learns of commits, snapshots, live nodes and the run's end."""

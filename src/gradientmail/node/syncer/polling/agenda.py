@@ -15,7 +15,10 @@ from gradientmail.node.timing.waits import RECENT
 
 
 class Agenda:
-    """One node's pending waits, and the delays that it has measured. It does no I/O."""
+    """Predicts from recent rounds when a commit and the other nodes' snapshots will appear.
+
+    The ``RunPoller`` uses it to poll only when they are expected. It does no I/O.
+    """
 
     def __init__(self) -> None:
         self._lags_after_snapshot = deque[float](maxlen=RECENT)

@@ -1,4 +1,4 @@
-"""Tracks a run's progress by finding its newest records with few requests."""
+"""Tracks which rounds of a run are committed, by finding the newest records with few requests."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -17,7 +17,7 @@ BEYOND = 64
 
 
 class CommitLog:
-    """Keeps each fragment's newest record, and older records whose payloads still exist.
+    """A node's copy of the recent round records, from which it knows each fragment's newest commit.
 
     Nodes never delete a round's record or skip a round number. Used on the background thread.
     """

@@ -1,8 +1,8 @@
 """Detects that a run was deleted, and that another one was created in its place.
 
-The manifest identifies a run, but it is large. So a node reads it again only if its lease has
-vanished, or a record is not the one that it expects. Until the node notices, the new run rejects
-its snapshots and records, because they name the old run.
+The manifest, which lists a run's tensors and options, identifies it but is large. So a node reads
+it again only if its lease has vanished, or a record is not the one that it expects. Until the node
+notices, the new run rejects its snapshots and records, because they name the old run.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,8 @@
-"""Tracks which learners take part in the run, and reports those that join or leave.
+"""Tracks which nodes (learners) take part in the run, and reports those that join or leave.
 
 A process that is killed leaves its lease behind. A node that joins later cannot tell the lease's
-age, so the learner counts as *live* until the lease times out. If the lease looks abandoned, it is
-*left over*: rounds still wait for its learner, but the log and ``batch_size`` ignore it.
+age, so its owner counts as *live* until the lease times out. If the lease looks abandoned, it is
+*left over*: rounds still wait for its owner, but the log and ``batch_size`` ignore it.
 """
 
 import math
@@ -16,10 +16,14 @@ from gradientmail.exchange.records import RoundRecord
 
 
 class Roster:
-    """The learners that one node knows of. It does no I/O. Used on the background thread."""
+    """The run's live nodes, as one node knows them from the leases.
+
+    It emits an event when a node joins, leaves or is lost, and does no I/O. Used on the background
+    thread.
+    """
 
     def __init__(self, learner: str, lease_timeout: float, emit: Callable[[Event], None]) -> None:
-        """``learner`` is this node's id. It always counts as live, unless it is a merger's."""
+        """``learner`` is this node's id. It counts as live, unless it is a dedicated aggregator."""
         self._learner = learner
         self._lease_timeout = lease_timeout
         self._emit = emit
@@ -31,7 +35,7 @@ class Roster:
         self._holders = frozenset({learner})
         """All nodes whose leases have not timed out."""
         self.live = frozenset[str]() if layout.is_merger(learner) else self._holders
-        """The learners whose leases have not timed out. Mergers are excluded, and not awaited."""
+        """The learners whose leases have not timed out, without dedicated aggregators (mergers)."""
         self.present = self.live
         """The live learners, without those whose leases are left over."""
         self.others: tuple[str, ...] = ()

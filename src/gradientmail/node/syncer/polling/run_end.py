@@ -1,14 +1,14 @@
-"""Gives a run one last round.
+"""Ends a run at one last round that all nodes agree on, so that they leave with the same model.
 
 A run's end is *due* once its commits hold ``total_samples``, or a node has requested it. The run is
 *over* once its next round can no longer be committed. A leaving node brings that about by creating
-one object, in a race with the aggregator that only one of them can win (``last_round.py``):
+one object, in a race with the aggregator that only one can win (``node/syncer/last_round.py``):
 
-* It shuts the round's *gate*. Once the commits hold ``total_samples``, every aggregator creates that
-  object, as open, before it commits.
-* Or it *seals* the round: it takes the key of the round's record. That also stops an aggregator that has
-  passed the gate, or knows of no request. Version 0.7.0 takes a seal for a damaged record, so the
-  gate is preferred.
+* It shuts the round's *gate*. Once the commits hold ``total_samples``, every aggregator creates
+  that object, as open, before it commits.
+* Or it *seals* the round: it takes the key of the round's record. That also stops an aggregator
+  that has passed the gate, or knows of no request. Version 0.7.0 takes a seal for a damaged record,
+  so the gate is preferred.
 """
 
 from gradientmail.exchange import layout
@@ -20,7 +20,11 @@ from gradientmail.utils.clock import Signal
 
 
 class RunEnd:
-    """What one node knows of its run's end. Used on the background thread."""
+    """Tracks whether a run should end, and whether its last round is committed.
+
+    It also writes the objects that end a run: the request, a round's gate, and a seal. Used on the
+    background thread.
+    """
 
     def __init__(
         self, exchange: Exchange, run: Run, commit_log: CommitLog, changed: Signal

@@ -1,6 +1,6 @@
 """Polls the mailbox for one node: new records, leases, and the snapshots of open rounds.
 
-The watch requests objects by key where it can, and only when it expects them (``agenda.py``). The
+The poller requests objects by key where it can, and only when it expects them (``agenda.py``). The
 formulas for its pauses are in ``timing.polls``.
 """
 
@@ -42,7 +42,7 @@ type Seeker = Literal["learner", "closer", "next round"]
 
 @dataclass(frozen=True, slots=True)
 class Listeners:
-    """The callbacks that a watch notifies."""
+    """The callbacks through which a ``RunPoller`` reports events, observations and leases."""
 
     emit: Callable[[Event], None]
     observe: Observe
@@ -51,7 +51,10 @@ class Listeners:
 
 
 class RunPoller:
-    """This node's view of the run. Used on the background thread."""
+    """Polls the mailbox, and holds this node's view of the run: commits, live nodes and snapshots.
+
+    Other tasks read that view, and wait for ``changed``. Used on the background thread.
+    """
 
     def __init__(
         self,

@@ -20,7 +20,7 @@ SHARE = 3
 
 
 class FoundSnapshots:
-    """The raw snapshot records that a node has found. Used on the background thread.
+    """Polls for open rounds' snapshot records, and caches them. Used on the background thread.
 
     Snapshots tend to arrive together. So a poll requests a few, and the rest only if it finds one.
     """
@@ -38,7 +38,7 @@ class FoundSnapshots:
         self._turns: Counter[int] = Counter()
         """By round, the place in the rotation over its missing learners."""
         self.were_late = False
-        """Whether a listing has shown snapshots that only a thorough sweep deletes."""
+        """Whether a listing has shown snapshots that only thorough garbage collection deletes."""
         self._late: dict[str, SnapshotRecord] = {}
 
     def of(self, round_number: int) -> dict[str, bytes]:
@@ -98,8 +98,8 @@ class FoundSnapshots:
             with suppress(ProtocolError):
                 report = SnapshotRecord.from_bytes(raw or b"")
                 self._late[report.learner] = report
-        # Set this only after reading them, since it makes the sweep delete them.
-        swept_round = self._commit_log.next_round - 2  # the newest commit's sweep may be under way
+        # Set this only after reading them, since it makes garbage collection delete them.
+        swept_round = self._commit_log.next_round - 2  # the last commit's deletions may be running
         self.were_late = bool(late) or any(number <= swept_round for number, _ in listed)
         seen = self.of(round_number)
         await self._ask(

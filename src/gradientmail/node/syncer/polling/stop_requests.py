@@ -1,4 +1,4 @@
-"""Reads requests to stop a run, and decides after which round the learners leave."""
+"""Reads the requests of ``gradientmail stop``, and decides after which round the nodes leave."""
 
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -9,7 +9,10 @@ from gradientmail.exchange.records import RoundRecord
 
 
 class StopRequests:
-    """The stop requests in the mailbox, and the last round that they imply. Pure bookkeeping."""
+    """The requests of ``gradientmail stop`` in the mailbox, and the last round that they imply.
+
+    It does no I/O.
+    """
 
     def __init__(self, in_flight: int) -> None:
         self._in_flight = in_flight
