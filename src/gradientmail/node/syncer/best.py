@@ -1,9 +1,9 @@
-"""Chooses the run's best state, by ``best_metric`` or the validation loss.
+"""Chooses which commit the run keeps as its best model, by ``best_metric`` or validation loss.
 
 A node includes its best evaluation in each snapshot, as an *offer*, until the run has a better one.
-The aggregator stores the choice in each record, and garbage collection keeps that state, so nothing has
-to be uploaded for it. A node that joins also offers the stored evaluations of the newest commits,
-such as one made after ``close``.
+The aggregator stores the choice in each record, and garbage collection keeps that state, so
+nothing has to be uploaded for it. A node that joins also offers the stored evaluations of the
+newest commits, such as one made after ``close``.
 
 An evaluation usually measures a node's local model, which no other node has. The run keeps the last
 commit that this model had loaded. If the evaluation took so long that this commit has been deleted,

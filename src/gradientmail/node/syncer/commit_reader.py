@@ -1,6 +1,6 @@
 """Reads a committed version of a fragment, either in full or as an older version plus updates.
 
-With incremental (*thin*) commits, the parameters that a record names are usually not stored. They
+With incremental commits, the parameters that a round's record names are usually not stored. They
 are rebuilt from the last full version (``RoundRecord.whole``) and the updates since. Every node
 computes the same bytes, and checks them against the record's digest.
 """
@@ -23,7 +23,7 @@ from gradientmail.utils.clock import Offload
 
 
 class Missing(PayloadCorrupt):
-    """An object is not in the mailbox. If the run has advanced, it may have been deleted."""
+    """A commit's payload is not in the mailbox, perhaps because garbage collection deleted it."""
 
     def __init__(self, key: str) -> None:
         super().__init__(f"{key} is missing from the mailbox")
@@ -31,7 +31,7 @@ class Missing(PayloadCorrupt):
 
 @dataclass(frozen=True, slots=True)
 class CommitReader:
-    """Reads committed parameters from the mailbox, adding up updates where it must.
+    """Reads a commit's parameters from the mailbox, adding up incremental commits where it must.
 
     Each method raises ``Missing``, or ``PayloadCorrupt`` with the key of a damaged object.
     """

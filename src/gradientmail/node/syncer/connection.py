@@ -1,7 +1,7 @@
-"""A process's connection to a mailbox: its access with retries, its lease, and its tasks.
+"""A node's connection to a mailbox: its access with retries, its lease, and its asyncio tasks.
 
-It exists before the process has found a run, since a creator needs a lease too. So ``leave`` cleans
-up at any stage, even after joining has failed.
+It exists before the node has found a run, since the node that creates a run needs a lease too. So
+``leave`` cleans up at any stage, even after joining has failed.
 """
 
 import asyncio
@@ -43,7 +43,11 @@ THROTTLED_DELAY_SECONDS = 2.0
 
 
 class NodeConnection:
-    """Holds a learner id in a mailbox. Used on the background thread, one call at a time."""
+    """A node's access to the mailbox, with the lease on its id and its background tasks.
+
+    It rate-limits and retries requests, and stops all writes if a newer session takes the id. Used
+    on the background thread, one call at a time.
+    """
 
     def __init__(
         self,
@@ -129,7 +133,7 @@ class NodeConnection:
         self._emit(event)
 
     def follow(self, poller: RunPoller) -> None:
-        """Attach the run's watch, which from now on receives every listing of the leases."""
+        """Attach the run's poller, which from now on receives every listing of the leases."""
         self._poller = poller
 
     async def hold_lease(self) -> None:
@@ -150,8 +154,8 @@ class NodeConnection:
     async def leave(self, *, max_wait: float, finish: bool) -> str | None:
         """Stop all tasks and delete the lease, within ``max_wait`` seconds.
 
-        If ``finish`` is set, a commit under way and its sweep are completed first. Returns why the
-        lease could not be deleted, or None.
+        If ``finish`` is set, a commit under way and its garbage collection are completed first.
+        Returns why the lease could not be deleted, or None.
         """
         try:
             async with asyncio.timeout(max_wait):

@@ -1,4 +1,4 @@
-"""The objects that the parts of one node share once it has joined."""
+"""``Context``: the objects that all background tasks of a node share once it has joined a run."""
 
 import math
 from collections.abc import Awaitable, Callable
@@ -27,7 +27,7 @@ class Context:
     """The services that every background task of a node needs, passed as one argument.
 
     It holds the run's definition (``run``), this node's options (``settings``), access to the
-    mailbox (``exchange``, ``payloads``), the polled view of the run (``watch``), the clock and the
+    mailbox (``exchange``, ``payloads``), the polled view of the run (``poller``), the clock and the
     worker threads (``offload``). It is created once, when the node joins.
     """
 

@@ -1,4 +1,4 @@
-"""Computes a snapshot's delta (pseudo-gradient): last commit minus current parameters."""
+"""Computes a snapshot's pseudo-gradient (delta): the last commit minus the node's parameters."""
 
 import math
 from collections.abc import Mapping
@@ -23,7 +23,7 @@ type Arrays = Mapping[str, Array]
 
 @dataclass(frozen=True, slots=True)
 class DeltaPayload:
-    """A delta payload in its buffer."""
+    """A pseudo-gradient in the buffer that will be uploaded, with its squared norms and metrics."""
 
     buffer: memoryview
     squares: Mapping[str, float] | None

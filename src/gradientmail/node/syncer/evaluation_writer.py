@@ -30,7 +30,11 @@ The pause is ``PAUSE_SHARE`` of the node's time in the run, up to this many seco
 
 
 class EvaluationWriter:
-    """The evaluations that wait to be stored. Used on the background thread."""
+    """Queues a node's evaluation results, and writes them to the mailbox in batches.
+
+    It also remembers the node's best result, as a candidate for the run's best model. Used on the
+    background thread.
+    """
 
     def __init__(self, context: Context, leaving: Flag) -> None:
         """Once ``leaving`` is set, ``run`` stores the rest at once, and returns."""

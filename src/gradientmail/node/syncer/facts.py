@@ -1,4 +1,4 @@
-"""Observations that the background thread reports. ``diagnostics`` interprets them."""
+"""Observations (facts) that the syncer reports, and that ``node/diagnostics`` turns into events."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 
 @dataclass(frozen=True, slots=True)
 class RoundRead:
-    """A round was committed since this node joined."""
+    """The observation that a round was committed, with its record and the nodes that are alive."""
 
     record: RoundRecord
     live: frozenset[str]
@@ -18,14 +18,14 @@ class RoundRead:
 
 @dataclass(frozen=True, slots=True)
 class LeasesRead:
-    """The leases were listed just now."""
+    """The observation of which nodes are alive, made each time that their leases are listed."""
 
     live: frozenset[str]
 
 
 @dataclass(frozen=True, slots=True)
 class DeltaSent:
-    """This learner has uploaded a delta, in time for its round or not."""
+    """The observation that this node has uploaded a pseudo-gradient, in time or not."""
 
     record: SnapshotRecord
     upload_seconds: float
@@ -35,7 +35,7 @@ class DeltaSent:
 
 @dataclass(frozen=True, slots=True)
 class QuorumLacking:
-    """A round that this node closes has too few snapshots. Reported at every poll."""
+    """The aggregator's observation, at every poll, that a round has too few snapshots to merge."""
 
     round: int
     accepted: Collection[str]

@@ -11,9 +11,10 @@ LONGEST_SECONDS = 30.0
 
 
 class Failures:
-    """Counts each task's failures in a row. Used on the background thread.
+    """Counts each background task's consecutive failures, to limit warnings and back off retries.
 
-    It reports the first, the second, the fourth and so on, and any error of another class.
+    It emits ``TaskFailed`` for the first, the second, the fourth and so on, and for any error of
+    another class. Used on the background thread.
     """
 
     def __init__(self, emit: Callable[[Event], None]) -> None:

@@ -1,4 +1,4 @@
-"""Downloads commits, and passes them to the learner."""
+"""Downloads new commits, and passes them to the training thread to be loaded into the model."""
 
 from collections import Counter
 from contextlib import suppress
@@ -19,7 +19,10 @@ TRIES = 3
 
 
 class Fetcher:
-    """Moves commits from the mailbox to the shared state. Used on the background thread."""
+    """Downloads each fragment's newest commit, and queues it in ``SharedState.arrivals``.
+
+    The training thread loads it into the model at its next step. Used on the background thread.
+    """
 
     def __init__(
         self,
@@ -55,7 +58,7 @@ class Fetcher:
                 await changed.wait()
 
     async def _fetch_or_tell(self) -> None:
-        """Fetch new commits. While that fails, set ``SharedState.unreadable`` for a leaving learner."""
+        """Fetch new commits. While that fails, set ``SharedState.unreadable`` for ``close``."""
         try:
             await self._fetch_new()
         except Exception:

@@ -1,9 +1,10 @@
 """Splits the upload of a run's initial parameters among the nodes that hold them.
 
-The creator publishes a list of the payloads that it needs. The creator and every waiting node with
-the same bytes then claim one payload at a time, so that a faster link uploads more. Finally the
-creator uploads whatever is still missing, even if another node has claimed it, since that node may
-be slow or dead. Claims only save time; correctness does not depend on them.
+The node that creates the run (the *creator*) stores a list of the payloads that it needs. The
+creator and every waiting node with the same bytes then claim one payload at a time, so that a
+faster link uploads more. Finally the creator uploads whatever is still missing, even if another
+node has claimed it, since that node may be slow or dead. Claims only save time; correctness does
+not depend on them.
 """
 
 import asyncio
@@ -21,7 +22,11 @@ from gradientmail.utils.clock import Clock
 
 
 class FirstUpload:
-    """One node's part in uploading ``refs``. Used on the background thread."""
+    """One node's part in uploading a new run's initial parameters, the payloads in ``refs``.
+
+    The node that creates the run calls ``lead``, and nodes with the same weights ``contribute``.
+    Used on the background thread.
+    """
 
     def __init__(
         self,

@@ -4,8 +4,8 @@ The node has released its lease by then. So no round waits for it, and nodes tha
 not wait for each other.
 
 It waits only so that the other nodes can contribute their last steps. All nodes get the same result
-however long it waits, since a node leaves only in the state ``OVER``. ``polling/run_end.py`` explains
-the *gate* and the *seal*.
+however long it waits, since a node leaves only in the state ``OVER``, when no further round can be
+committed. ``polling/run_end.py`` explains the *gate* and the *seal*, which bring that about.
 """
 
 import math
@@ -21,7 +21,7 @@ MOST_PERIODS = 2
 
 
 class Facts(NamedTuple):
-    """What a leaving node knows of the next round at one moment."""
+    """The inputs of ``decide``: what a node that leaves an ending run knows of the next round."""
 
     is_over: bool
     """Whether the round is sealed, or its gate is shut."""
@@ -31,13 +31,16 @@ class Facts(NamedTuple):
     others_train: bool
     """Whether another learner holds a lease, and ``MOST_PERIODS`` have not passed."""
     others_close: bool
-    """Whether another learner or a merger holds a lease."""
+    """Whether another learner or a dedicated aggregator holds a lease."""
     is_overdue: bool
     """Whether this node has waited for the round for longer than it should take."""
 
 
 class State(Enum):
-    """What a leaving node does next. It starts over with each new commit."""
+    """What a node that leaves an ending run does next: wait, block the next round, or leave.
+
+    The node decides anew after each commit.
+    """
 
     AWAIT_STEPS = auto()
     SHUT_GATE = auto()

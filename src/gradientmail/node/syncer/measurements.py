@@ -1,4 +1,4 @@
-"""Measures the durations that the formulas of ``timing`` need."""
+"""Measures the bandwidths and durations that set the sync interval and a node's timeouts."""
 
 import time
 from collections import deque
@@ -17,7 +17,11 @@ UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 
 
 class Measurements:
-    """Combines this node's own timings with those in the records. Used on the background thread."""
+    """A node's estimates of its bandwidth, its compute time and how long a round takes.
+
+    They combine its own timings with those in the round records, and are the inputs of the
+    formulas in ``node/timing``. Used on the background thread.
+    """
 
     def __init__(
         self, run: Run, poller: RunPoller, settings: Settings, now: Callable[[], float]

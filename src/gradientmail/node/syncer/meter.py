@@ -1,4 +1,4 @@
-"""Measures how busy a node's link or its worker thread is."""
+"""Measures the throughput of a node's uploads or downloads, or the time of its tensor work."""
 
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -15,11 +15,11 @@ class _Total(NamedTuple):
 
 
 class Meter:
-    """Measures throughput, dividing time equally among concurrent jobs.
+    """Measures throughput and busy time per round, dividing time equally among concurrent jobs.
 
-    Jobs that share a link therefore do not make it seem slower, so the aggregator's bandwidth can be
-    compared with a follower's. The slowest round is ignored, so that one outlier cannot determine
-    the period. Used on the background thread.
+    Transfers that share a link therefore do not make it seem slower, so the aggregator's bandwidth
+    can be compared with other nodes'. The slowest round is ignored, so that one outlier cannot
+    determine the sync interval. Used on the background thread.
     """
 
     def __init__(

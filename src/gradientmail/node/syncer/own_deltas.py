@@ -1,4 +1,4 @@
-"""This node's own deltas of open rounds, as its publisher and its aggregator share them."""
+"""Keeps a node's own pseudo-gradients (deltas), so that it can merge them without a download."""
 
 from collections.abc import Awaitable, Callable
 
@@ -8,7 +8,11 @@ from gradientmail.utils.clock import Flag
 
 
 class OwnDeltas:
-    """Holds this learner's deltas until their rounds close. Used on the background thread."""
+    """Holds this node's pseudo-gradients (deltas) in memory until their rounds are committed.
+
+    The ``Publisher`` adds them, and the ``Aggregator`` merges them if this node has that role.
+    Used on the background thread.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context

@@ -1,6 +1,7 @@
-"""Finds the origin of a learner's unmerged steps: the parameters at which they began.
+"""Finds the parameters at which a node's unmerged steps began: their *origin*.
 
-With ``carry``, the learner keeps a share of its movement since the origin when a commit arrives.
+A node trains on after a snapshot. When it loads the commit, it keeps the fraction ``carry`` of the
+change in its parameters since the origin.
 """
 
 from gradientmail.backend.base import Stage
@@ -11,7 +12,11 @@ from gradientmail.node.syncer.polling.commit_log import CommitLog
 
 
 class PendingSnapshots:
-    """Holds each uploaded snapshot until its commit arrives. Used on the background thread."""
+    """Holds each uploaded snapshot's parameters until its commit arrives.
+
+    The node needs them to compute its progress since the snapshot, of which it keeps the fraction
+    ``carry``. Used on the background thread.
+    """
 
     def __init__(
         self, run: Run, shared_state: SharedState, progress: CommitLog, learner: str, carry: float

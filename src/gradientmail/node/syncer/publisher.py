@@ -1,4 +1,4 @@
-"""Publishes a learner's snapshots: computes each delta, uploads it, then creates its record."""
+"""Publishes snapshots: computes each pseudo-gradient (delta), uploads it, creates its record."""
 
 import math
 from dataclasses import replace
@@ -28,7 +28,11 @@ REPLACEMENTS = 4
 
 
 class Publisher:
-    """Moves snapshots from the shared state to the mailbox. Used on the background thread."""
+    """Uploads the snapshots that the training thread has queued in ``SharedState.outbox``.
+
+    It turns each copy of a fragment into a pseudo-gradient, and retries the upload while the round
+    is open. Used on the background thread.
+    """
 
     def __init__(
         self,
@@ -204,11 +208,11 @@ class Publisher:
         context.poller.note_published(round_number)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
-        """Tell the aggregator that this upload missed its round, so that it can lengthen the period."""
+        """Tell the aggregator that this upload was late, so that it can lengthen the period."""
         context = self._context
         ref = record.payload
         last_round = context.poller.next_round - 1
-        if record.round < last_round - 2:  # the closer looks only at recent rounds
+        if record.round < last_round - 2:  # the aggregator looks only at recent rounds
             key = layout.snapshot_blob_key(last_round, context.learner, ref.sha256, ref.blob.ext)
             record = replace(record, round=last_round, payload=replace(ref, key=key))
         await context.exchange.put_snapshot(record)

@@ -1,9 +1,9 @@
 """Rate limiting: keeps a node's requests within the run's budget, and backs off when throttled.
 
 Both work by lengthening the poll interval. Snapshots report that interval, and a round lasts at
-least ``ROUND_POLLS`` polls, so the aggregator lengthens the period. With a budget, individual calls are
-also delayed. That enforces the budget until the period has adapted, and in a run with a fixed
-period.
+least ``ROUND_POLLS`` polls, so the aggregator lengthens the sync interval (period). With a budget
+(``max_requests_per_minute``), individual calls are also delayed. That enforces the budget until
+the sync interval has adapted, and in a run with a fixed one.
 """
 
 import math
@@ -21,7 +21,7 @@ from gradientmail.node.timing.polls import LONGEST_PAUSE
 from gradientmail.utils.clock import Clock
 
 AGGREGATOR_REQUESTS = 12
-"""The aggregator makes about this many requests in a round, and ``MERGED_REQUESTS`` for each node."""
+"""The aggregator makes about this many requests a round, and ``MERGED_REQUESTS`` for each node."""
 MERGED_REQUESTS = 3
 FOLLOWER_REQUESTS = 8
 LEASE_REQUESTS = 4
@@ -35,7 +35,7 @@ SETTLING_PERIODS = 2
 
 
 class Pace(NamedTuple):
-    """The run's current size and speed, as one node sees them."""
+    """The run's current size and speed, from which a node derives its share of the requests."""
 
     nodes: int = 2
     is_aggregator: bool = False
@@ -45,7 +45,11 @@ class Pace(NamedTuple):
 
 
 class PacedMailbox(WrappedMailbox):
-    """Delays the calls beyond a node's share of the budget. Used on the background thread."""
+    """A mailbox wrapper that keeps a node within its share of ``max_requests_per_minute``.
+
+    It delays calls beyond that share, and lengthens the poll interval if the store throttles
+    requests. Used on the background thread.
+    """
 
     def __init__(
         self, mailbox: Mailbox, settings: Settings, clock: Clock, emit: Callable[[Event], None]
@@ -55,7 +59,7 @@ class PacedMailbox(WrappedMailbox):
         self._clock = clock
         self._emit = emit
         self.pace = Pace()
-        """The watch keeps this up to date."""
+        """The ``RunPoller`` keeps this up to date."""
         self._spent_until = -math.inf
         """The calls so far have used the budget up to this time."""
         self._slowed_poll = 0.0

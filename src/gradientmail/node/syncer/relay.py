@@ -1,4 +1,4 @@
-"""Passes events and state between the learner and the watch."""
+"""Passes events and the run's state between the training thread and the mailbox's poller."""
 
 import math
 
@@ -13,9 +13,10 @@ from gradientmail.utils.clock import Signal, wait_or_sleep
 
 
 class Relay:
-    """Emits the learner's events, and keeps the shared state's view of the run up to date.
+    """Emits the training thread's events, and copies what polling finds into ``SharedState``.
 
-    Used on the background thread.
+    It also tells the ``RunPoller`` which round this node publishes next. Used on the background
+    thread.
     """
 
     def __init__(
@@ -72,10 +73,10 @@ class Relay:
     def _plan(self) -> PublishPlan:
         """Return the round that the learner publishes next, and the seconds until then.
 
-        A commit that waits in the shared state counts as seen, because one step may both apply it and
-        publish the next round. By then, the learner must know how many others have published. That
-        is unnecessary if rounds are published in bursts anyway, or if that step comes before the
-        next poll.
+        A commit that waits in the shared state counts as seen, because one step may both apply it
+        and publish the next round. By then, the learner must know how many others have published.
+        That is unnecessary if rounds are published in bursts anyway, or if that step comes before
+        the next poll.
         """
         plan = self._shared_state.plan
         after_arrivals = self._snapshot_buffers.next_round()

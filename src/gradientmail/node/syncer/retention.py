@@ -26,7 +26,10 @@ def round_of(key: str) -> int | None:
 
 
 class Retention:
-    """The objects that a run needs once round ``last`` is committed. If in doubt, one is kept."""
+    """Tells which of a run's objects garbage collection may delete after round ``last``.
+
+    If in doubt, an object is kept.
+    """
 
     def __init__(self, run: Run, last: int, read: ReadRecord) -> None:
         """``read`` is called once at most for a round."""

@@ -4,31 +4,32 @@ The model is cut into F fragments. Round r exchanges fragment ``r mod F``, and m
 version. Nodes share only a mailbox, in which an object is created once and never changed.
 
 Every node trains without waiting. When round r is due, its learner copies the fragment
-(``node/learner/snapshots.py``). In the background the node uploads its *delta* or pseudo-gradient, the
-last commit minus that copy, and then creates a small *snapshot record* that names the delta
+(``node/learner/snapshots.py``). In the background the node uploads its pseudo-gradient (delta),
+the last commit minus that copy, and then creates a small *snapshot record* that names it
 (``publisher.py``).
 
-The node that holds the newest claim on the round is the *closer*, which the manual calls the
-aggregator (``aggregation/election.py``). It runs ``close_round``:
+The node that holds the newest claim on the round is the aggregator (``aggregation/election.py``).
+It *closes* the round, in the four stages of ``close_round``:
 
 1. **Collect.** It checks and downloads each snapshot as it appears. Once it has a quorum, it waits
-   a grace for the other live learners (``aggregation/quorum.py``).
-2. **Merge.** It combines the deltas, and takes one outer step from the fragment's last version.
+   a grace period for the other live nodes (``aggregation/quorum.py``).
+2. **Merge.** It combines the pseudo-gradients, and takes one outer step from the fragment's last
+   version.
 3. **Store.** It uploads the result, under keys that hold its hash. No node reads it yet.
-4. **Record.** It creates the round's record, which names the result and the deltas that made it.
+4. **Record.** It creates the round's record, which names the result and the snapshots that made it.
    This one write is the commit. If two nodes close the same round, the first record counts, and
    the other node deletes what it has stored.
 
 Every node polls for that record, downloads the new version (``fetcher.py``), and writes it into
-its model at the next step (``node/learner/aligner.py``). Meanwhile the aggregator claims round r + 1, and
-deletes what the run no longer needs (``aggregation/term.py``).
+its model at the next step (``node/learner/aligner.py``). Meanwhile the aggregator claims round
+r + 1, and deletes what the run no longer needs (``aggregation/term.py``).
 
-A learner keeps training after its snapshot, and retains a fraction of those steps: the *carry*.
+A node keeps training after its snapshot, and retains a fraction of those steps: the *carry*.
 When it leaves, it *flushes*: it sends a *final* snapshot of each fragment, without waiting until
-they are due. In step 1, a *guard* clips a delta whose norm is much larger than the others'.
+they are due. In step 1, outlier clipping scales down a pseudo-gradient whose norm is too large.
 
-An aggregator may die after any write. Until the record exists the snapshots stay in the mailbox, so the
-node that takes over closes the round again from step 1.
+An aggregator may die after any write. Until the record exists the snapshots stay in the mailbox,
+so the node that takes over closes the round again from step 1.
 
 The rounds go on until a node has left with the run's result (``polling/run_end.py``).
 """
@@ -59,7 +60,7 @@ from gradientmail.node.timing.controller import PeriodController
 
 
 class RoundParts(NamedTuple):
-    """The objects that one aggregator reuses in all its rounds."""
+    """The components that ``close_round`` needs, which an aggregator reuses from round to round."""
 
     waiter: SnapshotWaiter
     controller: PeriodController
@@ -70,7 +71,7 @@ class RoundParts(NamedTuple):
 
 
 class Stage(Enum):
-    """The stage that a round enters next."""
+    """The stage of the aggregator's work on a round that ``close_round`` is about to begin."""
 
     COLLECT = auto()
     MERGE = auto()
@@ -79,7 +80,7 @@ class Stage(Enum):
 
 
 class Commit(NamedTuple):
-    """A round that this node has committed."""
+    """A round that this node has committed: its record, the new parameters, and the snapshots."""
 
     record: RoundRecord
     theta: Payload

@@ -1,9 +1,9 @@
-"""How nodes that find no run agree on one that creates it.
+"""How nodes that find no run in the mailbox agree on one, the *creator*, that creates it.
 
-The holder of the newest creation claim uploads the initial parameters and then the manifest. The
-first manifest stored defines the run. The other nodes wait for it, and meanwhile share the upload
-or fetch it. If the uploads stall, or the creator's lease ends, a waiting node takes the next claim
-and creates the run itself.
+The holder of the newest creation claim uploads the initial parameters and then the *manifest*,
+which lists the run's tensors and options. The first manifest stored defines the run. The other
+nodes wait for it, and meanwhile share the upload or fetch it. If the uploads stall, or the
+creator's lease ends, a waiting node takes the next claim and creates the run itself.
 """
 
 import itertools
@@ -53,7 +53,7 @@ CHECKED_BYTES = 2**20
 
 @dataclass(frozen=True, slots=True)
 class Counting:
-    """A trainer's information about the sample count of a run that it creates."""
+    """How a new run counts its samples: in which unit, from where, and what its total means."""
 
     unit: Unit | None = None
     done: int = 0
@@ -66,7 +66,7 @@ class Counting:
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """A run that is yet to be created."""
+    """All that a node needs to create a run: the tensors, the options and the initial weights."""
 
     schema: Schema
     algorithm: DiLoCo
@@ -83,7 +83,7 @@ class Draft:
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """The state that one node keeps between its calls of ``find_run``."""
+    """What a node that waits for a run's creation remembers between its calls of ``find_run``."""
 
     largest: int
     """The largest fragment's bytes. The timeout for the creator's uploads grows with it."""

@@ -88,9 +88,9 @@ def scratch_of(name: str, value: object) -> Where:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The checked options of one node. Times are in seconds.
+    """The validated options that apply to one node, not to the whole run. Times are in seconds.
 
-    The defaults here serve nodes without a ``Session``: the merger, and simulated ones.
+    The defaults here serve nodes without a ``Session``: a dedicated aggregator, and simulated ones.
     """
 
     learner: Annotated[str, Argument(_learner_id, "learner_id")]

@@ -11,7 +11,11 @@ from gradientmail.utils.clock import Offload
 
 
 class SnapshotBuffers:
-    """Puts a buffer into the shared state before the learner needs it. Used on the background thread."""
+    """Allocates the next snapshot's host buffer in advance, and puts it into ``SharedState``.
+
+    ``step`` then copies a fragment without allocations or page faults. Used on the background
+    thread.
+    """
 
     def __init__(
         self, run: Run, shared_state: SharedState, backend: Backend, take: Take, offload: Offload

@@ -1,6 +1,6 @@
-"""The event-loop side of a node that has joined: creates its components, and starts their tasks.
+"""The background half of a node that has joined: creates its components, and starts their tasks.
 
-A session runs one node on a dedicated thread; a simulated world runs many nodes on one thread.
+A session runs one syncer on an event loop of its own; the simulator runs many on one event loop.
 """
 
 import asyncio
@@ -41,7 +41,11 @@ CAUTIONS_SECONDS = 2.0
 
 
 class Syncer:
-    """Watches the run, and closes its rounds in turn. Made and used on the background thread."""
+    """The background tasks that every node runs: polling the mailbox, and serving as aggregator.
+
+    A dedicated aggregator needs only these; ``TrainingSyncer`` adds those of a node that trains.
+    Made and used on the background thread.
+    """
 
     def __init__(
         self, connection: NodeConnection, context: Context, shared_state: SharedState
@@ -77,7 +81,7 @@ class Syncer:
         context.emit(joined)
         connection.tasks.start_endless(self.poller.run(context.failures))
         self._aggregator_ended = Flag()
-        """Kept instead of the aggregator's task, whose frames would hold buffers after cancellation."""
+        """Kept instead of the aggregator's task, whose frames would hold buffers once cancelled."""
         closing = connection.tasks.start_finite(self.aggregator.run())
         closing.add_done_callback(lambda _: self._aggregator_ended.set())
         if isinstance(connection.mailbox, Cautious):
@@ -150,14 +154,14 @@ class Syncer:
             self.context.emit(TaskFailed(task="lease", error=failure, repeated=False))
 
     def release(self) -> None:
-        """Release all payloads. Call it after the loop has ended."""
+        """Release all payloads. Call it after the event loop has ended."""
         self.aggregator.release()
         self._own_deltas.clear()
         self.context.versions.clear()
 
 
 class TrainingSyncer(Syncer):
-    """A node with a learner: it also publishes snapshots, and fetches commits for the model."""
+    """The ``Syncer`` of a node that trains: it also uploads snapshots, and downloads commits."""
 
     def __init__(
         self,

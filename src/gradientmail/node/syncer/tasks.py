@@ -11,7 +11,10 @@ type Work = Coroutine[Any, Any, object]
 
 
 class Tasks:
-    """A group of tasks that end together. Used on the background thread."""
+    """A group of asyncio tasks that are cancelled together, and report errors to one callback.
+
+    Used on the background thread.
+    """
 
     def __init__(self, on_error: Callable[[Exception], None]) -> None:
         """``on_error`` gets any error that ends a task."""

@@ -1,4 +1,4 @@
-"""Fills in a node's ``Timesheet`` for each of its snapshots."""
+"""Accounts for a node's time in each snapshot's ``Timesheet``, to estimate the run's speedup."""
 
 from gradientmail.exchange.tally import Timesheet, stored_amount
 from gradientmail.node.learner.shared_state import Outgoing, SharedState
@@ -6,7 +6,10 @@ from gradientmail.node.syncer.context import Context
 
 
 class Timekeeper:
-    """Divides a node's time into steps, waits and pauses. Used on the background thread."""
+    """Divides a node's time into training steps, waits for the run, and the script's own pauses.
+
+    Each snapshot reports the result as its ``Timesheet``. Used on the background thread.
+    """
 
     def __init__(self, context: Context, shared_state: SharedState, began_at: float) -> None:
         """Call it when the node has joined. It began to join at ``began_at`` on its clock."""

@@ -13,9 +13,10 @@ from gradientmail.node.syncer.commit_reader import CommitReader, Missing
 
 
 class Versions:
-    """The one store of committed parameters, for the learner's commits and the aggregator's steps.
+    """A node's copy of the global weights: the newest commit that it has of each fragment.
 
-    Used on the background thread.
+    The commits that are loaded into the model come from here, and so do the parameters that an
+    outer step starts from. Used on the background thread.
     """
 
     def __init__(
