@@ -1,1 +1,5 @@
-"""The half of a node that runs on the training thread. It does no I/O and knows no event loop."""
+"""The learner: the half of a node that runs on the training thread, inside ``Session.step``.
+
+It counts steps, copies fragments for snapshots, and loads commits into the model. It does no I/O,
+and uses no event loop.
+"""

@@ -1,4 +1,4 @@
-"""Loads commits into the model, and counts how many of the learner's steps they include."""
+"""Loads commits into the model (aligns it), and counts the node's steps that they include."""
 
 from dataclasses import replace
 
@@ -11,7 +11,11 @@ from gradientmail.node.run import Run
 
 
 class Aligner:
-    """Copies arrivals from the shared state into the model. Used on the training thread."""
+    """Loads downloaded commits into the model, keeping the fraction ``carry`` of later progress.
+
+    It also restores fragments that hold NaN or infinity from their last commit. Used on the
+    training thread.
+    """
 
     def __init__(
         self,

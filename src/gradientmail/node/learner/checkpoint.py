@@ -44,7 +44,10 @@ _STATE = {
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """Saves and restores one node's state. Used on the training thread, between steps."""
+    """Saves and restores a node's counters and local weights, for ``Session.state_dict``.
+
+    Used on the training thread, between steps.
+    """
 
     run: Run
     learner: Learner

@@ -20,7 +20,7 @@ The reason is that the learners' steps end at different moments.
 
 @dataclass(slots=True)
 class FragmentCounts:
-    """One fragment's counters, stored as offsets into the learner's totals.
+    """One fragment's counts of steps and samples, stored as offsets into the node's totals.
 
     A step therefore updates only the totals.
     """
@@ -36,7 +36,7 @@ class FragmentCounts:
 
 
 class Counts:
-    """A learner's totals, and each fragment's share of them."""
+    """A node's counts of steps and samples, and how many of them each fragment's commits hold."""
 
     def __init__(self, fragments: int) -> None:
         self.step = 0

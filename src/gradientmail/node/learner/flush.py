@@ -1,4 +1,4 @@
-"""Publishes a learner's last steps, when no more will follow."""
+"""Flushes a node: publishes its remaining progress on all fragments, when no more steps follow."""
 
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import SharedState
@@ -6,7 +6,10 @@ from gradientmail.node.run import Run
 
 
 class Flush:
-    """Sends all fragments without waiting until they are due. Used on the training thread."""
+    """Publishes a snapshot of every fragment ahead of schedule, so that no last steps are lost.
+
+    A node does that when it leaves, or while it waits for data. Used on the training thread.
+    """
 
     def __init__(self, learner: Learner, run: Run, shared_state: SharedState) -> None:
         self._learner = learner

@@ -34,7 +34,7 @@ SEED_BITS = 31
 
 
 class RunState(NamedTuple):
-    """The state of the run that a training loop may act on."""
+    """The run's state as a training loop sees it: progress, live nodes, and whether to stop."""
 
     rounds_seen: int = -1
     live: int = 1
@@ -64,16 +64,20 @@ class RunState(NamedTuple):
 
 def _work_off[T](entries: deque[T], apply: Callable[[T], None]) -> None:
     """Apply all queued entries. Each stays queued until then, so that Ctrl-C cannot lose it."""
-    while waiting := tuple(entries):  # a copy, since the loop may remove an entry at any moment
+    while waiting := tuple(entries):  # a copy, since the syncer may remove an entry at any moment
         entry = waiting[0]
         del waiting  # or it would keep replaced commits alive
         apply(entry)
-        with contextlib.suppress(ValueError):  # the loop has replaced it meanwhile
+        with contextlib.suppress(ValueError):  # the syncer has replaced it meanwhile
             entries.remove(entry)
 
 
 class Learner:
-    """The training thread's state. Made and used by that thread alone."""
+    """The half of a node that runs inside ``step``: counts steps, takes snapshots, loads commits.
+
+    It does no I/O, and reaches the syncer only through ``SharedState``. Made and used by the
+    training thread alone.
+    """
 
     def __init__(
         self,

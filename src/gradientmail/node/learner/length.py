@@ -1,4 +1,4 @@
-"""Tracks a run's progress towards its ``total_samples``, as one learner sees it."""
+"""Tracks a run's progress towards its ``total_samples``, as one node sees it."""
 
 import math
 
@@ -7,7 +7,10 @@ ALMOST = math.nextafter(1.0, 0.0)
 
 
 class Length:
-    """Counts the run's samples. ``own`` is always the learner's own running sample count."""
+    """A run's progress towards ``total_samples``: the committed samples, plus this node's since.
+
+    The argument ``own`` is always this node's running sample count.
+    """
 
     def __init__(self, total: int | None, committed: int) -> None:
         self._total = total

@@ -1,4 +1,4 @@
-"""Warns if a loop keeps training although ``session.stopping`` is true."""
+"""Warns if a training loop continues although ``session.stopping`` is true."""
 
 from gradientmail.events import StopIgnored
 from gradientmail.node.learner.shared_state import SharedState
@@ -7,7 +7,7 @@ from gradientmail.node.timing.due import NEVER
 
 
 class Overrun:
-    """Detects steps that are made after the loop should have stopped.
+    """Detects steps that are made after the training loop should have stopped.
 
     Commits merge such steps until the run is over. After that, the first one causes a warning. Used
     on the training thread.

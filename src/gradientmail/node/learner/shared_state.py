@@ -57,7 +57,7 @@ class SnapshotBuffer:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One committed version of a fragment, held on the host. Its values are never modified."""
+    """One commit of a fragment, held in CPU memory. Its values are never modified."""
 
     number: int
     """The number of the fragment's commits so far; 0 for the initial parameters."""
@@ -98,14 +98,17 @@ class Outgoing:
     Any thread may convert such a sum with ``float``. Those of several ranks appear with ``ready``.
     """
     rate_factor: float = 1.0
-    """What the loop has multiplied its learning rate by, as a mean over the ``steps``."""
+    """What the training loop has multiplied its learning rate by, as a mean over the ``steps``."""
     loop: LoopState | None = None
     counter: tuple[int, int] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The parameters and counters at the point where a learner's unmerged steps begin."""
+    """The parameters and counters at the point where a node's unmerged steps begin.
+
+    When the node loads a commit, it keeps the fraction ``carry`` of its progress since this point.
+    """
 
     anchor: Version
     """This object is valid only while ``anchor`` is the last commit loaded into the model."""
@@ -118,7 +121,7 @@ class Origin:
 
 @dataclass(slots=True, eq=False)
 class Arrival:
-    """A downloaded commit that waits to be loaded: its record, version and staged arrays."""
+    """A downloaded commit that waits for the training thread to load it into the model."""
 
     record: RoundRecord
     version: Version | None
@@ -132,7 +135,7 @@ class Arrival:
 
 
 class Repair(NamedTuple):
-    """A request to retake a snapshot whose delta was not finite or could not be computed."""
+    """A request to retake a snapshot whose pseudo-gradient was not finite, or failed to compute."""
 
     round: int
     local_step: int
@@ -152,7 +155,7 @@ class LoopReport(NamedTuple):
 
 
 class PublishPlan(NamedTuple):
-    """When the learner plans to publish next. Other nodes' snapshots can bring that forward."""
+    """When this node plans its next snapshot. Other nodes' snapshots can bring that forward."""
 
     round: int | None = None
     """The round to publish; None while the learner waits for a commit."""
@@ -163,7 +166,10 @@ class PublishPlan(NamedTuple):
 
 @dataclass(slots=True)
 class SharedState:
-    """Queues and flags between the two threads of a node."""
+    """The queues and flags through which a node's training thread and background thread talk.
+
+    Snapshots and events go to the background thread; commits and news of the run come back.
+    """
 
     wake: Callable[[], None]
     """Notifies the background thread that ``outbox``, ``events`` or ``plan`` changed."""
@@ -195,7 +201,7 @@ class SharedState:
     is_copying: bool = False
     """Whether ``step`` is reading or writing a fragment of the model."""
 
-    # From the session's companions, on either thread
+    # From the session's data services, on either thread
 
     needs_all_steps: bool = False
     """Whether this node's last steps must be committed, or their data is lost to the run."""
@@ -208,7 +214,7 @@ class SharedState:
     is_idle: bool = False
     """Whether the learner waits for data, and makes no steps."""
 
-    # From the loop
+    # From the syncer
 
     news: bool = False
     arrivals: deque[Arrival] = field(default_factory=deque)
@@ -237,7 +243,7 @@ class SharedState:
 
     _bell: queue.SimpleQueue[None] = field(default_factory=queue.SimpleQueue)
     """Wakes a waiting learner. It is a queue because Ctrl-C could leave a lock held, which would
-    hang the loop."""
+    hang the event loop."""
 
     def begin(self, anchors: list[Version], length: Length) -> None:
         """Start from one version per fragment. Before this call, only ``failure`` is meaningful."""
@@ -282,11 +288,11 @@ class SharedState:
         return is_stopped or self.length.is_reached_by(latest.samples_so_far)
 
     def release(self) -> None:
-        """Release the queued buffers. Call it after the loop has ended."""
+        """Release the queued buffers. Call it after the event loop has ended."""
         for queued in (self.outbox, self.arrivals, self.snapshot_buffers):
             queued.clear()
 
-    # The loop's side
+    # The syncer's side
 
     def notify_learner(self) -> None:
         """Set ``news`` and wake a waiting learner."""

@@ -1,4 +1,4 @@
-"""Takes a learner's snapshots, and remembers which of their rounds are in flight.
+"""Takes a node's snapshots, and remembers which of their rounds are in flight.
 
 ``timing.due`` has the formulas for when the next one is due.
 """
@@ -30,7 +30,10 @@ OVERRUN_STEPS = 100
 
 
 class Snapshots:
-    """Copies fragments out of the model, into the shared state. Used on the training thread."""
+    """Copies a fragment out of the model when its round is due, and queues it for upload.
+
+    It also tracks the rounds in flight. Used on the training thread.
+    """
 
     def __init__(
         self,
@@ -141,7 +144,7 @@ class Snapshots:
         started = perf_counter()
         self._timer.published(round_number, self._step_time.seconds)
         shared_state.loop_load = self._measure_load()
-        shared_state.publishing = round_number  # set first, or the loop would replace the buffer
+        shared_state.publishing = round_number  # set first, or the syncer would replace the buffer
         buffer = shared_state.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(
             fragment
         )

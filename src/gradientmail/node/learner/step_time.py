@@ -1,4 +1,4 @@
-"""Measures a learner's step time, and how much the rounds slow its training loop."""
+"""Measures a node's step time, and how much the rounds slow its training loop."""
 
 from collections import deque
 from itertools import pairwise
@@ -20,10 +20,11 @@ class _Moment(NamedTuple):
 
 
 class StepTime:
-    """Seconds per step, without the waits inside ``step``.
+    """Measures the usual seconds per training step, without the waits for commits inside ``step``.
 
-    A stretch lasts from one snapshot to the next. A session's first steps are a stretch each, so
-    that the time is known early. The startup before its first step belongs to none.
+    It takes the median over *stretches*, each of which lasts from one snapshot to the next. A
+    session's first steps are a stretch each, so that the time is known early, and the startup
+    before them belongs to none.
     """
 
     def __init__(self) -> None:
@@ -52,7 +53,7 @@ class StepTime:
 
 
 class LoopLoad(NamedTuple):
-    """How the training thread spends a round."""
+    """How the training thread spends its time in a round, which gives the overhead of syncing."""
 
     copy_seconds: float = 0.0
     """The time in ``step``."""
@@ -79,7 +80,7 @@ class _Totals(NamedTuple):
 
 
 class LoopMeter:
-    """Measures the usual ``LoopLoad``."""
+    """Measures the training thread's time in ``step`` and its stalls per round, as ``LoopLoad``."""
 
     def __init__(self) -> None:
         self._totals = deque[_Totals](maxlen=8)
