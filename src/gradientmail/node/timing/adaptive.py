@@ -1,4 +1,4 @@
-"""An adaptive period (sync interval): each record states it in seconds, instead of in steps."""
+"""An adaptive sync interval (period): each round's record states it in seconds, not in steps."""
 
 import math
 from dataclasses import dataclass
@@ -24,7 +24,10 @@ FIRST_LOOK_STEPS = 16
 
 @dataclass(frozen=True)
 class AdaptivePolicy(TimingPolicy):
-    """Uses the period that ``period.choose`` computes from the learners' reports."""
+    """Spaces rounds by the clock, with a sync interval that follows the nodes' measured speeds.
+
+    The aggregator computes that interval with ``period.choose``, and writes it into each record.
+    """
 
     delta_bytes: tuple[int, ...]
     """The size of each fragment's delta."""
@@ -147,7 +150,7 @@ def _learners_limits(review: RoundReview) -> list[Limit]:
 
 
 def _would_merger_halve(review: RoundReview) -> bool:
-    """Whether the period would be at most half as long if a merger closed the rounds."""
+    """Whether a dedicated aggregator (merger) would make the period at most half as long."""
     if is_merger(review.closer):
         return False
     merging = "arithmetic", review.closer  # the aggregator's reported compute time includes merging

@@ -1,8 +1,8 @@
-"""Decides at each commit which learners the next round waits for, and the adaptive period.
+"""Decides at each commit which nodes the next round waits for, and the sync interval (period).
 
-``period.choose`` implements the rule, with a fixed period as its lower bound. For a slow link, such
-a run's rounds may last up to ``waits.STRETCH`` times as long. A learner that misses a round still
-writes its snapshot's record, so that the aggregator learns how much time that learner needs.
+``period.choose`` implements the rule. A fixed sync interval is only its lower bound: for a slow
+link, such a run's rounds may last up to ``waits.STRETCH`` times as long. A node that misses a round
+still writes its snapshot's record, so that the aggregator learns how much time that node needs.
 """
 
 import math
@@ -45,15 +45,18 @@ def mean_step(records: Iterable[SnapshotRecord]) -> float | None:
 
 
 class PeriodController:
-    """Keeps the newest report of each live learner during one aggregator's term."""
+    """The aggregator's choice of the sync interval (period), and of the nodes that rounds wait for.
+
+    It decides at each commit, from the speeds that each live node has last reported in a snapshot.
+    """
 
     def __init__(
         self, policy: TimingPolicy, closer: str, last: RoundRecord | None, *, is_billed: bool
     ) -> None:
         """``last`` is the newest record before this aggregator's term.
 
-        ``is_billed`` says whether the aggregator's own traffic costs money. Each learner reports the
-        same for its traffic.
+        ``is_billed`` says whether the aggregator's own traffic costs money. Each learner reports
+        the same for its traffic.
         """
         self._policy = policy
         self._closer = closer

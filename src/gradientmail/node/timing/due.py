@@ -1,4 +1,4 @@
-"""Decides which round a learner publishes next, and at which step."""
+"""Decides for which round a node takes its next snapshot, and at which step."""
 
 import math
 from collections.abc import Callable
@@ -18,7 +18,7 @@ DELAY_DECAY = 0.3
 
 @dataclass(frozen=True, slots=True)
 class PublishCounters:
-    """The counters from which a learner decides when to publish."""
+    """The round and step counters from which a node decides when its next snapshot is due."""
 
     rounds_seen: int
     last_published: int
@@ -40,7 +40,7 @@ def publishable(last_published: int, rounds_seen: int, in_flight: int) -> int | 
 
 
 class SnapshotTimer:
-    """Times a learner's snapshots and commits, and asks the policy how far apart rounds must be."""
+    """Times a node's snapshots and commits, and asks the ``TimingPolicy`` how to space rounds."""
 
     def __init__(
         self, policy: TimingPolicy, poll_interval: float, now: Callable[[], float]

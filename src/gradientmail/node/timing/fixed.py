@@ -1,4 +1,4 @@
-"""A fixed period: rounds are due at the steps of the run's schedule."""
+"""A fixed sync interval (period): rounds are due at the steps of the run's ``Schedule``."""
 
 import math
 from dataclasses import dataclass
@@ -23,7 +23,10 @@ def steps_for_polls(poll_interval: float, step_seconds: float | None) -> float:
 
 @dataclass(frozen=True)
 class FixedPolicy(TimingPolicy):
-    """Follows the schedule, but lengthens its short warmup gaps if polls or transfers need more."""
+    """Spaces rounds by step counts, for a run with a fixed sync interval.
+
+    During ``sync_warmup``, it spaces them further apart if polls or transfers need more time.
+    """
 
     awaits_slow_links: bool
     """Whether a round stays open beyond its grace for a learner whose transfers are slow."""

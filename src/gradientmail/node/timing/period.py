@@ -1,19 +1,20 @@
-"""A run's period, and whom its rounds wait for, as formulas. The aggregator and ``doctor`` share them.
+"""The formulas that choose a run's sync interval (period), and the nodes that its rounds wait for.
 
-Both follow from one objective. In a run of T steps with a period of H, learners that make S times
-the samples of the quickest one, and pay the worth of C steps a period, have a speedup of about::
+The aggregator and ``gradientmail doctor`` share them. Both choices follow from one objective. In a
+run of T steps with a sync interval of H, nodes that make S times the samples of the quickest one,
+and pay the worth of C steps per interval, have a speedup of about::
 
     (1 + (S − 1) · T / (T + K·H)) · H / (H + C)
 
-So K periods give half of the possible gain, and a few hundred give nearly all of it. The best
-period is near H = √(2·C·T / K). The largest of these costs counts as C:
+So K intervals give half of the possible gain, and a few hundred give nearly all of it. The best
+interval is near H = √(2·C·T / K). The largest of these costs counts as C:
 
 - the *overhead*: the time that the rounds take from a training loop;
 - the *delay* from a snapshot to its commit, which replaces a part of the steps made meanwhile;
 - the *files* that the rounds leave behind, and in a billed store their *requests*.
 
-Nodes report service times, never waits: those grow with the period, and would feed back. Times are
-in seconds.
+Nodes report service times, never waits: those grow with the interval, and would feed back. Times
+are in seconds.
 """
 
 import math
@@ -69,7 +70,10 @@ BY_SIZE = frozenset({"uplink", "downlink", "arithmetic", "delay"})
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """The bytes of one period: a learner's deltas, and the commits as read and as stored."""
+    """A run's bytes per sync interval: one node's pseudo-gradients (``deltas``), and the commits.
+
+    ``read`` is what a node downloads of the commits, and ``stored`` what the aggregator uploads.
+    """
 
     deltas: float
     read: float
@@ -99,7 +103,7 @@ class Traffic:
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """What a node has measured. Links are in bytes a second."""
+    """A node's measured speeds: its bandwidth in bytes a second, and its times in seconds."""
 
     uplink: float = math.inf
     downlink: float = math.inf
@@ -114,7 +118,7 @@ class Capacity:
 
 
 class Limit(NamedTuple):
-    """The shortest period that one ``cause`` allows on one node."""
+    """A lower bound on the sync interval, set by one ``cause``, such as "uplink", on one node."""
 
     seconds: float
     cause: str
@@ -123,7 +127,7 @@ class Limit(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PeriodChoice:
-    """The learners that rounds wait for, and all that limits their period."""
+    """The result of ``choose``: the nodes that rounds wait for, and the sync interval's bounds."""
 
     counted: frozenset[str]
     floor: Limit
@@ -179,7 +183,7 @@ def choose(
     is_billed: bool = False,
     out: Container[str] = (),
 ) -> PeriodChoice:
-    """The period with the highest speedup, after ``steps``. ``closing`` are the aggregator's limits.
+    """The period with the best speedup after ``steps``. ``closing`` are the aggregator's limits.
 
     It has at least ``shortest`` steps. With None, the objective chooses that floor too.
 
@@ -307,7 +311,7 @@ def _prices(
 def _delay(traffic: Traffic, closing: Sequence[Limit], learning: Sequence[Limit]) -> float:
     """The mean time from a snapshot to its commit's arrival, if no round waits for another.
 
-    A round passes the links and the arithmetic of the aggregator and of the slowest follower in turn.
+    A round passes the links and arithmetic of the aggregator, and then of the slowest other node.
     """
     closers = {limit.node for limit in closing}
     # If the aggregator trains, its arithmetic includes that of a learner.

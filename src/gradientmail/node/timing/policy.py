@@ -1,4 +1,4 @@
-"""The interface that fixed and adaptive periods implement, and its inputs and outputs.
+"""The interface that fixed and adaptive sync intervals (periods) implement, and its data types.
 
 A policy is stateless, so both threads of a node use the same one. Times are in seconds.
 """
@@ -15,7 +15,7 @@ from gradientmail.node.timing.waits import RoundDurations
 
 
 class SinceSnapshot(NamedTuple):
-    """What a learner has counted and measured since its last snapshot."""
+    """What a node has measured since its last snapshot, to decide when the next one is due."""
 
     steps: int
     began: float
@@ -32,7 +32,7 @@ class SinceSnapshot(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundReview:
-    """What the aggregator knows of a round that it is about to commit."""
+    """The input of ``TimingPolicy.plan``: what the aggregator knows of the round it commits."""
 
     round: int
     previous: RoundRecord | None
@@ -51,7 +51,7 @@ class RoundReview:
 
 
 class RoundPlan(NamedTuple):
-    """The timing in a record: when rounds are due, and which learners the next one waits for."""
+    """The timing in a record: when rounds are due, and which nodes the next one waits for."""
 
     step: int
     step_seconds: float | None
@@ -61,7 +61,7 @@ class RoundPlan(NamedTuple):
 
 @dataclass(frozen=True)
 class TimingPolicy(ABC):
-    """Decides how far apart the rounds of one run are."""
+    """Decides how far apart a run's rounds are: by a fixed sync interval, or an adaptive one."""
 
     schedule: Schedule
     traffic: Traffic

@@ -29,7 +29,7 @@ LEASE_POLLS = 2
 
 @dataclass(frozen=True, slots=True)
 class CommitTimes:
-    """The times of the last commits, as one node has seen them."""
+    """When a node has seen the last commits, from which it predicts when the next one is late."""
 
     poll: float
     since: float
@@ -102,7 +102,7 @@ def poll(commits: CommitTimes, now: float, *, quick: float, slow: float) -> floa
 
 
 def aggregator_poll_pause(commits: CommitTimes) -> float:
-    """Return how often an aggregator checks whether another node has committed its overdue round."""
+    """Return how often an aggregator checks if another node has committed its overdue round."""
     return max(4 * commits.poll, min(commits.length / 3, LONGEST_PAUSE))
 
 
@@ -134,7 +134,7 @@ def are_leases_due(
 
 
 def listing_pause(commits: CommitTimes, now: float, *, many_missing: bool) -> float:
-    """The time between an aggregator's listings of snapshots, which find those of unknown learners."""
+    """The time between an aggregator's listings of snapshots, which find those of unknown nodes."""
     if many_missing:  # a listing is then cheaper than requests by key
         return max(commits.poll, commits.length / 8)
     return max(1.5 * commits.length, 4 * commits.poll, min((now - commits.since) / 16, 60.0))

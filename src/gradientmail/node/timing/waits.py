@@ -30,7 +30,10 @@ def usual(durations: Iterable[float]) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class RoundDurations:
-    """A node's estimates of a round's durations. An unknown duration is 0."""
+    """A node's estimates of how long a round's stages take, from which its timeouts follow.
+
+    An unknown duration is 0.
+    """
 
     poll: float
     """The time between this node's polls now."""
@@ -78,8 +81,8 @@ def grace(durations: RoundDurations, *, patient: bool) -> float:
 
     The slack is the time for which learners can keep training without the commit. The grace period
     also has a minimum: a slower learner needs one poll to see that the round is closing, a step and
-    a half, and an upload, and the aggregator needs another poll to find that. With less time, a learner
-    that is late once would stay late.
+    a half, and an upload, and the aggregator needs another poll to find that. With less time, a
+    learner that is late once would stay late.
     """
     if patient:
         return longest_grace(durations)
@@ -114,8 +117,8 @@ def stays_open(
 ) -> float:
     """How long a round stays open after its quorum, while learners that count are ``missing``.
 
-    ``last`` holds up to two records, the newest first. An aggregator that ``is_new`` does not know the
-    run's timing yet. If a learner ``is_ending``, it trains no further, and so has no slack.
+    ``last`` holds up to two records, the newest first. An aggregator that ``is_new`` does not know
+    the run's timing yet. If a learner ``is_ending``, it trains no further, and so has no slack.
     """
     if not missing:
         return 0.0
