@@ -1,4 +1,8 @@
-"""Observers: facts in, events out. They only warn and report, and never change a run."""
+"""Turns a node's observations of its run and model into warnings and progress reports.
+
+Most of these checks are *observers*, which take the facts of ``node/syncer/facts.py`` and yield
+events. None of them changes a run.
+"""
 
 from gradientmail.events import Callback
 from gradientmail.node.diagnostics.attendance import Attendance, Departure, QuorumWait, Solitude

@@ -1,4 +1,4 @@
-"""Reports learners that miss rounds, hold them up, train alone, or are gone for long."""
+"""Warns of nodes (learners) that miss rounds, hold them up, train alone, or are gone for long."""
 
 from collections import Counter, deque
 from collections.abc import Iterator
@@ -37,7 +37,7 @@ ADVICE = (
 
 @dataclass(slots=True)
 class _Streak:
-    """The rounds in a row that a learner has missed."""
+    """The consecutive rounds that one live node has not contributed to."""
 
     since: float
     count: int = 0
@@ -50,10 +50,10 @@ class _Streak:
 
 
 class Attendance:
-    """Finds live learners that are in none of the last rounds.
+    """Warns of live nodes that have contributed to none of the last rounds.
 
     Only a node itself can tell a pause from a fault, so others report just rejected snapshots.
-    The report waits for the next listing of the leases, since a learner that left is not missing.
+    The report waits for the next listing of the leases, since a node that has left is not missing.
     """
 
     def __init__(self, own: str, clock: Clock, shared_state: SharedState) -> None:
@@ -126,7 +126,7 @@ class Attendance:
 
 
 class Solitude:
-    """Reports once that no other learner has come, as happens if the addresses differ."""
+    """Warns once that no other node has joined, as happens if their mailbox addresses differ."""
 
     def __init__(self, own: str, mailbox: str) -> None:
         self._own = own
@@ -151,7 +151,7 @@ class Solitude:
 
 @dataclass(frozen=True, slots=True)
 class _PeriodAttendance:
-    """Who has contributed to the rounds of one period."""
+    """The nodes that have contributed to the rounds of one sync interval, and their samples."""
 
     samples: Counter[str]
     most_learners: int
@@ -159,9 +159,9 @@ class _PeriodAttendance:
 
 
 class Departure:
-    """Reports once that the run trains on without a learner, unless another has taken its place.
+    """Warns once that the run trains on without a node's data, unless another has taken its place.
 
-    With a queue or dealt data, no learner has data of its own, so there is nothing to report.
+    With data sharding or a shared queue, no node has data of its own, so it reports nothing.
     """
 
     def __init__(self, fragments: int, shared_state: SharedState) -> None:

@@ -1,4 +1,4 @@
-"""Warns of what a run's store may bill."""
+"""Warns of what a cloud bucket may bill for a run: egress, and deleted objects that it retains."""
 
 from collections.abc import Iterator
 
@@ -31,7 +31,10 @@ def cost_warnings(store: Mailbox, run: Run) -> Iterator[MailboxCaution]:
 
 
 class Egress:
-    """Says once what this node downloads a day, at the pace of two periods or more."""
+    """Warns once if this node's downloads could cost over ``DAILY_DOLLARS`` a day in egress fees.
+
+    It measures them over two sync intervals or more.
+    """
 
     def __init__(self, run: Run, cloud: str) -> None:
         self._run = run

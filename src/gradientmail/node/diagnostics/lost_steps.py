@@ -1,4 +1,4 @@
-"""Tells a leaving learner if few of its steps have reached a commit, or the run is unfinished."""
+"""Warns a leaving node if few of its steps have reached a commit, or the run is unfinished."""
 
 from collections.abc import Iterator
 

@@ -36,7 +36,7 @@ def model_warnings(parameters: Parameters, run: Run, buffers: str | None) -> Ite
 
 
 class Movement:
-    """Finds deltas that never change, such as those of a model that is not being trained.
+    """Warns if a node's pseudo-gradients (deltas) never change, as when its model is not trained.
 
     Any change resets the count, so a model is not reported if only some fragments stand still.
     """
@@ -63,9 +63,9 @@ class Movement:
 
 
 class Outliers:
-    """Names each learner once whose deltas the guard finds long.
+    """Warns once of each node whose pseudo-gradients outlier clipping finds too large.
 
-    While the nodes' settings differ it names none, since the one with long deltas may be right.
+    While the nodes' hyperparameters differ it names none, since that node's may be the right ones.
     """
 
     def __init__(self, shared_state: SharedState) -> None:

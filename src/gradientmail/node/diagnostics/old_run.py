@@ -1,4 +1,4 @@
-"""Tells a joining node that it takes up an old run, which its user may not have meant."""
+"""Warns a node that joins a finished, stopped or idle run, which its user may not have meant."""
 
 from collections.abc import Callable
 from typing import Literal

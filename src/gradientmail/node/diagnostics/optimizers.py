@@ -24,7 +24,11 @@ _watches: list[weakref.ref["OptimizerWatch"]] = []
 
 
 class OptimizerWatch:
-    """Warns once, for as long as something refers to it."""
+    """Checks the PyTorch optimizer that trains a session's model, through a global step hook.
+
+    It warns once of trained parameters that are not synchronized, and of an optimizer that keeps
+    its own copy of the weights. The hook refers to it only weakly, so its owner must keep it alive.
+    """
 
     def __init__(
         self,

@@ -22,7 +22,7 @@ SAMPLED = 32
 
 
 class ProgressReporter:
-    """Sums up the last two periods, when a round is committed and a report is due."""
+    """Reports the run's loss, speed and progress over the last two sync intervals, now and then."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ def _speed_of(learner: str, records: Sequence[RoundRecord]) -> float | None:
 
 
 class MeanSpeeds:
-    """Measures the samples a second of the run and of this node, from the moment it is made."""
+    """Measures the mean samples per second of the run and of this node, from its creation on."""
 
     def __init__(self, shared_state: SharedState) -> None:
         self._shared_state = shared_state

@@ -1,8 +1,8 @@
-"""Finds learners that read the same examples, however far apart they have started.
+"""Finds nodes (learners) that train on the same examples, however far apart they have started.
 
-Each learner describes its first batches once, by their digest and by their losses: a batch that is
+Each node describes its first batches once, by their digest and by their losses: a batch that is
 hard for a young model is hard for an older one too. Hashes of its first examples also show the same
-data in another order. If a loop shows neither, the norms of a gradient stand in for its losses.
+data in another order. If a training loop shows neither, gradient norms stand in for its losses.
 """
 
 import math
@@ -27,7 +27,7 @@ OVERLAP = 0.05
 
 
 class Description(NamedTuple):
-    """One of the three ways to describe the first batches."""
+    """A fingerprint of a node's first batches: their digest, their losses, or example hashes."""
 
     digest: str = ""
     losses: Sequence[Any] = ()
@@ -36,10 +36,13 @@ class Description(NamedTuple):
 
 
 class FirstBatches:
-    """Collects the descriptions on the training thread, and sends each when it is complete."""
+    """Fingerprints a node's first batches, to detect other nodes that train on the same data.
+
+    It runs on the training thread, and passes each ``Description`` to ``send`` once it is complete.
+    """
 
     cursor = ""
-    """The name under which the batches are dealt."""
+    """The name of the data sharding cursor that hands out the batches."""
     advice = ""
     """What to do if another node has the same batches."""
 

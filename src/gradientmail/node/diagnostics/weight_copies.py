@@ -23,7 +23,10 @@ ALIGNED = 0.7
 
 
 class CopyDetector:
-    """Observes one matrix during an optimizer's first steps."""
+    """Detects whether an optimizer pulls the model towards its own copy of the weights.
+
+    It observes the largest parameter during the optimizer's first steps.
+    """
 
     def __init__(self) -> None:
         self.is_observing = True
