@@ -12,7 +12,7 @@ SIGNAL_STATUS = 128
 
 
 class Cause(NamedTuple):
-    """The ``reason`` and ``detail`` of a ``Departure``."""
+    """Why a node has left, such as "preempted" and "SIGTERM", as its ``Departure`` records it."""
 
     reason: str
     detail: str = ""

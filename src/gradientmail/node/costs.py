@@ -1,4 +1,4 @@
-"""What a run costs, from its tensors and its options alone. Nodes and commands all ask here."""
+"""Predicts a run's traffic, sync interval (period) and bill from its tensors and options alone."""
 
 import math
 from dataclasses import dataclass, replace
@@ -33,7 +33,11 @@ COPY_NANOSECONDS = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """One fragment's tensors, and the bytes of its payloads. ``update`` is 0 if it has none."""
+    """One fragment's tensors, and the size in bytes of each of its payloads.
+
+    These are its parameters (``theta``), a pseudo-gradient (``delta``), a commit's update (0 if it
+    has none) and the outer state.
+    """
 
     specs: Schema
     theta: int
@@ -49,7 +53,7 @@ class Sizes:
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """The costs of a run with these fragments and options."""
+    """Predicts the bytes that a run transfers and stores, and the sync interval that it reaches."""
 
     parts: tuple[Sizes, ...]
     options: DiLoCo
@@ -70,7 +74,7 @@ class Costs:
         return sum(nbytes * share for nbytes, share in self.payloads(part))
 
     def moved(self, part: Sizes, nodes: int) -> tuple[float, int]:
-        """The bytes that all nodes upload and download in a round, if one of them is the aggregator."""
+        """The bytes that all nodes upload and download in a round, if one is the aggregator."""
         followers = max(nodes - 1, 0)
         uploaders = followers if self.is_thin else nodes
         uploaded = uploaders * part.delta + self.stored(part)
@@ -94,7 +98,7 @@ class Costs:
     ) -> Limit:
         """The period with which this many nodes begin, given the links, polls and steps of one.
 
-        With ``over_ssh``, the aggregator has the mailbox on its disk, and the others share its link.
+        With ``over_ssh``, the mailbox is on the aggregator's disk, and the others share its link.
         """
         options = self.options
         traffic = self.traffic

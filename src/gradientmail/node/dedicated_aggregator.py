@@ -18,11 +18,11 @@ BEAT_SECONDS = 10.0
 """The heartbeat interval. It is short because an aggregator hands over only at a new heartbeat."""
 LEAVE_SECONDS = 50.0
 TURNS = 4
-"""A merger exits after missing this many turns in a row, since each may have stalled the run."""
+"""This node exits after missing this many turns in a row, since each may have stalled the run."""
 
 
 class DedicatedAggregator:
-    """Waits for a run to appear in ``store``, and then merges its rounds."""
+    """A node without a model: it waits for a run to appear in ``store``, and merges its rounds."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class DedicatedAggregator:
         between.
         """
         self._has_turn = False
-        """Whether this node should be closing rounds; False while another merger does."""
+        """Whether this node should be closing rounds; False while another dedicated one does."""
 
     def _note(self, event: Event) -> None:
         """Count the turns that this node misses, and pass the event on."""

@@ -1,6 +1,6 @@
 """Records why this node leaves the run, and reports why other nodes have left.
 
-Both are only for people. If the store fails or hangs, the node goes on without them.
+Both only serve logs and ``gradientmail status``. If the store fails or hangs, the node goes on.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ LOOKUP_SECONDS = 5.0
 
 
 class DepartureWriter:
-    """Leaves the run with a record of the cause. Used on the background thread."""
+    """Takes a node out of its run, and stores why it has left. Used on the background thread."""
 
     def __init__(self, syncer: Syncer, shared_state: SharedState) -> None:
         """Call it right after joining."""
@@ -90,7 +90,7 @@ class DepartureReporter:
     def __init__(self, emit: Callback) -> None:
         self._emit = emit
         self.syncer: Syncer | None = None
-        """The node, once it has joined."""
+        """The node's syncer, once it has joined."""
         self._waiting: list[LearnerLeft] = []
 
     def __call__(self, event: Event) -> None:

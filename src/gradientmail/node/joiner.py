@@ -1,4 +1,4 @@
-"""How a node joins or creates a run. Shared by sessions, the merger and the simulator.
+"""How a node joins or creates a run. Shared by sessions, dedicated aggregators and the simulator.
 
 ``join`` runs on the training thread, and awaits only ``Executors.call``. In a session that call
 blocks, so the training thread needs no event loop.
@@ -85,7 +85,10 @@ def _do_nothing() -> None:
 
 
 class Joiner:
-    """Sets up one node. If that fails or is cancelled, call ``connection.leave`` to clean up."""
+    """Joins or creates a run, loads its global weights, and starts the node's learner and syncer.
+
+    If that fails or is cancelled, call ``connection.leave`` to clean up.
+    """
 
     def __init__(
         self,
@@ -195,7 +198,7 @@ class Joiner:
         return RunningNode(syncer, learner, self._shared_state, checkpoint, self._executors)
 
     async def join_without_model(self, run: Run) -> Syncer:
-        """Join an existing run only to close its rounds. Return the running node."""
+        """Join an existing run as a dedicated aggregator, and return its syncer."""
         await self._prepare(run.fragments, run.algorithm)
         context = await self._read_run(run, None)
         await self._on_loop(self.connection.hold_lease())

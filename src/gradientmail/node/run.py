@@ -1,4 +1,4 @@
-"""The constants of a run: its schema, its fragments, its options, and every payload's layout."""
+"""A run's immutable configuration: its tensors, fragments and options, and its payload layouts."""
 
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -38,7 +38,11 @@ from gradientmail.utils.slices import SliceSpec, whole_of
 
 
 class Fragment:
-    """One fragment's tensors and the layouts of its payloads."""
+    """A set of tensors that are synchronized together, and the byte layouts of their payloads.
+
+    These hold the parameters (``theta``), a pseudo-gradient (``delta``), a commit's update, and
+    the outer state.
+    """
 
     def __init__(self, index: int, specs: Sequence[TensorSpec], algorithm: DiLoCo) -> None:
         dtype = algorithm.commit_dtype
@@ -80,7 +84,10 @@ def costs_of(fragments: Sequence[Fragment], algorithm: DiLoCo) -> Costs:
 
 
 class Run:
-    """A run as its manifest describes it."""
+    """A run's immutable configuration: its tensors, fragments, options and schedule.
+
+    Every node derives the same one from the *manifest*, the record that the run's creator stored.
+    """
 
     def __init__(self, manifest: Manifest) -> None:
         """Raise ``ValueError`` if this version cannot follow the manifest."""
@@ -172,8 +179,8 @@ class Run:
         """Return the merge of a round, for its aggregator and for ``verify`` alike.
 
         The ``squares`` of the participants' deltas must be known. ``theta`` and ``commits`` are the
-        fragment's before the round; ``mean``, ``bounded`` and ``rms`` are as in its record. The
-        guard's scale of 0 leaves a delta out. If that leaves none, the merge is zero.
+        fragment's before the round; ``mean``, ``bounded`` and ``rms`` are as in its record. Outlier
+        clipping's scale of 0 leaves a delta out. If that leaves none, the merge is zero.
         """
         deltas = [
             Delta(

@@ -39,19 +39,25 @@ THREADED = cast("Offload", asyncio.to_thread)
 
 @dataclass(frozen=True, slots=True)
 class Executors:
-    """A node's clock, randomness and executors. Defaults to the caller's loop, in real time."""
+    """A node's clock, its random numbers, and the places where it runs coroutines and tensor work.
+
+    The defaults use the caller's event loop and real time. The simulator passes virtual time.
+    """
 
     clock: Clock = field(default_factory=MonotonicClock)
     random: Random = field(default_factory=Random)
     offload: Offload = THREADED
     hashing: Offload = THREADED
     call: Callable[[Coroutine[Any, Any, Any], float | None], Awaitable[Any]] = asyncio.wait_for
-    """Runs a coroutine on the node's loop, with a timeout in seconds."""
+    """Runs a coroutine on the node's event loop, with a timeout in seconds."""
     has_disk: bool = True
 
 
 class RunningNode:
-    """A running node's learner and background part, as ``Joiner.join`` returns them."""
+    """A node that has joined a run: its learner and its syncer, as ``Joiner.join`` returns them.
+
+    It also does what takes both halves: requesting the run's end, and finishing the last rounds.
+    """
 
     def __init__(
         self,

@@ -23,7 +23,7 @@ from enum import Enum, StrEnum, auto
 
 
 class SessionState(Enum):
-    """Where a ``Session`` is in its life."""
+    """The lifecycle state of a ``Session``: not joined yet, open, or one of the ways to end."""
 
     UNJOINED = auto()
     OPEN = auto()
