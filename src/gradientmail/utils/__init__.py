@@ -1,1 +1,1 @@
-"""Threads, signals and memory for sessions. Nothing here depends on training or mailboxes."""
+"""Helpers that all layers share: threads, clocks, signals, buffers, and descriptions of tensors."""

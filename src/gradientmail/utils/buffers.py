@@ -88,7 +88,7 @@ class _Ranges:
 
 
 class _Block:
-    """A contiguous block of memory.
+    """A contiguous block of memory, out of which a ``BufferPool`` cuts its buffers.
 
     ``gaps`` holds its unused ranges. ``warm`` holds the parts of those gaps that are faulted in.
     """

@@ -1,4 +1,4 @@
-"""Lets worker processes outlive the signals of ``stop_on``, unless their parent sends them.
+"""Lets ``DataLoader`` workers outlive the signals of ``stop_on``, unless their parent sends them.
 
 Schedulers signal every process of a job, and a ``DataLoader`` raises when a worker dies. A worker
 cannot simply ignore SIGTERM: at exit, its parent sends that signal and waits. So the worker blocks
@@ -40,7 +40,7 @@ def spawn_context() -> SpawnContext:
 
 
 class _ShieldedProcess(SpawnProcess):
-    """A worker that starts with the signals blocked.
+    """A spawned worker process that starts with the signals of ``stop_on`` blocked.
 
     Blocking them in ``run`` is too late: by then, imports have started threads that take them.
     """

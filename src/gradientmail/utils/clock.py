@@ -1,7 +1,7 @@
-"""The clock of a node's event loop, and the interface that moves blocking work off the loop.
+"""A node's injectable clock, an interface for work off the event loop, and flags to wait on.
 
-The layers below ``session`` receive both as arguments. That lets a test run many nodes in one
-thread under virtual time, with results that depend only on a seed.
+The layers below ``session`` receive the first two as arguments. That lets a test run many nodes in
+one thread under virtual time, with results that depend only on a seed.
 """
 
 import asyncio
@@ -28,12 +28,12 @@ class Clock(Protocol):
         ...
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call ``callback`` on the running loop in ``seconds``; return a function to cancel it."""
+        """Call ``callback`` on the event loop in ``seconds``; return a function to cancel it."""
         ...
 
 
 class MonotonicClock:
-    """The machine's own monotonic clock."""
+    """The ``Clock`` of real time, based on ``time.monotonic`` and asyncio's timers."""
 
     def now(self) -> float:
         """Seconds of ``time.monotonic``."""
@@ -67,7 +67,7 @@ class Offload(Protocol):
 
 
 class Inline:
-    """An ``Offload`` that runs the work directly on the background thread."""
+    """An ``Offload`` that uses no other thread: it runs the work directly on the event loop."""
 
     async def __call__[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -122,7 +122,10 @@ class Flag:
 
 
 class Signal:
-    """Wakes all waiting tasks each time it is set."""
+    """A recurring notification for asyncio tasks: it wakes all that wait each time it is set.
+
+    Unlike a ``Flag``, it does not stay set. It has nothing to do with Unix signals.
+    """
 
     def __init__(self) -> None:
         self._flag = Flag()
@@ -137,7 +140,7 @@ class Signal:
     def next(self) -> Flag:
         """The flag that the next call of ``set`` will set.
 
-        Get it before reading the state that the signal emits, so that no change is missed.
+        Get it before reading the state whose changes this signals, so that none is missed.
         """
         return self._flag
 

@@ -12,7 +12,7 @@ from functools import partial
 
 
 class PendingCall[T]:
-    """A function to call, and the future of its result."""
+    """A function call that is queued for a daemon thread, and the future of its result."""
 
     __slots__ = ("_work", "future")
 

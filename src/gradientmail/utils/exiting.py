@@ -2,7 +2,7 @@
 
 If an operation of PyTorch returns while the interpreter finalizes, Python ends its thread inside
 C++ code, and that aborts the process. So the exit waits a bounded time for the threads that were
-told to stop, and their jobs look at that flag between tensors.
+told to stop, and their jobs check for that between tensors.
 """
 
 import atexit

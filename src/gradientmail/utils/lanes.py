@@ -1,4 +1,4 @@
-"""Daemon threads for blocking calls, on which short calls overtake long ones."""
+"""A pool of daemon threads for blocking calls, in which short calls overtake bulk transfers."""
 
 import asyncio
 import threading
@@ -20,7 +20,7 @@ LAST_IDLE = 15
 
 
 class Lanes(ThreadPoolExecutor):
-    """Up to ``width`` threads, started as they are needed. Safe from any thread and event loop.
+    """A pool of up to ``width`` threads, started as needed. Safe from any thread and event loop.
 
     Calls are *short* (a record, a listing) or *bulk* (a part of a payload). Short calls go first.
     If there are several threads, about a quarter of them are kept free of bulk calls, so that

@@ -38,13 +38,16 @@ it runs, and a signal that comes just before a wait begins does not end that wai
 
 
 def is_background_thread() -> bool:
-    """Whether the caller is on one of this library's threads, which must not wait for a loop."""
+    """Whether this is one of the library's threads, which must not wait for an event loop."""
     thread = threading.current_thread()
     return thread.daemon and thread.name.startswith("gradientmail-")
 
 
 class LoopThread:
-    """A running event loop on a daemon thread."""
+    """A session's background thread, which runs an asyncio event loop.
+
+    It also owns the thread pools for store calls, tensor operations and hashing.
+    """
 
     def __init__(self, name: str, threads: int = 1) -> None:
         """Start the thread. Work on tensors spreads over this many ``threads``."""
@@ -79,7 +82,7 @@ class LoopThread:
         return await self._pool.offload(self._after_training, partial(work, *args, **kwargs))
 
     async def hash[**P, T](self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run ``work`` on a thread for hashing and compressing, on behalf of the loop."""
+        """Run ``work`` on a thread for hashing and compressing, on behalf of the event loop."""
         return await self._hashes.run(self._after_training, partial(work, *args, **kwargs))
 
     def _after_training[T](self, work: Callable[[], T]) -> T:
@@ -89,15 +92,15 @@ class LoopThread:
         return work()
 
     def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        """Begin ``work`` on the loop; cancelling the future cancels it."""
+        """Begin ``work`` on the event loop; cancelling the future cancels it."""
         try:
             return asyncio.run_coroutine_threadsafe(work, self.loop)
-        except RuntimeError:  # the loop is closed
+        except RuntimeError:  # the event loop is closed
             work.close()
             raise
 
     def call[T](self, work: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
-        """Run ``work`` on the loop and return its result. If the wait ends early, cancel it."""
+        """Run ``work`` on the event loop and return its result. Cancel it if the wait is cut."""
         future = self.submit(work)
         deadline = math.inf if timeout is None else time.monotonic() + timeout
         try:
@@ -126,7 +129,7 @@ class LoopThread:
         return threading.get_ident() == self._training_thread_id
 
     def check_waitable(self) -> None:
-        """Raise ``RuntimeError`` if the caller would block forever by waiting for the loop."""
+        """Raise ``RuntimeError`` if the caller would wait forever for the event loop."""
         if threading.current_thread() is self._thread:
             raise RuntimeError(
                 "a session cannot be closed from a callback, which runs on its background thread; "
@@ -144,12 +147,12 @@ class LoopThread:
             )
 
     def notify(self, callback: Callable[[], object]) -> None:
-        """Have the loop call ``callback`` soon. If the loop has ended, do nothing."""
-        with suppress(RuntimeError):  # the loop is closed
+        """Have the event loop call ``callback`` soon. If it has ended, do nothing."""
+        with suppress(RuntimeError):  # the event loop is closed
             self.loop.call_soon_threadsafe(callback)
 
     def stop(self, max_wait: float) -> None:
-        """Cancel all tasks, end the loop, and wait up to ``max_wait`` seconds for its thread."""
+        """Cancel all tasks, end the event loop, and join its thread within ``max_wait`` seconds."""
         if is_finalizing():  # no other thread runs any more
             return
         self.notify(self._cancel_all)

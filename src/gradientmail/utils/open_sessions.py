@@ -18,7 +18,7 @@ from gradientmail.utils.fork_safety import lock_over_forks
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Peers:
-    """What a shared queue may ask of the node in its process."""
+    """The callbacks through which a ``shared_queue`` reaches the session in its process."""
 
     is_ending: Callable[[], bool]
     """Whether the node has failed, or its next steps would find it stopping. Any thread."""
@@ -30,7 +30,7 @@ class Peers:
 
 
 class RankBroadcast(Protocol):
-    """Passes a queue's units, or positions of data, from a group's first rank to the others."""
+    """Broadcasts shared-queue units or data positions from a process group's first rank."""
 
     ranks: int
 
@@ -43,7 +43,10 @@ class RankBroadcast(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class OpenSession:
-    """What the sessions of one process know of each other. Any thread may call the functions."""
+    """A session's entry in the registry of this process, through which other code reaches it.
+
+    Any thread may call its functions.
+    """
 
     identity: frozenset[int]
     """The ``id`` of the model and of each parameter. Sessions of one model have some in common."""

@@ -1,7 +1,7 @@
 """Spreads the work on tensors over a pool of threads.
 
-Work that ``Pool.run`` has begun finds the pool by its thread, as do the parts that it spreads.
-Anywhere else, ``spread`` is a plain loop. How work is cut never depends on the number of threads,
+Inside a job that ``Pool.run`` has begun, ``spread`` finds the pool through a thread-local variable.
+Anywhere else, it is a plain ``for`` loop. How work is cut never depends on the number of threads,
 so neither do its results.
 """
 
@@ -26,7 +26,7 @@ _this_thread = threading.local()
 
 
 class Pool:
-    """Daemon threads that take one job at a time, and share its parts."""
+    """A thread pool for tensor operations. It runs one job at a time, split up by ``spread``."""
 
     def __init__(self, threads: int, name: str) -> None:
         self.threads = threads

@@ -1,4 +1,4 @@
-"""Catches SIGHUP and those of ``stop_on`` while a session wants them, and then gives them back."""
+"""Catches SIGHUP and the ``stop_on`` signals for open sessions, then restores their handlers."""
 
 import os
 import signal
