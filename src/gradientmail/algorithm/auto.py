@@ -1,4 +1,4 @@
-"""What a run of ``DiLoCo.auto`` chooses when it is created: its formats, fragments and merge."""
+"""The options that ``DiLoCo.auto`` chooses for a new run: its dtypes, fragments and merge rule."""
 
 import math
 from collections.abc import Container
@@ -13,13 +13,13 @@ from gradientmail.algorithm.rate_factor import SQRT
 from gradientmail.utils.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
-"""From this many bytes of parameters on, deltas have 4 bits and commits are thin."""
+"""From this many bytes of parameters on, deltas have 4 bits and commits are incremental."""
 CUT_FROM = 16 * 2**20
 """From this many bytes of parameters on, large tensors are cut. Below, polls set a round's time."""
 THIN: dict[str, Any] = {"delta_dtype": "F4", "commit_dtype": "F4", "full_every": 32}
 IN_FLIGHT = 3
-"""With this many rounds in flight, a thin run keeps its links busy: a delta goes up, the one before
-is merged, and a commit goes up."""
+"""With this many rounds in flight, incremental commits keep the links busy: a delta goes up, the
+one before is merged, and a commit goes up."""
 MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
 commits less late, but each round takes its polls."""
@@ -59,7 +59,7 @@ def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:
     if nbytes >= ROUNDED_FROM:
         formats = {name: getattr(options, name) or THIN[name] for name in THIN if name in automatic}
         if not formats.get("commit_dtype", options.commit_dtype):
-            formats["full_every"] = None  # a thin commit needs an update
+            formats["full_every"] = None  # an incremental commit needs an update
         if "in_flight" in automatic and options.adaptive:
             in_flight = IN_FLIGHT
 

@@ -1,7 +1,9 @@
-"""How a run stores its commits: each one whole, or thin. Storing, reading and sweeping ask here.
+"""Which payloads a run stores for each commit, with full (whole) or incremental (thin) commits.
 
-A commit has the payloads ``theta``, ``outer`` and perhaps ``update``. A version is read from the
-``theta`` of its ``base``, plus the updates since. ``whole`` is the number in the version's record.
+Uploads, downloads and garbage collection all follow these rules. A commit has the payloads
+``theta`` (the parameters), ``outer`` (the outer state) and perhaps ``update``. A version is read
+from the ``theta`` of its ``base``, plus the updates since. The argument ``whole`` is the last
+version that is stored in full, which each record names.
 """
 
 from dataclasses import dataclass
@@ -9,7 +11,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class WholeStorage:
-    """Each commit stores all its payloads."""
+    """The storage rules of full commits: each stores the parameters and the outer state."""
 
     every = 1
     stored = ("theta", "outer", "update")
@@ -32,7 +34,10 @@ class WholeStorage:
 
 @dataclass(frozen=True, slots=True)
 class ThinStorage:
-    """A commit stores its update. One version in ``every`` is stored whole afterwards."""
+    """The storage rules of incremental commits: each stores only its update to the parameters.
+
+    One version in ``every`` is also stored in full, after its commit.
+    """
 
     every: int
     fragments: int
@@ -40,11 +45,11 @@ class ThinStorage:
     kept = ("theta", "update")
 
     def base(self, _version: int, whole: int) -> int:
-        """The newest version whose ``theta`` is stored, which a thin commit's record names."""
+        """The newest version whose ``theta`` is stored, which the commit's record names."""
         return whole
 
     def oldest_to_update(self, _version: int, whole: int) -> int:
-        """The oldest version from which a node catches up by updates. Earlier ones may be swept."""
+        """The oldest version from which a node catches up by updates. Earlier ones may be gone."""
         return whole - 2
 
     def last_due(self, version: int, fragment: int) -> int:

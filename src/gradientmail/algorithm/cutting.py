@@ -1,8 +1,8 @@
-"""Cuts the largest tensors by rows, so that no fragment sets a run's pace or its memory.
+"""Cuts the largest tensors into slices of rows, so that all fragments have about the same size.
 
 The other tensors are partitioned as usual, and slices then fill the fragments up to one level. So
-an embedding spreads over all fragments. Its rare rows alone would make a fragment whose deltas vary
-too much in length for the guard.
+an embedding spreads over all fragments. Its rare rows alone would make a fragment whose
+pseudo-gradients vary too much in norm for outlier clipping.
 """
 
 from collections.abc import Container, Sequence
@@ -16,7 +16,7 @@ from gradientmail.utils.slices import SliceSpec, is_slice_name, slice_of
 TOLERANCE = 0.1
 """No more tensors are cut once the largest fragment is at most this share above the mean."""
 STRIPS = 32
-"""Rows are dealt out in strips, of which about this many make a fragment."""
+"""Rows are assigned in strips, of which about this many make a fragment."""
 
 
 def fragment_specs(schema: Schema, options: DiLoCo, buffers: Container[str] = ()) -> list[Schema]:

@@ -1,8 +1,8 @@
 """The options of a run, as a user passes them. They are validated once, on construction.
 
-They follow the published methods. Fragments are exchanged in turn (streaming DiLoCo). Deltas are
-merged by radial-directional averaging (decoupled DiLoCo, arXiv 2604.21428). An outer Nesterov step
-applies the merged delta (DiLoCo, arXiv 2311.08105).
+They follow the published methods. Fragments are exchanged in turn (streaming DiLoCo).
+Pseudo-gradients are merged by radial-directional averaging (decoupled DiLoCo, arXiv 2604.21428).
+An outer Nesterov step applies the result (DiLoCo, arXiv 2311.08105).
 
 When a run is created, ``auto.py`` fills in what was left open, and ``option_codec.py`` stores the
 result. Every node reads that back as the ``ResolvedOptions`` of ``resolved.py``.

@@ -1,16 +1,18 @@
-"""The guard on contributions: one learner's long delta must not spoil what the others have learned.
+"""The formulas of outlier clipping (the guard), which keeps one node from corrupting the model.
 
-A delta is *long* if its norm is over 3 times the norm ``R`` to expect of it::
+A pseudo-gradient (delta) is an outlier, or *long*, if its norm is over 3 times the expected ``R``::
 
-    R = max(median over the round's other deltas, the fragment's reference)
+    R = max(median over the round's other pseudo-gradients, the fragment's reference)
 
-Learners that all change together raise each other's ``R``. A learner that goes on as before has the
-reference on its side. The norm does not tell why a delta is long, but the direction does: a learner
-with something new to teach points the same way period after period, and one whose rate is too high
-does not. Its *persistence* is the cosine between its successive long deltas.
+The *reference* is the usual norm in the fragment's earlier rounds. Nodes that all change together
+raise each other's ``R``. A node that goes on as before has the reference on its side. The norm does
+not tell the cause of an outlier, but the direction does: a node with something new to teach points
+the same way in one sync interval after another, and one whose learning rate is too high does not.
+Its *persistence* is the cosine between its successive outliers.
 
-A slice alone proves nothing: one learner may train all its rows, and the others none. So a delta
-with slices is long only if it is also long in what all learners train, or over its whole period.
+A slice alone proves nothing: one node may train all its rows, and the others none. So a
+pseudo-gradient with slices is an outlier only if it is also one in the tensors that all nodes
+train, or over its whole sync interval.
 """
 
 import math
@@ -35,7 +37,7 @@ BUCKETS = 127
 
 
 class Move(NamedTuple):
-    """How far a learner has moved a fragment's trained tensors, and with how much training."""
+    """The norm of a node's pseudo-gradient, and the steps and samples that produced it."""
 
     norm: float
     steps: int

@@ -1,8 +1,8 @@
-"""Which older versions of a fragment a run keeps.
+"""Which older versions of a fragment garbage collection keeps, for ``export`` and ``fork``.
 
 A fragment's two newest versions are always kept. All fragments keep the same older versions, so
-each of these is the whole model as of the end of a period. Once a version is dropped, it never
-comes back.
+each of these is the whole model as of the end of a sync interval. Once a version is dropped, it
+never comes back.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
-"""Merges the deltas of a round, tensor by tensor, by one of the rules in ``merge_rules.py``.
+"""Merges a round's pseudo-gradients (deltas), tensor by tensor, by a rule of ``merge_rules.py``.
 
-A round's record holds a ``cosine``: the mean cosine similarity over all pairs of the ``n`` deltas,
-each taken as one vector over the whole fragment. With their unit vectors ``uᵢ`` (zero for a zero
-delta), it is ``(‖Σ uᵢ‖² − Σ ‖uᵢ‖²) / (n(n−1))``, which takes one pass over each delta.
+A round's record holds a ``cosine``: the mean cosine similarity over all pairs of the ``n``
+pseudo-gradients, each taken as one vector over the whole fragment. With their unit vectors ``uᵢ``
+(zero for a zero one), it is ``(‖Σ uᵢ‖² − Σ ‖uᵢ‖²) / (n(n−1))``, which takes one pass over each.
 """
 
 import math
@@ -24,7 +24,10 @@ def contribution_weight(tokens: int, steps: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """The merge of one or more deltas. Equal deltas in the same order give equal bytes."""
+    """Combines a round's pseudo-gradients (deltas) into one, by a merge rule.
+
+    It is deterministic: equal inputs in the same order give equal bytes.
+    """
 
     rule: RoundRule
     deltas: Sequence[Delta]

@@ -1,6 +1,6 @@
-"""The rules by which the deltas of one tensor become one (decoupled DiLoCo, arXiv 2604.21428).
+"""The rules that merge one tensor's pseudo-gradients (decoupled DiLoCo, arXiv 2604.21428).
 
-Each learner's delta ``v`` has a weight ``w``. Norms are Euclidean and computed in float64.
+Each node's pseudo-gradient (delta) ``v`` has a weight ``w``. Norms are Euclidean, in float64.
 
 * weighted mean: ``Δ = Σ wᵢ·vᵢ / Σ wᵢ``
 * RDA: ``Δ = (Σ wᵢ‖vᵢ‖ / Σ wᵢ) · φ(Σ wᵢ·φ(vᵢ) / Σ wᵢ)`` with ``φ(x) = x / max(‖x‖, 1e-12)``
@@ -112,7 +112,7 @@ MergeRule = Rda | Spectral | Sum | WeightedMean
 
 @dataclass(frozen=True, slots=True)
 class UnboundedSpectral:
-    """What ``Spectral`` meant before version 0.5.0: it flattens every matrix, without a bound."""
+    """The rule ``Spectral`` before version 0.5.0: singular values are flattened without a bound."""
 
     def merge(self, deltas: TensorDeltas) -> Combination:
         """Merge the deltas of one tensor."""

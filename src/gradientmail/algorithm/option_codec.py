@@ -1,14 +1,15 @@
-"""How a manifest stores the options of ``DiLoCo``. Only this file knows that format's history.
+"""How a run's manifest, the JSON record that defines it, stores the options of ``DiLoCo``.
 
-A new option needs one line in ``FEATURES``. It is then written only if it is on, and a node that
-does not know it refuses the run. The other devices here are kept for stored runs and older nodes:
+Only this file knows that format's history. A new option needs one line in ``FEATURES``. It is then
+written only if it is on, and a node that does not know it refuses the run. These special cases are
+kept for stored runs and older nodes:
 
 * An option with a warmup is an object, ``{"limit": …, "warmup": …}``, instead of a number.
 * So is a dtype that spares the averaged buffers: ``{"parameters": …, "buffers": "F32"}``.
 * ``rules`` names the run's ``Generation``.
 * Version 0.1.0 ignores unknown options. To stop it, ``outer_momentum`` becomes an object that says
   which version the run ``needs``.
-* The value of ``sync_every`` tells whether periods may be shorter: see ``is_period_open``.
+* The value of ``sync_every`` tells whether sync intervals may be shorter: see ``is_period_open``.
 """
 
 from collections.abc import Collection, Mapping
@@ -53,7 +54,7 @@ _DTYPES = ("delta_dtype", "commit_dtype")
 
 
 class Generation(Enum):
-    """Which of the rules in ``rules.py`` a run follows. The value is stored as ``rules``."""
+    """Which additions to published DiLoCo (``rules.py``) a run follows; stored as ``rules``."""
 
     PUBLISHED = 1
     """The published design, of version 0.1.0 or ``momentum_warmup=0``. It stores no ``rules``."""

@@ -1,10 +1,11 @@
-"""The outer step: a fragment's merged delta becomes its next version.
+"""The outer step: applies a fragment's merged pseudo-gradient Δ, which gives its next version.
 
 Nesterov momentum in fp32, as in DiLoCo (arXiv 2311.08105; its defaults are lr 0.7, momentum 0.9)::
 
     m ← β·m + Δ        master ← master − η·(Δ + β·m)
 
-A delta is ``anchor − θ``. Like a gradient, it points against the learner's move.
+A pseudo-gradient (delta) is the last commit minus a node's weights. Like a gradient, it points
+against the direction in which the node has moved.
 """
 
 from collections.abc import Container, Mapping, Sequence
@@ -56,7 +57,7 @@ class Transition:
     ``new.theta`` holds the fragment's arrays, and ``new.outer`` those of ``outer_specs``. If
     commits carry an update, ``update`` holds the arrays of ``update_specs``.
 
-    ``final`` means that all snapshots of the round come from learners that are leaving. The step is
+    ``final`` means that all snapshots of the round come from nodes that are leaving. The step is
     then simply ``master − Δ``, and the momentum stays unchanged.
 
     Without ``final`` the step may work in place: ``new.outer`` may be ``old.outer``.
@@ -71,7 +72,7 @@ class Transition:
 
 @dataclass(frozen=True, slots=True)
 class OuterStep:
-    """The outer optimizer of a run: learning rate η, momentum β, precision of its commits."""
+    """The outer optimizer, SGD with Nesterov momentum. A call writes a fragment's next version."""
 
     lr: float
     momentum: float

@@ -54,7 +54,7 @@ def partition(
     ``ByBytes`` takes the tensors from largest to smallest, with ties ordered by name. It puts each
     into the part that has the fewest bytes so far; on a tie, the lowest index wins.
 
-    ``Strided`` first deals the blocks, in the order of their numbers, to parts 0, 1, …, P-1, 0, ….
+    ``Strided`` first assigns the blocks, in numerical order, to parts 0, 1, …, P-1, 0, ….
     It then adds the remaining tensors to those parts as ``ByBytes`` does.
 
     Raises ``ValueError`` for an empty schema, and for a block number that is not an integer.

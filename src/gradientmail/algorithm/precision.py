@@ -24,7 +24,7 @@ LARGEST = {"F32": 3.4028234663852886e38, "F16": 65504.0, "BF16": 3.3895313892515
 
 
 class ExactSpec(TensorSpec):
-    """A tensor whose deltas and updates stay F32, even if the run rounds those of other tensors.
+    """A tensor whose pseudo-gradients and updates stay F32, even if the run quantizes the others.
 
     Rounding the change of a running variance could make the variance negative.
     """
@@ -133,7 +133,7 @@ def encode_difference(
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """The tensors of a payload with the ``delta_specs`` layout, to be read as F32, F16 or BF16."""
+    """Reads a pseudo-gradient's or an update's tensors from a payload, dequantizing if need be."""
 
     data: Callable[[str], memoryview]
     """Returns the bytes of the payload's tensor of that name."""

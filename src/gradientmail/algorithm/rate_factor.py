@@ -1,4 +1,4 @@
-"""The factor for the inner learning rate, by which nodes that share a job go as far as one would.
+"""The multiplier for each node's learning rate that makes N nodes train as far as one machine.
 
 N nodes make an N-th of the job's steps, each with N times the batch. With Adam, √N times the rate
 then keeps one machine's course, if its momentum spans an N-th of the steps (arXiv 2205.10287).
@@ -32,7 +32,7 @@ def shortened(beta: float, factor: float) -> float:
 
 
 class _Course(NamedTuple):
-    """The factor was ``start`` at ``step``, and has been moving towards ``target`` since."""
+    """A linear ramp of the learning-rate factor, from ``start`` at ``step`` towards ``target``."""
 
     step: int
     start: float
@@ -42,7 +42,10 @@ class _Course(NamedTuple):
 
 
 class RateFactor:
-    """One learner's factor, step by step."""
+    """One node's learning-rate multiplier at each step, and its mean since each fragment's commit.
+
+    It is either a constant, or the square root of the number of contributing nodes.
+    """
 
     def __init__(self, option: float | str | None, fragments: int, *, ramps: bool) -> None:
         """``option`` is the run's ``rate_factor``. Unless it ``ramps``, the factor jumps."""

@@ -1,4 +1,4 @@
-"""What a run has made of its creator's options, and which options of other nodes agree with it."""
+"""Reads the options that a run has stored, and checks a joining node's options against them."""
 
 import logging
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ logger = logging.getLogger("gradientmail")
 
 @dataclass(frozen=True, slots=True)
 class ResolvedOptions:
-    """The options of an existing run, whichever release has stored them."""
+    """An existing run's options with every default filled in, whichever release has stored them."""
 
     options: DiLoCo
     """Every option has the run's value, also the warmups and what ``DiLoCo.auto`` left open."""

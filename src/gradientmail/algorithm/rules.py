@@ -1,7 +1,7 @@
-"""The rules that a run follows beyond the published design. Only ``rules_of`` knows which run does.
+"""The additions to published DiLoCo. Only ``rules_of`` knows which of them a run follows.
 
-That design keeps the outer rate, the momentum and the carry constant. A short run then moves less
-far than one machine, and the momentum overshoots when the learning rate falls.
+The published method keeps the outer learning rate, the momentum and the ``carry`` constant. A short
+run then moves less far than one machine, and the momentum overshoots when the learning rate falls.
 """
 
 import math
@@ -23,7 +23,10 @@ STEPS_TO_FOLLOW = 48
 
 @dataclass(frozen=True, slots=True)
 class OuterRules:
-    """One field for each rule. The defaults are the published design."""
+    """A run's schedules for the outer learning rate, momentum and ``carry``, and related switches.
+
+    Each field is one addition to published DiLoCo, and its default is the published method.
+    """
 
     first_lr: float
     """The outer learning rate η at a fragment's first commit."""

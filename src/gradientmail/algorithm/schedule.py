@@ -1,12 +1,12 @@
 """Computes the step at which each round is due, in integer arithmetic.
 
-Round ``r`` exchanges fragment ``r mod P``. A *period* is the number of steps in which every
-fragment is exchanged once, normally ``H = sync_every``. Its rounds are evenly spaced, as in
-streaming DiLoCo (arXiv 2501.18512).
+Round ``r`` exchanges fragment ``r mod P``. The sync interval (period) is the number of steps in
+which every fragment is exchanged once, normally ``H = sync_every``. Its rounds are evenly spaced,
+as in streaming DiLoCo (arXiv 2501.18512).
 
-Early in a run the learners still move in similar directions, and shorter periods train better. With
-a ``warmup`` of ``w``, the period is the number of steps so far divided by ``w``, but at least ``P``
-and at most ``H``.
+Early in a run the nodes still move in similar directions, and shorter intervals train better. With
+a ``warmup`` of ``w``, the interval is the number of steps so far divided by ``w``, but at least
+``P`` and at most ``H``.
 """
 
 import math
@@ -16,7 +16,7 @@ from functools import cached_property
 
 @dataclass(frozen=True)
 class Schedule:
-    """The rounds of a run, given its period ``sync_every`` (H) and its ``warmup``.
+    """Maps rounds to fragments, versions and due steps, for the sync interval ``sync_every`` (H).
 
     ``fragments`` (P) is the number of fragments that the partition produced, at most H.
     """

@@ -1,15 +1,15 @@
-"""Flattens the spectrum of a merged matrix, after the idea of IsoLoCo (arXiv 2607.03011).
+"""Flattens a merged matrix's singular values for ``Spectral``, after IsoLoCo (arXiv 2607.03011).
 
-A few directions dominate the mean of many deltas. Evening out its singular values moves the model
-along the others too. The matrix is cut along its shorter side into blocks ``X`` of up to 64 rows,
-so that time and memory are linear::
+A few directions dominate the mean of many pseudo-gradients. Evening out its singular values moves
+the model along the others too. The matrix is cut along its shorter side into blocks ``X`` of up to
+64 rows, so that time and memory are linear::
 
     X ← c · (X·Xᵀ + λ·‖X‖²·I)^(−1/2) · X        with the c that keeps ‖X‖
 
 A singular value σ is thus multiplied by ``f = c / √(σ² + λ·‖X‖²)``, at most by ``√(1 + 1/λ)``. So
 long a step overshoots where few directions matter, as in an output layer. Therefore ``f`` is
-bounded by the number of deltas ``n``, whose sum would go about that far. A smooth minimum needs no
-eigenvectors::
+bounded by the number of pseudo-gradients ``n``, whose sum would go about that far. A smooth minimum
+needs no eigenvectors::
 
     f ← (f + n − |f − n|) / 2        with |d| ≈ (d² + ½) / √(d² + 1)
 

@@ -1,10 +1,11 @@
-"""The formulas of ``Sum``, which takes nodes that share a job along one machine's path.
+"""The formulas of the merge rule ``Sum``, with which nodes follow one machine's path.
 
-Node ``i`` sends a delta ``vᵢ`` of ``sᵢ`` samples, made at ``fᵢ`` times the script's learning rate.
-To first order, one machine that made all those steps would have moved by ``S = Σ bᵢ·vᵢ / fᵢ``. Here
-``bᵢ`` is the node's batch size over the mean batch size, in which nodes count by their samples.
+Node ``i`` sends a pseudo-gradient (delta) ``vᵢ`` of ``sᵢ`` samples, made at ``fᵢ`` times the
+script's learning rate. To first order, one machine that made all those steps would have moved by
+``S = Σ bᵢ·vᵢ / fᵢ``. Here ``bᵢ`` is the node's batch size over the mean batch size, in which nodes
+count by their samples.
 
-That sum is about ``g`` times a typical delta, with the *gain* ``g = (Σ sᵢ)(Σ sᵢ / fᵢ) / Σ sᵢ²``.
+That sum is about ``g`` times a typical ``vᵢ``, with the *gain* ``g = (Σ sᵢ)(Σ sᵢ / fᵢ) / Σ sᵢ²``.
 N equal nodes with a factor of √N have a gain of √N. Applied at once, a gain above 2 diverges in
 every direction in which the nodes reach a minimum between two commits. So a round merges to
 ``Δ = S / g``, and takes a Nesterov step with ``η = 1`` and ``β = 1 − 1/g``. That step is stable in
@@ -22,7 +23,7 @@ LARGEST_MOMENTUM = 0.75
 
 
 class DeltaCounts(Protocol):
-    """The counts of one node's delta."""
+    """The steps, samples and learning-rate factor that produced one node's pseudo-gradient."""
 
     @property
     def steps(self) -> int:

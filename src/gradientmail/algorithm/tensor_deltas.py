@@ -1,4 +1,4 @@
-"""What a merge rule works on: the deltas of one tensor, and sums of them in bounded memory."""
+"""A merge rule's input: one tensor's pseudo-gradients (deltas), summed in bounded memory."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -28,14 +28,14 @@ def root_mean_square(shares: Sequence[float], norms: Sequence[float]) -> float:
 
 @dataclass(frozen=True)
 class Delta:
-    """One learner's finite delta of a whole fragment, still encoded as it was sent."""
+    """One node's finite pseudo-gradient for a whole fragment, still encoded as it was uploaded."""
 
     tensors: Encoded
     squares: Mapping[str, float]
     """The sum of squares of each tensor."""
     weight: float
     scale: float = 1.0
-    """The guard's factor, from 0 to 1. An averaged buffer is scaled only by 0."""
+    """The factor of outlier clipping, from 0 to 1. An averaged buffer is scaled only by 0."""
     steps: int = 1
     tokens: int = 1
     rate_factor: float = 1.0
@@ -49,7 +49,7 @@ class Delta:
 
 @dataclass(frozen=True, slots=True)
 class DeltaSum:
-    """A weighted sum of deltas. Its value is ``factor · array``."""
+    """A weighted sum of one tensor's pseudo-gradients. Its value is ``factor · array``."""
 
     factor: float
     array: Array
@@ -62,7 +62,10 @@ class DeltaSum:
 
 
 class TensorDeltas:
-    """One tensor's deltas in a round. Each list has an entry for each delta that is not zero."""
+    """All nodes' pseudo-gradients (deltas) for one tensor in a round, as a merge rule gets them.
+
+    Each list has an entry for each pseudo-gradient that is not zero.
+    """
 
     def __init__(
         self,
@@ -103,16 +106,16 @@ class TensorDeltas:
             share if is_buffer and delta.scale else share * delta.scale
             for share, delta in zip(self.shares, self._nonzero, strict=True)
         ]
-        """Each delta's share of the weight, times the factor by which the guard shortens it."""
+        """Each delta's share of the weight, times its factor from outlier clipping."""
         self.mean_norm = math.sumprod(self.guarded_shares, self.norms)
-        """The weighted mean of the deltas' norms, after the guard. With ``rms``, a slice has the
+        """The weighted mean of the deltas' norms, after clipping. With ``rms``, a slice has the
         root of their mean square."""
         if rms and isinstance(spec, SliceSpec):
             pairs = zip(self._nonzero, self.norms, strict=True)
             self.mean_norm = root_mean_square(self.shares, [one.scale * n for one, n in pairs])
 
     def summing_factors(self) -> list[float]:
-        """Return each delta's coefficient in the rule ``Sum``, times the guard's factor."""
+        """Return each delta's coefficient in the rule ``Sum``, times its clipping factor."""
         pairs = zip(self._deltas, coefficients(self._deltas), strict=True)
         return [delta.scale * factor for delta, factor in pairs if delta.squares[self.spec.name]]
 
