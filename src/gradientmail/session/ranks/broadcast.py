@@ -1,4 +1,4 @@
-"""Broadcasts what the leader has claimed, queue units or data positions, to the other ranks.
+"""Broadcasts the queue units or data positions that a node's first rank claims to its other ranks.
 
 A queue's threads run concurrently with training, so they use the process group's key-value store
 instead of collective calls.
@@ -20,7 +20,10 @@ END = "/"
 
 
 class StoreBroadcast:
-    """The leader posts each queue's units under numbered keys, and the followers read them."""
+    """Broadcasts strings from a node's first rank through a ``torch.distributed`` store.
+
+    The first rank posts them under numbered keys, and the other ranks poll for those keys.
+    """
 
     def __init__(self, link: Link) -> None:
         self._link = link

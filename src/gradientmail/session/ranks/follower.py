@@ -1,4 +1,4 @@
-"""Any rank but the first. It counts steps, and carries out the leader's orders."""
+"""``Follower``: any rank of a node but the first, which it lets read and write its parameters."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,9 +12,10 @@ from gradientmail.session.ranks.rendezvous import TOGETHER
 
 
 class Follower(Rank):
-    """A follower uses no mailbox and decides nothing.
+    """Any rank of a node but the first, which is the leader.
 
-    A background thread sends and receives its pieces of the model.
+    It counts steps, runs the leader's remote calls (``Order``), and never uses the mailbox. A
+    background thread sends and receives its pieces of the model.
     """
 
     def __init__(self, link: Link, part: Part) -> None:
@@ -25,7 +26,7 @@ class Follower(Rank):
         link.start(self._serve)
 
     def step(self, samples: int) -> None:
-        """Count the step. If a meeting is scheduled for it, wait for the leader's message."""
+        """Count the step. If a collective call is due at it, wait for the leader's message."""
         self._samples += samples
         self.steps += 1
         self._steps_left -= 1
@@ -50,7 +51,7 @@ class Follower(Rank):
             )
         ending = self._follow_orders()
         self.part.forget(ending.unused)
-        with suppress(SessionClosed):  # this meeting is complete; the next one will raise
+        with suppress(SessionClosed):  # this call is complete; the next one will raise
             if ending.is_confirmed:
                 channel.answer(None)
                 channel.receive("the other ranks to answer")
@@ -58,7 +59,7 @@ class Follower(Rank):
         return ending
 
     def _follow_orders(self) -> CollectiveEnd:
-        """Carry out orders until the meeting ends, however long the leader waits for a commit."""
+        """Run orders until the collective call ends, however long the leader awaits a commit."""
         channel = self.link.training
         self.part.reshard()
         channel.answer(self._samples)
@@ -80,7 +81,7 @@ class Follower(Rank):
                 channel.answer(self._carry_out(order))
             self.link.parting = True
             channel.answer(None)
-        except Exception as error:  # the next meeting reports it, on every rank
+        except Exception as error:  # the next collective call reports it, on every rank
             self.link.fail(error)
 
     def _carry_out(self, order: Order) -> object:

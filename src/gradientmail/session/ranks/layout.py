@@ -1,4 +1,8 @@
-"""Which rank holds which piece of each tensor, and each piece's route. No I/O."""
+"""Which rank of a node holds which piece of each tensor, and how pieces travel between ranks.
+
+A *piece* is the block of a tensor that one rank holds: its shard, or all of a replicated tensor.
+The *leader* is the node's first rank. This module does no I/O.
+"""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,7 +19,7 @@ LEADER = 0
 
 
 class RankPieces(NamedTuple):
-    """One rank's description of its model."""
+    """One rank's description of its model: the whole tensors, and the block of each it holds."""
 
     rank: int
     schema: Schema
@@ -23,7 +27,7 @@ class RankPieces(NamedTuple):
 
 
 class Hop(NamedTuple):
-    """One rank's part in moving a piece: it receives from ``source``, and sends to ``target``.
+    """One rank's part in moving a tensor's shard: receive from ``source``, send to ``target``.
 
     Both are indices of ranks. None means that there is nothing to receive, or nothing to send.
     """
@@ -37,7 +41,11 @@ class Hop(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The distinct, non-empty pieces of every tensor."""
+    """Which ranks of a node hold each distinct, non-empty shard (``Piece``) of every tensor.
+
+    It also gives the routes for gathering a snapshot on the first rank, and for distributing a
+    commit from there.
+    """
 
     holders: Mapping[str, Mapping[Piece, Sequence[int]]]
     """``holders[name][piece]`` lists the indices of the ranks that hold the piece, ascending."""

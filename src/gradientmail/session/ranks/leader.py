@@ -1,4 +1,4 @@
-"""The first rank of a node: starts and schedules the meetings at which the ranks synchronize."""
+"""``Leader``: a node's first rank, which schedules and starts the collective calls of all ranks."""
 
 import math
 from collections.abc import Callable
@@ -13,18 +13,22 @@ from gradientmail.session.ranks.rank import CollectiveEnd, CollectiveStart, Join
 from gradientmail.session.ranks.whole_parameters import WholeParameters
 
 COLLECTIVE_SECONDS = 0.1
-"""Meetings are scheduled at most this many seconds apart, rounded up to whole steps.
+"""Collective calls are scheduled at most this many seconds apart, rounded up to whole steps.
 
-That is hundreds of times the duration of a meeting that has nothing to do.
+That is hundreds of times the duration of a call that has nothing to do.
 """
 COLLECTIVES_IN_GAP = 4
-"""At least this many meetings are scheduled per round, because only a meeting applies a commit."""
+"""At least this many collective calls are scheduled per round, since only they load commits."""
 PING_SECONDS = 1.0
 """Seconds between the leader's checks that all followers are alive and have no stop signal."""
 
 
 class Leader(Rank):
-    """Runs the node's learner, and lets it access the model only while all ranks are in sync."""
+    """A node's first rank, which runs the node's learner and directs the other ranks.
+
+    It schedules the steps at which all ranks make a collective call, and lets the learner access
+    the model only during such a call.
+    """
 
     _learner: Learner
 
@@ -33,13 +37,13 @@ class Leader(Rank):
         self.parameters = WholeParameters(link, part)
         self._on_lost_rank: Callable[[SessionClosed], None] | None = None
         self._gap = 1
-        """Steps between rounds, as of the last meeting."""
+        """Steps between rounds, as of the last collective call."""
         self._skipped: Skip | None = None
-        """If the next meeting is cancelled, the message that cancelled it."""
+        """If the next collective call is cancelled, the message that cancelled it."""
         link.start(self._watch)
 
     def bind(self) -> tuple[Backend, Parameters]:
-        """Bind the models of all ranks, in the first meeting."""
+        """Bind the models of all ranks, in the first collective call."""
         self.parameters.bind()
         return self.part.backend, self.parameters
 
@@ -49,7 +53,7 @@ class Leader(Rank):
         self._on_lost_rank = on_lost_rank
 
     def step(self, samples: int) -> None:
-        """Count the step. At a scheduled meeting, let the learner act if it has work to do."""
+        """Count the step. If a collective call is due, let the learner do any work it has."""
         self._learner.step(samples, acts=False)
         self.steps += 1
         self._steps_left -= 1
@@ -68,7 +72,7 @@ class Leader(Rank):
             self._skipped = None
 
     def _skip_collective(self) -> None:
-        """Tell the followers that the next meeting is cancelled, unless a round is due by then.
+        """Cancel the next collective call on all followers, unless a round is due by then.
 
         If possible, the message is sent a step early, so that no follower has to wait for it.
         """
@@ -100,7 +104,7 @@ class Leader(Rank):
             self.parameters.dismiss()
         channel.send(ending)
         if ending.is_confirmed:
-            with suppress(SessionClosed):  # this meeting is complete; the next one will raise
+            with suppress(SessionClosed):  # this call is complete; the next one will raise
                 channel.answers("the other ranks to answer")
                 channel.send(None)
                 channel.flush()
@@ -120,7 +124,7 @@ class Leader(Rank):
         has_learner = self._on_lost_rank is not None
         run_state = self._learner.run_state() if has_learner else self.run_state
         steps = 1
-        if call == "step":  # other calls apply no commits, so they must not delay the next meeting
+        if call == "step":  # other calls apply no commits, so they must not delay one that does
             learner = self._learner
             self._gap = learner.snapshots.gap()
             steps = steps_to_collective(
@@ -143,6 +147,6 @@ class Leader(Rank):
 
 
 def steps_to_collective(due_in: float, gap: int, step_seconds: float) -> int:
-    """Steps until the next meeting: at most ``due_in``, but at least 1."""
+    """Steps until the next collective call: at most ``due_in``, but at least 1."""
     affordable = math.ceil(COLLECTIVE_SECONDS / step_seconds) if step_seconds else 1
     return int(max(min(due_in, gap // COLLECTIVES_IN_GAP, affordable), 1))

@@ -1,8 +1,8 @@
-"""Orders, answers and tensors between the ranks of a node, over two private gloo groups.
+"""Sends messages and tensors between the ranks of a node, over two private gloo groups.
 
 The training threads use one group, and the threads that move fragments use the other. Neither
-touches a GPU or the user's process groups. Only the leader gives orders. Messages are pickled, as
-in PyTorch's own object collectives.
+touches a GPU or the user's process groups. The first rank (the *leader*) sends messages, and the
+others answer. Messages are pickled, as in PyTorch's own object collectives.
 
 Ctrl-C ends every wait. When a rank leaves or dies, every wait on every rank ends with
 ``SessionClosed``. Four properties of gloo shape the code:
@@ -64,7 +64,7 @@ _TURN = timedelta(seconds=TURN_SECONDS)
 
 
 class _Note(NamedTuple):
-    """Why a rank has left: in a sentence for the other ranks, and for the run if it is an error."""
+    """Why a rank has left: a sentence for the other ranks, and a cause to record in the run."""
 
     text: str
     cause: Cause | None
@@ -227,7 +227,10 @@ def _connected(members: Members, name: str) -> Any:
 
 
 class Channel:
-    """One gloo group, used by one thread at a time on each rank."""
+    """Carries the first rank's messages, the other ranks' answers and tensors over a gloo group.
+
+    On each rank, only one thread at a time may use it.
+    """
 
     def __init__(self, link: Link, name: str) -> None:
         members = link.members

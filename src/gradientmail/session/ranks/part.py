@@ -1,4 +1,4 @@
-"""One rank's part of the model, and the orders that every rank carries out on its part."""
+"""One rank's part of the model, and the methods that a node's first rank calls on it remotely."""
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -28,7 +28,10 @@ type Slots = dict[tuple[str, Piece], Array]
 
 
 class Order(NamedTuple):
-    """A call of a method of ``Part``. Each follower answers with the result or the error."""
+    """A remote call of a ``Part`` method, which a node's first rank sends to the other ranks.
+
+    Each of them answers with the result or the error.
+    """
 
     method: Callable[..., Any]
     arguments: tuple[Any, ...]
@@ -37,6 +40,8 @@ class Order(NamedTuple):
 
 
 class _Snapshot(NamedTuple):
+    """A copy of this rank's shards in host memory, until the first rank has gathered it."""
+
     hops: list[Hop]
     slots: Slots
     ready: Callable[[], None]
@@ -44,9 +49,10 @@ class _Snapshot(NamedTuple):
 
 
 class Part:
-    """The pieces that this rank holds, and their copies on the way to or from the leader.
+    """The tensor shards that this rank holds, and their copies in transit between ranks.
 
-    Some methods take ``whole``, the host arrays of the whole tensors. Only the leader passes it.
+    The node's first rank, the leader, calls these methods on all ranks (``Order``). Some take
+    ``whole``, the host arrays of the whole tensors, which only the leader passes.
     """
 
     own: ModuleParameters

@@ -1,4 +1,8 @@
-"""The base class of the leader and the followers: collective calls (meetings), and leaving."""
+"""``Rank``, the base class for each process of a node, and the messages of a collective call.
+
+In a *collective call*, all ranks are inside the same method of the session. The first rank (the
+*leader*) does the work, and the others (the *followers*) read and write their parameters for it.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -13,26 +17,32 @@ type JointCall = Literal["Session", "step", "state_dict", "load_state_dict", "cl
 """A collective call, which all ranks must make together."""
 
 type Skip = tuple[int, tuple[Any, ...]]
-"""The message that cancels a step's meeting. Followers do not answer it.
+"""The message that cancels a step's collective call. Followers do not answer it.
 
-It holds the number of steps until the next meeting, then the fields of ``RunState``. This is the
+It holds the number of steps until the next one, then the fields of ``RunState``. This is the
 most frequent message, and a plain tuple is the quickest to pickle.
 """
 
 
 class CollectiveStart(NamedTuple):
-    """The message that starts a meeting. Each follower answers with its new sample count."""
+    """The message with which a node's first rank starts a collective call.
+
+    Each other rank answers with the number of samples that it has trained on since the last one.
+    """
 
     call: JointCall
 
 
 class CollectiveEnd(NamedTuple):
-    """The message that ends a meeting, with its result and the schedule of the next one."""
+    """The first rank's message that ends a collective call, and schedules the next one.
+
+    It gives all ranks the call's result or error, and the state of the run.
+    """
 
     call: JointCall
     run_state: RunState
     steps: int
-    """Steps until the next meeting.
+    """Steps until the next collective call.
 
     This is a count and not a step number, because ranks may number steps differently after a
     restart.
@@ -44,7 +54,7 @@ class CollectiveEnd(NamedTuple):
 
     @property
     def is_last(self) -> bool:
-        """Whether the ranks disconnect after this meeting."""
+        """Whether the ranks disconnect after this collective call."""
         return self.call in ("close", "align") or (self.call == "Session" and bool(self.error))
 
     @property
@@ -54,14 +64,18 @@ class CollectiveEnd(NamedTuple):
 
 
 class Rank(ABC):
-    """One process of a multi-process node. Used on the training thread."""
+    """One process of a node with several ranks: the base class of ``Leader`` and ``Follower``.
+
+    It runs the session's collective calls, which all ranks must make together. Used on the training
+    thread.
+    """
 
     def __init__(self, link: Link, part: Part) -> None:
         self.link = link
         self.part = part
         self.broadcast = StoreBroadcast(link)
         self.run_state = RunState()
-        """The state of the run as of the last meeting, the same on all ranks."""
+        """The state of the run as of the last collective call, the same on all ranks."""
         self.steps = 0
         """The steps that this rank has made in its session."""
         self._steps_left = 0
@@ -69,7 +83,7 @@ class Rank(ABC):
 
     @abstractmethod
     def step(self, samples: int) -> None:
-        """Count an optimizer step, and meet the other ranks if a meeting is scheduled for it."""
+        """Count an optimizer step, and make a collective call if one is scheduled for it."""
 
     def run_collective[T](self, call: JointCall, work: Callable[[], T]) -> T:
         """Run ``work`` on the leader while the followers carry out its orders.
@@ -103,7 +117,7 @@ class Rank(ABC):
 
     @abstractmethod
     def _attend(self, call: JointCall, work: Callable[[], object]) -> CollectiveEnd:
-        """Take this rank's part in one meeting."""
+        """Take this rank's part in one collective call."""
 
     def leave(self, error: BaseException | None = None) -> None:
         """Disconnect at once. The other ranks report ``error`` as the reason.
@@ -114,6 +128,6 @@ class Rank(ABC):
         self.part.release()
 
     def release_model(self) -> None:
-        """After leaving, drop the model, unless an interrupted meeting still uses it."""
+        """After leaving, drop the model, unless an interrupted collective call still uses it."""
         if self.link.broken.is_set() and not self._is_collective:
             self.part.release_model()

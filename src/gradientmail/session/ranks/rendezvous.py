@@ -1,9 +1,9 @@
 """How the ranks of a node find each other, through the store of the default process group.
 
 The store may hold keys of earlier sessions and of processes that ``torchrun`` has replaced. Each
-follower therefore posts a random name as its greeting. The leader chooses a new prefix for the
-session's keys, and replies by storing that prefix under the follower's name. Processes outside the
-node take no part.
+rank but the first therefore posts a random name as its greeting. The first rank chooses a new
+prefix for the session's keys, and replies by storing that prefix under each such name. Processes
+outside the node take no part.
 """
 
 import logging
@@ -36,7 +36,7 @@ TOGETHER = (
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """The ranks of a node, when all have arrived."""
+    """The result of the rendezvous: a node's ranks, and a key-value store that they share."""
 
     ranks: list[int]
     """The global ranks of the node's processes, the leader's first."""

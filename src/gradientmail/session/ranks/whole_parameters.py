@@ -1,7 +1,7 @@
 """Lets a group's first rank, the leader, treat the parameters of all ranks as one model.
 
-Each read or write becomes an order: a call that the leader and the other ranks, its followers, all
-make on their own parts.
+Each read or write becomes an *order*: a remote call that the leader and the other ranks, its
+followers, all run on their own parts of the model.
 
 If an order depends on an earlier one, the leader first waits for the answers to the earlier one. A
 follower's two threads therefore need no lock, and never wait for each other.
@@ -27,13 +27,19 @@ from gradientmail.session.ranks.part import Arrays, Order, Part
 
 
 class _Staged(dict[str, Array]):
-    """A handle on the pieces that the ranks have staged. Dropping it releases the pieces."""
+    """A handle on weights that all ranks have received, and are ready to write into the model.
+
+    Dropping the handle lets the ranks free their copies.
+    """
 
     number: int
 
 
 class WholeParameters(Parameters):
-    """The parameters of all ranks. The training thread may use them only during a meeting."""
+    """Presents the parameters of all ranks to a node's first rank as those of one model.
+
+    The training thread may use it only during a collective call.
+    """
 
     takes_slices = True
 
@@ -82,7 +88,7 @@ class WholeParameters(Parameters):
         self._order(Part.call, ModuleParameters.spare_device)
 
     def fingerprints(self) -> Mapping[str, str]:
-        """The fingerprints of the leader's model. This needs no meeting."""
+        """The fingerprints of the leader's model. This needs no collective call."""
         return self._part.own.fingerprints()
 
     def frozen_weights(self) -> int:
