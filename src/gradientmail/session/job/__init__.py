@@ -1,4 +1,4 @@
-"""The job that a script plans for one machine, and how it relates to the run that the nodes share.
+"""A *job* is the training that a script plans for one machine. This package maps it onto a run.
 
 Training loops and the callbacks of transformers, Lightning, Keras and mlx-lm all describe their job
 with a ``JobPlan``. ``JobProgress`` converts between that plan and the run, and ``checks.py``

@@ -1,7 +1,8 @@
-"""Compares a node's job with the run that it has joined.
+"""Checks that a node's job, the training that its script plans, fits the run that it has joined.
 
-A finished run refuses another job, which would train nothing and save the old model as its own. An
-unfinished run takes any node, and warns of a length or a position that is not its own.
+A finished run refuses a different job, which would train nothing and save the old model as its own.
+An unfinished run accepts any node, but the node warns if its planned length or its checkpoint's
+step does not match the run.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Compares the settings of the nodes that train together, and warns if they differ.
+"""Compares the hyperparameters of the nodes that train together, and warns if they differ.
 
 A node stores its settings under their digest, and names that digest in its snapshots. The rounds'
 records thus say with which settings each node takes part, and only a new digest costs a request.
@@ -47,7 +47,10 @@ MEASURED_STEPS = 3
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """The part of a job that all nodes should have in common, unless their batching explains it."""
+    """The hyperparameters that a node stores in the mailbox for other nodes to compare.
+
+    All nodes should have the same values, except where different batch sizes explain a difference.
+    """
 
     values: Annotated[tuple[tuple[str, str], ...], sequence(pair(any_text, any_text))]
     batching: Annotated[tuple[int, ...], sequence(integer(1), 3)]

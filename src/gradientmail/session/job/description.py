@@ -1,9 +1,9 @@
 """Distinguishes a restart of a finished job from a different job that reuses its mailbox.
 
-A restart should just save the run's result. A different job would train nothing and save the old
-model as its own, so it must fail. Each job that takes part in a run therefore records a description
-of itself there. It records itself again if early stopping ends it, so that a restart trains no
-further.
+A *job* is what a script trains, and with which settings. A restart should just save the run's
+result. A different job would train nothing and save the old model as its own, so it must fail. Each
+job that takes part in a run therefore records a description of itself there. It records itself
+again if early stopping ends it, so that a restart trains no further.
 """
 
 import json
@@ -30,7 +30,11 @@ type Settings = dict[str, str]
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """Describes what a script trains, and how. Only fields that both jobs have are compared."""
+    """A description of what a script trains, and how: hyperparameters, base weights, batching.
+
+    A run stores it, to tell a restart of the same script from a different one. Only fields that
+    both descriptions have are compared.
+    """
 
     digest: str
     """A digest of the optimizer's settings. Version 0.7.0 recorded nothing else."""

@@ -1,4 +1,4 @@
-"""Records that a trainer's early stopping has ended a job, so that a restart trains no further."""
+"""Records in the run that early stopping has ended training, so that a restart does not train."""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""What a job needs of the node that trains it."""
+"""``JobWorker``: the interface through which training loops and trainers' callbacks use a node."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator, Mapping
@@ -18,7 +18,7 @@ type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, object]]
 
 
 class JoinResult(NamedTuple):
-    """The result of joining, which every rank of a node receives."""
+    """What each rank of a node learns on joining: the node's id, and the run's options and unit."""
 
     learner_id: str
     algorithm: DiLoCo
@@ -29,10 +29,10 @@ class JoinResult(NamedTuple):
 
 
 class JobWorker(ABC):
-    """This process's part of a node that has joined its run. Used on the training thread.
+    """The part of ``Worker`` that training loops and trainers' callbacks use after joining.
 
-    The first rank speaks for the whole node. So the methods that are not abstract do nothing here,
-    and only the first rank's class overrides them.
+    Through it they count steps, read the run's state and emit events, on the training thread. The
+    methods that are not abstract do nothing except on the first rank, which acts for the node.
     """
 
     store: Mailbox | None = None

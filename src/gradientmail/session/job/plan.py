@@ -1,4 +1,4 @@
-"""``JobPlan``: the length and the unit of a job, as one node's script or trainer plans it."""
+"""``JobPlan``: how long a script or a trainer plans to train, and how it counts its samples."""
 
 import math
 from dataclasses import dataclass, replace
@@ -17,7 +17,10 @@ UNITS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobPlan:
-    """The steps that a script or a trainer would make on one machine."""
+    """The number and size of the steps that a script or a trainer would make on one machine.
+
+    It can set the length of a new run, and is compared with the length of an existing one.
+    """
 
     count: str
     """How the node counts its samples: a key of ``UNITS``, empty for a function of the user's, or

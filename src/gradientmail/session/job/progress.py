@@ -1,7 +1,9 @@
-"""``JobProgress``: converts a node's own counts to the run's, and the run's progress to its plan.
+"""``JobProgress``: converts between a node's own steps and samples and the run's progress.
 
-A loop's plan always spans the whole run. The trainers of a run share one scale instead, which the
-first to make a step stores: see ``exchange/scale.py``.
+A run may count samples in another unit than a node does, and the *scale* is the ratio of the two. A
+loop over ``Session.epochs`` or ``Session.steps`` picks the scale at which it spans the whole run.
+The trainers of a run share one scale instead, which the first to make a step stores: see
+``exchange/scale.py``.
 """
 
 import math
@@ -20,7 +22,11 @@ TINY = 10.0**-DIGITS
 
 
 class JobProgress:
-    """The run's length and position in the unit of one node's plan. All ranks agree on them."""
+    """The run's length and progress, in the steps and samples that this node's script plans.
+
+    Schedules, epochs and step numbers follow it. It also converts the samples of the node's steps
+    to the run's unit, and is the same on all ranks.
+    """
 
     def __init__(self, worker: JobWorker, join_result: JoinResult, plan: JobPlan) -> None:
         """Call it on all ranks, right after joining."""
