@@ -1,4 +1,4 @@
-"""The coordinator's bookkeeping for one loader: the positions it holds, and how many more it needs."""
+"""Tracks the data positions that one loader holds, and decides how many to claim next."""
 
 import math
 from typing import NamedTuple
@@ -30,7 +30,11 @@ class Moment(NamedTuple):
 
 
 class Account:
-    """The coordinator's bookkeeping for one grant queue. Used on the background thread."""
+    """The ``ShardCoordinator``'s record of the data positions granted to one loader.
+
+    It tracks which of them are committed or must be returned, and sizes the next grant by the
+    loader's throughput. Used on the background thread.
+    """
 
     def __init__(self, grant_queue: GrantQueue, chain: Chain, loop: int, opened: Moment) -> None:
         self.grant_queue = grant_queue

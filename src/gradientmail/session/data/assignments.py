@@ -1,4 +1,8 @@
-"""The batches assigned to a node, and how far each of its loaders has read them."""
+"""The batches that data sharding assigns to a node, and how far each loader has read them.
+
+Loaders that are read in lockstep, such as zipped inputs and targets, are *paired*: they share one
+sequence of assignments, so that their batches still match.
+"""
 
 import itertools
 import math
@@ -15,7 +19,7 @@ from gradientmail.session.data.recognizer import FoundCursor
 
 
 class Assignment(NamedTuple):
-    """One batch that is assigned to this node."""
+    """One batch that data sharding assigns to this node: which one it is, and not its data."""
 
     batch: Any
     """The batch's number, counted over all passes, or the indices of its examples."""
@@ -32,7 +36,10 @@ class StepCounter(NamedTuple):
 
 @dataclass(slots=True)
 class Rival:
-    """Another loader with the same order, whose batches this loader cannot be kept in sync with."""
+    """Another loader with the same order, whose batches cannot be kept matched with this one's.
+
+    If the two turn out to be read in lockstep, ``error`` is raised or logged.
+    """
 
     assignments: "Assignments"
     error: str
@@ -44,7 +51,11 @@ class Rival:
 
 
 class Assignments:
-    """The batches assigned to one loader and to those paired with it, which may prefetch them."""
+    """The sequence of batches that data sharding assigns to one loader of this node.
+
+    Loaders that are read in lockstep with it (*paired*), such as zipped inputs and targets, share
+    the sequence. Each has a ``Bookmark`` in it, and may prefetch.
+    """
 
     def __init__(
         self,
@@ -141,7 +152,7 @@ class Assignments:
 
 
 class Bookmark:
-    """One loader's read position in an ``Assignments``."""
+    """How far one loader has read the batches that are assigned to it (``Assignments``)."""
 
     def __init__(self, assignments: Assignments, number: int, pairing: Pairing) -> None:
         self.assignments = assignments

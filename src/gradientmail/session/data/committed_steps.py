@@ -12,11 +12,14 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.session.data.spans import size_of, split, with_returned
 
 SILENT_PERIODS = 3
-"""A node that is in no commit for this many periods is considered to have stopped training."""
+"""A node that is in no commit for this many sync intervals is assumed to have stopped training."""
 
 
 class CommittedSteps:
-    """Finds how far each node's steps are committed, from the records before round ``end``."""
+    """Reclaims the data that a departed node was granted, but whose steps were not committed.
+
+    It finds the node's last committed step in the records of the rounds before ``end``.
+    """
 
     def __init__(
         self, read: Callable[[int], Awaitable[RoundRecord | None]], fragments: int, end: int

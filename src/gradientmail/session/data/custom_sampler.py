@@ -1,7 +1,7 @@
 """Shards a loader that has an arbitrary sampler, by running that sampler.
 
-Every node draws all of the sampler's index lists, with the same global seeds and epochs, and keeps
-only those assigned to it. Skipping a list loads no data.
+Every node draws all of the sampler's index lists, one for each batch, with the same global seeds
+and epochs. It keeps only those assigned to it. Skipping a list loads no data.
 """
 
 import copy
@@ -42,11 +42,12 @@ KEPT_INDICES = 2**20
 
 
 class CustomSamplerOrder:
-    """The order of an arbitrary sampler, sharded in whole index lists.
+    """Yields this node's batches of indices from an arbitrary sampler, by running that sampler.
 
-    Every list counts as the same number of positions: the size of the first list, summed over all
-    ranks. Nodes with different batch sizes therefore move through a pass together. If a sampler
-    repeats each list, so that a trainer can reuse its generations, all repeats go to one node.
+    Every batch counts as the same number of positions in the shared data order (the first batch's
+    size, summed over all ranks), so nodes with different batch sizes move through an epoch
+    together. If a sampler repeats each batch, so that a trainer can reuse its generations, all
+    repeats go to one node.
     """
 
     bookmark: Bookmark

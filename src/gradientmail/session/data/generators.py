@@ -93,7 +93,10 @@ def generators_of(parts: Sequence[Any]) -> list[Rng]:
 
 
 class RandomScope:
-    """A private set of states for some generators, invisible to code outside the scope."""
+    """Gives some random generators separate states within a block, like ``fork_rng``.
+
+    The states persist from one ``entered`` block to the next, and code outside does not see them.
+    """
 
     def __init__(self, generators: Sequence[Rng]) -> None:
         self._generators = generators

@@ -1,4 +1,4 @@
-"""Passes data positions between the training thread and the background thread.
+"""Passes the granted ranges of a data set between the background thread and the training thread.
 
 Each field has one writer, and the queues change only by atomic operations. There is no lock,
 because Ctrl-C or a signal handler could leave it held.
@@ -24,7 +24,7 @@ FEW_BATCHES = 4
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Describes a data set to the coordinator: its cursor, and the units in which to claim it."""
+    """Describes a data set to the ``ShardCoordinator``: its cursor, length and batch size."""
 
     name: str
     """The name of its cursor, which is the same on all nodes that have this data."""
@@ -41,7 +41,10 @@ class Source:
 
 
 class PositionRange(NamedTuple):
-    """Consecutive positions to read."""
+    """A range of positions in the shared data order, for this node to read.
+
+    ``is_granted`` is False if the node has chosen the range itself, as during an outage.
+    """
 
     start: int
     stop: int
@@ -49,14 +52,17 @@ class PositionRange(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """Records that the steps up to ``step`` train on this many granted ``positions``."""
+    """Records how many granted data ``positions`` a loader's batches use up to this ``step``."""
 
     step: int
     positions: int
 
 
 class GrantQueue:
-    """Passes grants to the training thread, and reports its progress back to the coordinator."""
+    """Passes one loader's data grants from the background thread to the training thread.
+
+    In the other direction, it tells the ``ShardCoordinator`` how far the loader has read.
+    """
 
     def __init__(
         self, source: Source, counts: Counts, random: Random, wake: Callable[[], None]

@@ -1,4 +1,4 @@
-"""Feeds for map-style data, which can be read in any order."""
+"""Loader shards for map-style data, which can be read in any order: lists and ``DataLoader``."""
 
 import itertools
 from collections.abc import Iterator
@@ -26,7 +26,11 @@ from gradientmail.session.data.sampler_proxy import proxy_for
 
 
 class ListShard(LoaderShard):
-    """Shards a sequence of batches. It is shuffled, unless it is paired with an ordered loader."""
+    """Yields this node's share of a sequence of batches, such as a list.
+
+    The batches are shuffled, unless the script reads them in lockstep with a loader that must be
+    read in order.
+    """
 
     def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
         super().__init__(loader, reader, options)
@@ -100,7 +104,10 @@ def _shuffled_numbers(length: int, pieces: Iterator[PositionRange]) -> Iterator[
 
 
 class SamplerShard(LoaderShard):
-    """Shards a map-style ``DataLoader``. A pass keeps its length, but has this node's batches."""
+    """Yields this node's share of a map-style ``DataLoader``, by replacing its sampler.
+
+    A pass over the loader keeps its length, but consists of the batches assigned to this node.
+    """
 
     def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
         super().__init__(loader, reader, options)

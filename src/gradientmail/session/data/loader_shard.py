@@ -1,4 +1,4 @@
-"""``LoaderShard``, the interface of a sharded loader, and the feed for loaders that are not sharded."""
+"""``LoaderShard``, the base class of sharded loaders, and ``WholeLoader``, which does not shard."""
 
 import itertools
 import sys
@@ -18,7 +18,7 @@ from gradientmail.session.data.set_epoch import set_stream_epoch
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardOptions:
-    """Options with which a script or a trainer reads a loader."""
+    """How to shard a loader. ``deal`` and ``reshuffle`` are as in ``Session.batches``."""
 
     deal: bool | str = True
     reshuffle: bool | None = None
@@ -108,7 +108,10 @@ class LoaderShard:
 
 
 class WholeLoader(LoaderShard):
-    """Reads a whole loader without sharding, but shuffles it with this node's seed."""
+    """A ``LoaderShard`` that yields all of a loader's batches, shuffled with this node's seed.
+
+    It is used with ``deal=False``, and for a map-style loader that restores its own position.
+    """
 
     is_dealt = False
     advice = (
@@ -168,7 +171,7 @@ class WholeLoader(LoaderShard):
 
 
 def undealt_pairing(loader: Any, options: ShardOptions) -> Pairing:
-    """Return the ``Pairing`` of a loader that an ``WholeLoader`` reads."""
+    """Return the ``Pairing`` of a loader that a ``WholeLoader`` reads."""
     inner = samplers.indexed_loader(loader)
     is_in_order = inner is None or samplers.is_sequential(inner)
     return Pairing(

@@ -1,4 +1,4 @@
-"""Chooses the feed for a loader, and reads it until the run ends."""
+"""Chooses the kind of ``LoaderShard`` for a loader, and reads it until the run ends."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -38,7 +38,7 @@ def shard_for(loader: Any, reader: Reader, options: ShardOptions) -> LoaderShard
 
 
 def until_stopping(loader_shard: LoaderShard, is_stopping: Callable[[], bool]) -> Iterator[Any]:
-    """Yield the batches of ``loader_shard``, epoch after epoch. Raises ``ValueError`` on an empty epoch."""
+    """Yield the shard's batches, epoch after epoch. Raises ``ValueError`` on an empty epoch."""
     reason = _USED_UP if isinstance(loader_shard.loader, Iterator) else _EMPTY
     while not is_stopping():
         is_empty = True

@@ -1,4 +1,7 @@
-"""The shuffled order of indexed data. It is part of the wire format, so it never changes."""
+"""The shuffle that all nodes share: maps a position in the data order to an example's index.
+
+It is part of the wire format, so it never changes.
+"""
 
 from functools import lru_cache
 from hashlib import sha256

@@ -1,7 +1,7 @@
 """Decides which loaders are *pairs*, such as zipped loaders of inputs and targets.
 
-Loaders that would have the same order on one machine, and that start in the same step, read the
-same assignments, so their batches still match after sharding. That holds only while they are read
+Loaders that would have the same order on one machine, and that start in the same step, are assigned
+the same batches, so those still match after sharding. That holds only while they are read
 in lockstep: a loader that falls behind the first, or runs ahead of it, permanently gets its own
 cursor.
 """
@@ -28,7 +28,11 @@ _CAUSES = {
 
 @dataclass(frozen=True, slots=True)
 class Pairing:
-    """The properties that decide whether two loaders have the same order, and can be paired."""
+    """The properties of a loader that decide whether it can be paired with another.
+
+    Paired loaders, such as zipped inputs and targets, are assigned the same batches, so that they
+    still match after sharding.
+    """
 
     order: object
     """None if no other loader can have this order."""

@@ -12,7 +12,7 @@ END = object()
 
 
 class Pass(NamedTuple):
-    """A pass that was read to its end."""
+    """One complete pass over a stream or a sampler: its number, and the range of its batches."""
 
     number: int
     start: int
@@ -21,7 +21,10 @@ class Pass(NamedTuple):
 
 
 class Passes:
-    """Reads batches in order. Once one pass's range is known, it can skip whole passes."""
+    """Reads a stream or a sampler pass after pass, and numbers the batches across passes.
+
+    Once it knows the length of one pass, it can skip whole passes without reading them.
+    """
 
     def __init__(self, begin: Callable[[int], Iterable[Any]]) -> None:
         """``begin`` gets the number of a pass, and returns its batches."""

@@ -1,6 +1,7 @@
-"""Shards a loader whose sampler yields each example once. One position is one example.
+"""Shards a loader whose sampler yields each example once, either in order or shuffled.
 
-Nodes with different batch sizes therefore split a pass exactly, and shuffling needs no memory.
+Each position in the shared data order is one example. Nodes with different batch sizes therefore
+split an epoch exactly, and shuffling needs no memory.
 """
 
 import itertools
@@ -26,10 +27,11 @@ from gradientmail.session.data.samplers import Batching, Sampling
 
 
 class PlainOrder:
-    """The order of a plain sampler: a keyed shuffle, or the data's own order.
+    """Yields this node's batches of indices in place of a sequential or random sampler.
 
-    An unshuffled loader keeps its original batches, because the user may have sorted the data for
-    them. It is re-batched only if its batch size differs from that of the cursor's first node.
+    It computes them from the granted positions, with a shuffle that all nodes share or in the
+    data's own order. An unshuffled loader keeps its original batches, because the user may have
+    sorted the data for them, unless its batch size differs from that of the cursor's first node.
     """
 
     def __init__(

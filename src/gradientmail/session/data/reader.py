@@ -1,7 +1,7 @@
-"""Gives a feed access to its session's coordinator, identically on all ranks of a node.
+"""Gives a ``LoaderShard`` access to the node's ``ShardCoordinator``, identically on all ranks.
 
-Only the first rank has a coordinator. It broadcasts its answers through the ``RankBroadcast``, which numbers
-them, so all ranks must make the same calls in the same order.
+Only the first rank has a coordinator. It broadcasts its answers through the ``RankBroadcast``,
+which numbers them, so all ranks must make the same calls in the same order.
 """
 
 import json
@@ -40,7 +40,11 @@ from gradientmail.utils.open_sessions import RankBroadcast
 
 @dataclass(slots=True)
 class Reader:
-    """One feed's access to the run's cursors, and to the session's other feeds."""
+    """What one ``LoaderShard`` uses to find its data's cursor and to claim batches from it.
+
+    It also pairs the loader with another of the session that is read in lockstep with it. All ranks
+    must make the same calls.
+    """
 
     coordinator: ShardCoordinator | None
     """None on any rank but the first."""

@@ -63,7 +63,11 @@ class FoundCursor(NamedTuple):
 
 
 class Recognizer:
-    """Answers one node's cursor queries. Used on the background thread."""
+    """Looks up a loader's data in the run's catalog, to find the cursor that shards it.
+
+    It adds new data to the catalog, and warns if the data differs from that of other nodes. Used on
+    the background thread.
+    """
 
     def __init__(self, mailbox: Mailbox, learner: str, emit: Callable[[Event], None]) -> None:
         self._mailbox = mailbox

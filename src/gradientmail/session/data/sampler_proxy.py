@@ -1,7 +1,7 @@
-"""Temporarily replaces a ``DataLoader``'s sampler, so that one pass reads our index lists.
+"""Temporarily replaces a ``DataLoader``'s sampler, so that one pass reads this node's batches.
 
 A ``DataLoader`` refuses a new sampler, because its running iterators would not follow. So a
-stand-in is written into its ``__dict__``, and removed as soon as the pass has started.
+proxy is written into its ``__dict__``, and removed as soon as the pass has started.
 """
 
 from collections.abc import Callable, Iterator
@@ -12,7 +12,10 @@ from gradientmail.session.data.samplers import sampler_attribute
 
 
 class SamplerProxy:
-    """Behaves as the loader's sampler, except in the one pass for which it is installed."""
+    """Replaces a ``DataLoader``'s sampler for one pass, to yield this node's batches of indices.
+
+    At any other time, it behaves as the original sampler.
+    """
 
     def __init__(self, loader: Any) -> None:
         self.loader = ref(loader)
@@ -76,7 +79,7 @@ _by_loader = WeakValueDictionary[int, SamplerProxy]()
 
 
 def proxy_for(loader: Any) -> SamplerProxy:
-    """Return the loader's stand-in. It is reused, because persistent workers keep theirs."""
+    """Return the loader's proxy. It is reused, because persistent workers keep theirs."""
     proxy = _by_loader.get(id(loader))
     if proxy is None or proxy.loader() is not loader:  # a former loader had this id
         proxy = SamplerProxy(loader)

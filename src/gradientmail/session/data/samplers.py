@@ -123,7 +123,7 @@ def batching_of(batcher: Any, ranks: int) -> Batching | None:
 
 @dataclass(frozen=True, slots=True)
 class Sampling:
-    """How positions become the indices that one rank's sampler yields."""
+    """How positions in the shared data order map to the indices that one rank's sampler yields."""
 
     order: str
     """Nodes share a cursor only if they agree on this."""

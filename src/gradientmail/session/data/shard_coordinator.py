@@ -1,4 +1,4 @@
-"""Claims data positions before a node needs them, and returns those that it did not train on."""
+"""Claims ranges of a data set before a node needs them, and returns those it did not train on."""
 
 import asyncio
 import itertools
@@ -33,7 +33,11 @@ CATALOG_SECONDS = 15.0
 
 
 class ShardCoordinator:
-    """Claims and returns positions for all loaders of a node. Coroutines run in the background."""
+    """Claims ranges of data from the run's cursors, for all sharded loaders of one node.
+
+    It also returns what the node did not train on, and reclaims the grants of nodes that are gone.
+    Its coroutines run on the background thread, and the training thread calls its other methods.
+    """
 
     def __init__(
         self,
@@ -200,7 +204,7 @@ class ShardCoordinator:
     def _fork_rounds(self) -> list[int]:
         """Return the rounds for which a copy of the cursor is kept, so that forks can resume.
 
-        They are those of the initial, the kept and the best model, and the round two periods ago.
+        They are those of the initial, the kept and the best model, and of two sync intervals ago.
         """
         last = self._context.poller.next_round - 1
         latest = self._context.poller.commit_log.latest

@@ -1,4 +1,4 @@
-"""Arithmetic on spans of positions, and the two changes of a cursor: claiming and returning."""
+"""Arithmetic on ranges of data positions (*spans*), and claiming or returning them in a cursor."""
 
 from dataclasses import replace
 

@@ -1,4 +1,7 @@
-"""Fingerprints a stream by its first examples, without rereading them, and by later batches."""
+"""Fingerprints an iterable data set, so that nodes can tell whether they read the same stream.
+
+It uses the first examples, without reading them twice, and a few later batches.
+"""
 
 import json
 import sys
@@ -20,7 +23,7 @@ FIRST_EXAMPLES = 16
 
 
 def describe_batch(batch: object) -> DataDescription:
-    """Fingerprint one batch, for comparison with ``matching.is_same_data``."""
+    """Fingerprint one batch, for comparison with ``catalog_match.is_same_data``."""
     return DataDescription(order="batch", length=0, fields=field_digests([read_example(batch)]))
 
 
@@ -43,7 +46,10 @@ class _NotingFirstBatch:
 
 
 class StreamShape:
-    """How a stream's loader makes batches."""
+    """How the loader of an iterable data set forms batches: its workers, ranks and batch size.
+
+    It also fingerprints the stream's first examples, to look them up in the run's catalog.
+    """
 
     def __init__(self, loader: Any, ranks: int) -> None:
         self._batcher = getattr(loader, "base_dataloader", loader)

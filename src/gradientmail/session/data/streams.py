@@ -33,7 +33,7 @@ SLOW_SECONDS = 30.0
 
 
 class StreamShard(LoaderShard):
-    """Shards any iterable, by treating its passes as one endless order.
+    """Yields this node's share of any iterable, by reading it and skipping other nodes' batches.
 
     The stream keeps the node's own seeds, and shares a cursor if it turns out to match the run's
     data. Only a stream that the user has named gets the same global seeds on all nodes. An unnamed
