@@ -1,4 +1,4 @@
-"""Applies the steps and epochs that a node skips to the script's schedulers and moving average."""
+"""Advances a script's schedulers and EMA over the steps and epochs that other nodes have made."""
 
 from gradientmail.session.loop.step_pattern import StepPattern
 from gradientmail.session.loop.timeline import Timeline
@@ -11,7 +11,11 @@ AHEAD_STEPS = 32
 
 
 class CatchUp:
-    """Collects what was skipped, until the script has shown what it does in a step."""
+    """Advances the script's schedulers and EMA over the iterations that other nodes have made.
+
+    It collects these skipped iterations and epochs until it is known how far the script moves its
+    schedulers in one step.
+    """
 
     def __init__(self, loop: TrainingLoop, pattern: StepPattern, start: int, origin: int) -> None:
         """The script's loop begins at iteration ``start``, and its step 0 is at ``origin``."""

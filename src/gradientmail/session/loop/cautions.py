@@ -1,4 +1,4 @@
-"""What a training loop tells its user: errors, and warnings of what goes wrong on several nodes."""
+"""The texts of errors and warnings about a script's loop that would go wrong on several nodes."""
 
 from gradientmail.events import LoopCaution
 from gradientmail.events.base import counted

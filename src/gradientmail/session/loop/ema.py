@@ -23,7 +23,10 @@ WATCHED_STEPS = 128
 
 
 class MovingAverage:
-    """The script's EMA of a model. The script still updates it after its own steps."""
+    """Advances the script's EMA of the weights over the steps that other nodes make.
+
+    The script still updates the EMA after its own steps.
+    """
 
     def __init__(
         self, model: nn.Module, average: Any, decay: float | None, emit: Callable[[Event], None]

@@ -1,7 +1,8 @@
 """Tracks which epoch a script is in, and hands out the numbers of ``Session.epochs``.
 
 A script that gave ``shard`` its length counts the epochs itself. Then each pass that it trains on
-is the next epoch, and the node makes one idle step in each that the run had already completed.
+is the next epoch, and in each that the run had already completed, the node makes one *idle* step,
+with a learning rate of 0.
 """
 
 import math
@@ -27,7 +28,11 @@ UNKNOWN_EPOCH = LoopData(batches=1, samples=EPOCH_SAMPLES, is_lasting=False, sta
 
 
 class EpochCounter:
-    """The current epoch and its training pass. All ranks must make the same calls."""
+    """Tracks the script's epoch, and begins and ends the pass in which it trains on that epoch.
+
+    It also yields the numbers of ``Session.epochs``, without those that the run has completed. All
+    ranks must make the same calls.
+    """
 
     def __init__(self, loop: TrainingLoop) -> None:
         self._loop = loop

@@ -24,7 +24,11 @@ type Pass[T] = Generator[T, None, str | None]
 
 
 class EpochLoop:
-    """Decides what each pass over a sharded loader yields. All ranks must make the same calls."""
+    """Implements ``Session.epochs`` and ``Session.shard``.
+
+    It decides whether a pass over a sharded loader yields this node's share, for training, or the
+    whole loader, for evaluation. All ranks must make the same calls.
+    """
 
     def __init__(self, loop: TrainingLoop) -> None:
         self._loop = loop

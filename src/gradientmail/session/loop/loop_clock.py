@@ -1,4 +1,4 @@
-"""The one clock of a script's loop: where it is in the job, at the pace of all nodes together.
+"""Tracks the iteration that a script's loop has reached, counting the work of all nodes.
 
 After each of its steps, the script *skips* the iterations that other nodes have made, and its
 schedulers and moving average advance with it.
@@ -26,7 +26,11 @@ PROBES = 3
 
 
 class LoopClock:
-    """Counts a script's iterations and steps. All ranks must make the same calls."""
+    """The position of a script's training loop, in iterations and steps of all nodes together.
+
+    It reports each optimizer step to the session, and then skips the iterations that other nodes
+    have made. All ranks must make the same calls.
+    """
 
     def __init__(
         self, loop: TrainingLoop, length: LoopLength, data: LoopData, *, skips_epochs: bool = False

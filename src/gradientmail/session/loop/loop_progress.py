@@ -1,4 +1,4 @@
-"""Exchanges a loop's progress with the run: counts its iterations, and reads those of all nodes."""
+"""Reports a training loop's iterations to the run, and reads how many all nodes have made."""
 
 import math
 from dataclasses import replace
@@ -18,7 +18,7 @@ NEARLY_ALL = 0.95
 
 
 class LoopData(NamedTuple):
-    """What a loop's first loader says about the job."""
+    """The sizes of a training loop's first loader, from which the run's length is computed."""
 
     batches: int
     samples: int
@@ -47,7 +47,11 @@ def plan_of(length: LoopLength, data: LoopData) -> JobPlan:
 
 
 class LoopProgress:
-    """The job's timeline, and how much of it the nodes have done together."""
+    """Converts between the iterations of a script's training loop and the run's progress.
+
+    It passes this node's iterations to the session as samples, and reads back how many iterations
+    all nodes have made together.
+    """
 
     def __init__(
         self, loop: TrainingLoop, length: LoopLength, data: LoopData, pattern: StepPattern

@@ -1,6 +1,6 @@
-"""Tracks the epochs of one data set in a run whose nodes have named different ones.
+"""Tracks the epochs of this node's data set, if nodes name different ones with ``deal="name"``.
 
-Each data set is read for all the epochs of the job, by the nodes that have it. So a node skips only
+Each data set is read for all the planned epochs, by the nodes that have it. So a node skips only
 the batches of nodes with the same name, and the run is finished once every data set is.
 """
 
@@ -19,7 +19,10 @@ def name_in_records(name: str) -> str:
 
 
 class OwnData:
-    """The fraction of the job that is done on the data set ``name``."""
+    """How far the nodes that share this node's named data set have trained on it, from 0 to 1.
+
+    It differs from the run's progress only if other nodes have named other data sets.
+    """
 
     def __init__(self, name: str, reports: Sequence[LoopReport], run_share: float) -> None:
         """Continue where the data set was last reported, or else at the run's progress."""

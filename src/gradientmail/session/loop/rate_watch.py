@@ -1,4 +1,4 @@
-"""Detects a learning rate that follows something that the session does not know.
+"""Detects a learning-rate schedule that the session was not given, and so cannot advance.
 
 Such a rate is right on one node. On several, it follows only the node's own share of the steps.
 """
@@ -12,7 +12,10 @@ from gradientmail.session.loop.schedulers import Schedulers
 
 
 class RateWatch:
-    """Compares the learning rate of each optimizer's first group from one step to the next."""
+    """Warns if the learning rate follows a scheduler or a step counter unknown to the session.
+
+    It compares the rate of each optimizer's first parameter group from one step to the next.
+    """
 
     def __init__(self, schedulers: Schedulers, warn: Callable[[LoopCaution], None]) -> None:
         self._schedulers = schedulers

@@ -48,6 +48,8 @@ def _shortened_sgd(group: dict[str, Any], factor: float) -> dict[str, Any]:
 
 
 class _Scaling:
+    """Step hooks that scale an optimizer's learning rate and momentum, and then restore them."""
+
     def __init__(self, optimizer: Optimizer, factor: Callable[[], float]) -> None:
         self._optimizer = optimizer
         self._factor = factor

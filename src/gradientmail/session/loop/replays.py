@@ -14,7 +14,7 @@ LONG_GAP = 64
 
 
 class ReplayDetector:
-    """Tells a replayed step from a batch that only accumulates gradients, by the weights.
+    """Detects an optimizer step that fires no hook, as in a CUDA graph's replay, by the weights.
 
     A replay changes most of the weights. So does a forward pass that normalizes them, so the script
     must also have called ``Session.step``, or have gone without a hook for long.

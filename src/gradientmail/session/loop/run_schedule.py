@@ -42,9 +42,10 @@ def rate_of(optimizer: Any) -> float:
 
 @dataclass
 class RunSchedule:
-    """A scheduler of ``length`` positions, which ``advance`` moves on by one.
+    """Wraps a trainer's learning-rate scheduler, so that it follows the run's progress.
 
-    It can stand in for the scheduler, and then ignores the trainer's calls of ``step``.
+    The schedule has ``length`` positions, and ``advance`` moves it on by one. The wrapper can
+    replace the scheduler in the trainer, and then ignores the trainer's calls of ``step``.
     """
 
     run: JobProgress

@@ -31,7 +31,11 @@ class _Saved(NamedTuple):
 
 
 class Schedulers:
-    """The schedulers that a session was given. It is false if none of them counts its steps."""
+    """Observes how a script steps its learning-rate schedulers, and advances them further.
+
+    It holds the schedulers that were passed to ``Session``. Its truth value is False if none of
+    them counts steps, which ``ReduceLROnPlateau`` does not.
+    """
 
     def __init__(self, given: Iterable[Any]) -> None:
         """Raise ``TypeError`` for an object that is no scheduler of PyTorch or DeepSpeed."""

@@ -16,7 +16,10 @@ _END: Any = object()
 
 
 class ShardedLoader[T]:
-    """Wraps a loader. Its length and its other attributes are those of that loader."""
+    """The result of ``Session.shard``: a loader whose training passes yield this node's batches.
+
+    Its length and its other attributes are those of the wrapped loader.
+    """
 
     def __init__(self, reader: "BatchReader[T]", iterate: Callable[..., Iterator[T]]) -> None:
         vars(self).update(_loader=reader.loader, _reader=reader, _iterate=iterate)
@@ -41,7 +44,10 @@ def unwrapped[T](loader: Iterable[T]) -> Iterable[T]:
 
 
 class BatchReader[T]:
-    """Draws this node's batches of one loader. Only those that are trained on count as read."""
+    """Draws this node's batches for a loader from ``Session.shard``.
+
+    A batch counts as read only once the script trains on it, so that the others can be returned.
+    """
 
     def __init__(
         self,

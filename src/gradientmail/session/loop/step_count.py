@@ -5,7 +5,10 @@ from gradientmail.session.loop.timeline import Rest
 
 
 class StepCount:
-    """The value of ``Session.global_step``. A step that a ``GradScaler`` skips counts too."""
+    """Computes ``Session.global_step`` from the script's iterations and optimizer steps.
+
+    A step that a ``GradScaler`` skips counts too.
+    """
 
     def __init__(self, pattern: StepPattern) -> None:
         self._pattern = pattern
@@ -45,7 +48,7 @@ class StepCount:
         self.previous = 0
 
     def _ended_steps(self) -> int:
-        """The steps in the open iterations, which end with one. A scaler may have skipped others."""
+        """The steps in the open iterations: the last one, and any that a scaler has skipped."""
         pattern = self._pattern
         is_rest = pattern.rest is Rest.STEPPED and self.open % pattern.accumulation > 0
         return max(self._whole_steps(self.open) + is_rest, 1)

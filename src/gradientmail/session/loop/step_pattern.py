@@ -1,4 +1,4 @@
-"""Learns what an ordinary optimizer step of the script consists of.
+"""Learns how many batches and scheduler steps a script makes in an ordinary optimizer step.
 
 One step proves nothing: a ``GradScaler`` may have skipped some before it, and the first step of a
 pass may include what the script does once per epoch. So two steps in a row must agree.
@@ -23,7 +23,10 @@ class Step(NamedTuple):
 
 
 class StepPattern:
-    """The script's gradient accumulation, and the pace of its schedulers."""
+    """A script's gradient accumulation, and how far it steps its schedulers per optimizer step.
+
+    Both are learned by observing the script, and are needed to skip the steps of other nodes.
+    """
 
     def __init__(self, accumulation: int | None, *, has_schedulers: bool) -> None:
         """``accumulation`` is the number of iterations in a step, if the user has stated it."""

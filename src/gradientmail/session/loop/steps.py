@@ -1,4 +1,4 @@
-"""The step numbers of ``Session.steps``."""
+"""Implements ``Session.steps``: yields step numbers, and skips those that other nodes make."""
 
 from collections.abc import Iterable, Iterator, Sequence
 

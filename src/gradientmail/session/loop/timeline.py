@@ -36,7 +36,11 @@ class LoopLength(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeline:
-    """Numbers a job's iterations from the beginning of its epoch 0."""
+    """Converts between a script's iterations, optimizer steps and epochs, as on one machine.
+
+    An iteration is one batch, or one number from ``Session.steps``. They are numbered from the
+    start of epoch 0.
+    """
 
     epoch_length: int
     """The iterations in each epoch from ``first_epoch`` on. A loop without epochs has one epoch."""

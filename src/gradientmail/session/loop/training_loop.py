@@ -41,10 +41,10 @@ STILL_AT_RATE_0 = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionCalls:
-    """What a loop needs of its ``Session``."""
+    """The functions through which a ``TrainingLoop`` uses its ``Session``, without importing it."""
 
     worker: Callable[[], JobWorker]
-    """Returns the node, and joins the run if that is still to do."""
+    """Returns the worker, and joins the run if that is still to do."""
     begin_job: Callable[[JobPlan, Job], JobProgress]
     """Joins the run, or creates it with this plan, and checks that it is this job's."""
     has_joined: Callable[[], bool]
@@ -64,7 +64,11 @@ def _nothing() -> None:
 
 
 class TrainingLoop:
-    """The optimizers, schedulers and EMA of a script."""
+    """The part of a ``Session`` that was given ``optimizer=``: it follows the script's loop.
+
+    It counts optimizer steps through hooks, scales the learning rate, and holds the script's
+    schedulers and EMA.
+    """
 
     def __init__(
         self,

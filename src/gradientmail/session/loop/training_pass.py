@@ -10,10 +10,10 @@ from gradientmail.session.loop.training_loop import TrainingLoop
 
 
 class TrainingPass:
-    """Hands out batches until all nodes together have trained on the epoch.
+    """One epoch's pass over a sharded loader, which ends when the nodes have finished the epoch.
 
-    It has at least one optimizer step, and at most as many batches as the loader, not counting
-    those of idle steps.
+    It has at least one optimizer step, and at most as many batches as the loader. That limit does
+    not count *idle* steps, which a late node makes with a learning rate of 0.
     """
 
     def __init__(
