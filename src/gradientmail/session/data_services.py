@@ -1,7 +1,7 @@
 """Optional features that run alongside the rounds: data sharding, queues and batch checks.
 
-The round protocol does not depend on any of them. A ``MainWorker`` starts them after joining, and lets
-them write their final state once its last commits have arrived.
+The round protocol does not depend on any of them. A ``MainWorker`` starts them after joining, and
+lets them write their final state once its last commits have arrived.
 """
 
 from collections.abc import Callable
@@ -34,7 +34,11 @@ class DataService(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class DataServices:
-    """The companions of one process. Ranks other than the first have only ``first_batches``."""
+    """A process's access to data sharding, shared queues and the check for identical batches.
+
+    Ranks other than the first have only ``first_batches``, which fingerprints the batches for that
+    check.
+    """
 
     first_batches: FirstBatches
     coordinator: ShardCoordinator | None = None
@@ -54,7 +58,7 @@ class DataServices:
         has_resumed: Callable[[], bool],
         has_ranks: bool,
     ) -> Self:
-        """Create and start the companions. ``own`` is this process's part of the model."""
+        """Create and start the services. ``own`` is this process's part of the model."""
         units = PendingUnits(node, thread.notify)
         coordinator = ShardCoordinator(node.syncer, node.shared_state, Random(), thread.notify)
         tasks = (units, coordinator)

@@ -1,4 +1,4 @@
-"""Connects a loader to a session's member, for ``Session.batches`` and the trainers' callbacks."""
+"""Opens a node's shard of a data loader, for ``Session`` and the trainers' callbacks."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
@@ -60,7 +60,11 @@ def note_batch(worker: Worker, batch: object, loader_shard: LoaderShard | None) 
 
 
 class LoaderReaders:
-    """Implements ``Session.batches``, and tracks what its calls on one session share."""
+    """Implements ``Session.batches`` for one session.
+
+    It remembers earlier calls, to keep zipped loaders matched, and to warn if one call has already
+    read to the end of the run.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[object, Pairing] = {}

@@ -1,4 +1,4 @@
-"""Reads from a run without joining it."""
+"""Reads a run's records from its mailbox in a blocking call, without joining the run."""
 
 from collections.abc import Callable, Coroutine
 from pathlib import Path

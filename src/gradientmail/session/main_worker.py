@@ -66,7 +66,11 @@ EVALUATION_SECONDS = 10.0
 
 
 class MainWorker(Worker):
-    """The ``Worker`` that runs a node, and owns its threads. Used on the training thread."""
+    """The ``Worker`` that runs a node: in its only process, or on its first rank.
+
+    It joins the run, owns the background thread, and leaves the run again. Used on the training
+    thread.
+    """
 
     least_samples = 1
     _optimizers: OptimizerWatch | None = None
@@ -366,7 +370,7 @@ class MainWorker(Worker):
         self._stop(self._cause(None), clean=True)
 
     def _is_left_out(self) -> bool:
-        """Whether ``stop --node`` or the guard drops this node's steps. Both warn separately."""
+        """Whether ``stop --node`` or outlier clipping drops this node's steps. Both warn too."""
         records = self.shared_state.records
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
         return self.shared_state.is_out or any(part.scale == 0 for part in parts)

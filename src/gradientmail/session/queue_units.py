@@ -1,8 +1,9 @@
-"""Marks the units of shared queues as finished once their steps are committed.
+"""Marks a shared queue's units of work as finished once the steps on them are committed.
 
-A queue's reader knows only when it has finished reading a unit, and may exit before the commits
-arrive. So it notifies the session: by a call if it runs on the training thread, and otherwise by a
-note in the mailbox. ``patterns/ledger.py`` has the rest of the protocol.
+The code that reads a queue knows only when it has finished reading a unit, and may exit before the
+commits arrive. So it notifies the session: by a call if it runs on the training thread, and
+otherwise by a *note*, an empty object in the mailbox. ``patterns/ledger.py`` has the rest of the
+protocol.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from gradientmail.node.running_node import RunningNode
 LOOKAHEAD_STEPS = 2
 """A trainer prefetches, so it trains on a unit's last batch up to this many steps later."""
 WORKER_STEPS = 4
-"""Each worker adds this many steps to that, as a ``DataLoader`` prefetches two batches each."""
+"""Each ``DataLoader`` worker adds this many steps to that, as it prefetches two batches."""
 LISTING_SHARE = 1 / 16
 """Notes are listed at intervals of this fraction of the training time, up to ``lease_every``."""
 DROPPED_SHARE = 0.25
@@ -25,7 +26,7 @@ DROPPED_SHARE = 0.25
 
 
 class PendingUnits:
-    """Tracks the units that a node has read, until their steps are committed.
+    """Tracks the shared-queue units that a node has read, until their steps are committed.
 
     Only the background thread accesses the units. ``add`` and ``idle`` schedule their updates
     there.

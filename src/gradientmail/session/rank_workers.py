@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class _RankWorker(Worker):
-    """What all ranks of a process group do alike."""
+    """The base class of the workers in a node with several ranks. It delegates to a ``Rank``."""
 
     least_samples = 0
     _rank: "Rank"
@@ -47,7 +47,11 @@ class _RankWorker(Worker):
 
 
 class FollowerWorker(_RankWorker):
-    """The member on any rank but the first. It only executes the leader's commands."""
+    """The ``Worker`` on any rank but a node's first.
+
+    It does not use the mailbox. It reads and writes its part of the model when the first rank, the
+    leader, tells it to.
+    """
 
     def __init__(self, arguments: SessionArguments, rank: "Rank") -> None:
         self._rank = rank
@@ -93,7 +97,7 @@ class FollowerWorker(_RankWorker):
 
 
 class LeaderWorker(_RankWorker, MainWorker):
-    """The member on the first rank: a ``MainWorker`` for the parameters of all ranks."""
+    """The ``Worker`` on a node's first rank: a ``MainWorker`` for the parameters of all ranks."""
 
     def __init__(self, arguments: SessionArguments, rank: "Leader") -> None:
         super().__init__(arguments, rank)
@@ -111,7 +115,7 @@ class LeaderWorker(_RankWorker, MainWorker):
         return join_result
 
     def save(self) -> dict[str, Any]:
-        """Gather the whole model's state. Returning it from ``run_collective`` would broadcast it."""
+        """Gather the whole model's state. ``run_collective`` would broadcast it as a result."""
         state: dict[str, Any] = {}
         self._rank.run_collective("state_dict", lambda: state.update(MainWorker.save(self)))
         return state

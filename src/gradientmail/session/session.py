@@ -756,7 +756,7 @@ class Session:
         *,
         never_closed: bool = False,
     ) -> None:
-        """Leave at once, unless the member has left already."""
+        """Leave at once, unless the worker has left already."""
         self._refuse_from_now(state)
         open_sessions.closed(self._entry)
         if self._exit_hook is not None:

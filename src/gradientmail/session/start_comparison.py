@@ -14,7 +14,11 @@ from gradientmail.utils.loop_thread import LoopThread
 
 
 class StartComparison:
-    """Uploads each fingerprint of ``first_batches``, and compares it with the other nodes'."""
+    """Detects nodes that train on identical data, by fingerprints of their first batches.
+
+    It uploads this node's fingerprints, compares them with the other nodes', and emits one warning
+    if they match.
+    """
 
     def __init__(
         self,

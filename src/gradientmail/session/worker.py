@@ -25,7 +25,10 @@ NOTHING_SAVED: Mapping[str, Any] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionArguments:
-    """The arguments of a ``Session``. The host checks them, so that all ranks raise together."""
+    """The arguments that the user has passed to ``Session``, not all of them validated yet.
+
+    The ``MainWorker`` validates them while it joins, so that all ranks raise an error together.
+    """
 
     model: object
     mailbox: Mailbox | str | Path
@@ -41,9 +44,10 @@ class SessionArguments:
 
 
 class Worker(JobWorker):
-    """This process's role in a node. Used on the training thread; call ``join`` first.
+    """Carries out a ``Session``'s calls in one process of a node: join, step, save and leave.
 
-    As in ``JobWorker``, the methods that are not abstract do nothing except on the first rank.
+    Use it on the training thread, and call ``join`` first. The methods that are not abstract do
+    nothing except on the first rank.
     """
 
     identity: frozenset[int]
