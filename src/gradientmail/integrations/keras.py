@@ -72,7 +72,7 @@ class _Epoch:
 
 
 class _Reading(NamedTuple):
-    """An epoch's batch and sample counts at one moment."""
+    """An epoch's batch and sample counts at one moment, kept until Keras logs that batch's loss."""
 
     epoch: _Epoch
     batches: int

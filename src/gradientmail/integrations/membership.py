@@ -6,4 +6,7 @@ __all__ = ["Membership", "Plan"]
 
 
 class Membership:
-    """Holds the unpickled attributes until ``common.options.upgraded`` converts them."""
+    """The class that old pickles of a callback name for its session and its options.
+
+    It only holds the unpickled attributes until ``common.options.upgraded`` converts them.
+    """

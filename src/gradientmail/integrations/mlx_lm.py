@@ -1,6 +1,7 @@
-"""Makes a call of mlx-lm's ``train`` a node. The import hook calls this module.
+"""Runs mlx-lm's ``train`` as a node. The import hook of ``gradientmail run`` calls this module.
 
-``train`` asks for the next batch after each step, so its batches call the session.
+``train`` asks for the next batch after each step, so the iterator over its batches reports the
+steps to the session.
 """
 
 import copy
@@ -51,7 +52,10 @@ def train_as_node(train: Callable[..., None], *args: Any, **kwargs: Any) -> None
 
 
 class _Training(TrainingCallback):
-    """The session of one call of ``train``, which was ``given`` these arguments."""
+    """Opens the session for one call of mlx-lm's ``train``, shards its data and counts its steps.
+
+    ``given`` holds the arguments of that call.
+    """
 
     def __init__(
         self,

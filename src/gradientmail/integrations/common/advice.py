@@ -16,7 +16,11 @@ ADVANCED = 0.1
 
 
 class Advice:
-    """Watches the first batches and the learning rate of one ``fit`` call."""
+    """Warns of two mistakes in one ``fit`` call of a trainer.
+
+    The node may read the same batches as another, or restart its learning-rate schedule in a run
+    that is already far along.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session

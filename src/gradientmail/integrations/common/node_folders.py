@@ -32,7 +32,11 @@ type AskFirstRank = Callable[[Callable[[], Any]], Any]
 
 
 class NodeFolders:
-    """One node's checkpoint folders during one ``fit`` call. Most methods are collective."""
+    """Finds or claims this node's own checkpoint folders, for one ``fit`` call of a trainer.
+
+    Nodes that share a file system then keep each other's checkpoints intact. Most methods are
+    collective calls.
+    """
 
     def __init__(self, arguments: CallbackOptions, ask: AskFirstRank) -> None:
         self._arguments = arguments

@@ -1,4 +1,4 @@
-"""The arguments of a callback. Unlike a ``TrainerSession``, they outlive a ``fit`` call."""
+"""The validated arguments of a ``GradientMailCallback``, which last across ``fit`` calls."""
 
 import inspect
 from collections.abc import Mapping

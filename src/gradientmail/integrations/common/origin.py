@@ -9,7 +9,10 @@ from gradientmail.session.job.description import Settings
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointOrigin:
-    """Describes the ``fit`` call that saved a checkpoint. Only runs with a length record it."""
+    """The metadata that a callback adds to a checkpoint: its run, node, round and settings.
+
+    A restart uses it to decide what it may restore. Only runs with ``total_samples`` record it.
+    """
 
     run: str
     """The run's id. A fork has a different one."""

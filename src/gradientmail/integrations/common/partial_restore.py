@@ -26,7 +26,11 @@ NUMPY_SCALARS = ("numpy._core.multiarray.scalar", "numpy.core.multiarray.scalar"
 
 
 class ResumeReport:
-    """One attempt to resume a script that has these ``settings``, and its outcome."""
+    """Records which parts of a checkpoint were restored, and why the others were skipped.
+
+    It also compares the script's ``settings`` with the checkpoint's, and logs the outcome in one
+    line. It is the base class of each trainer's restorer.
+    """
 
     def __init__(self, settings: Settings, optimizer_digest: str) -> None:
         self.settings = settings

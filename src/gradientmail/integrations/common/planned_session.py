@@ -1,4 +1,7 @@
-"""A callback's session, and its argument ``total_samples``. This module imports no framework."""
+"""The ``Session`` that a trainer's callback opens, and the callbacks' ``total_samples`` argument.
+
+This module imports no framework.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -16,7 +19,11 @@ type TotalSamples = Literal["trainer"] | int | None
 
 
 class PlannedSession(Session):
-    """A session that a callback opens for its trainer's plan."""
+    """A ``Session`` that knows how many steps its trainer plans, and of which size (``JobPlan``).
+
+    The plan can set the length of a new run, and is checked against an existing one. ``job`` gives
+    the run's progress in the trainer's steps.
+    """
 
     def __init__(
         self,
@@ -30,8 +37,8 @@ class PlannedSession(Session):
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
 
-        ``names`` is as in ``SessionArguments``. ``describe`` is called once the model holds the run's
-        weights, so that a finished run can refuse a different job.
+        ``names`` is as in ``SessionArguments``. ``describe`` is called once the model holds the
+        run's weights, so that a finished run can refuse a different job.
         """
         self._names = names or {}
         self._plan = plan

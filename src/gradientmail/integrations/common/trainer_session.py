@@ -1,4 +1,4 @@
-"""The framework-independent part of a callback: joining, counting, state, metrics, leaving."""
+"""What the transformers and Lightning callbacks share: joining, counting, checkpoints, leaving."""
 
 import math
 import signal
@@ -41,7 +41,7 @@ from gradientmail.session.session import Session, worker_of
 from gradientmail.utils import child_processes, stop_signals
 
 _joined = threading.local()
-"""``last`` is a weak reference to the ``TrainerSession`` that joined most recently on this thread."""
+"""``last`` is a weak reference to the ``TrainerSession`` that joined last on this thread."""
 _models = weakref.WeakKeyDictionary[nn.Module, bool]()
 """The models that this process has trained, and whether their last ``fit`` ended a stage."""
 _interrupted = weakref.WeakKeyDictionary[nn.Module, tuple[object, dict[str, Any]]]()
@@ -63,7 +63,11 @@ class TrainerPlan(NamedTuple):
 
 
 class TrainerSession:
-    """Manages the session of one ``fit`` call. All ranks of the trainer make the same calls."""
+    """Manages the ``Session`` of one ``fit`` or ``train`` call of a PyTorch trainer.
+
+    It joins the run, counts batches and steps, saves and restores the session's state, and leaves.
+    All ranks of the trainer make the same calls.
+    """
 
     def __init__(
         self,
@@ -317,7 +321,7 @@ class TrainerSession:
             return
         if self._ranks == 1 or self._unit == "trainer":
             self.position.update(self._own_steps, self._own_samples * self._readers)
-        elif session.progress != self._gathered_at:  # the ranks have just met in ``step`` anyway
+        elif session.progress != self._gathered_at:  # ``step`` has just synchronized the ranks
             self._gathered_at = session.progress
             group = self._options.get("group")
             counts = [0] * dist.get_world_size(group)
@@ -351,7 +355,7 @@ class TrainerSession:
         own = stop_signals.caught(self._options["stop_on"])
         self.stop_signal = self.maximum(own, device) or None
         if self.stop_signal and not own:
-            signal.raise_signal(self.stop_signal)  # so that this rank's session hurries too
+            signal.raise_signal(self.stop_signal)  # so that this rank's session stops too
 
     def maximum(self, value: int, device: torch.device) -> int:
         """Return the maximum of ``value`` over all ranks. A collective call."""

@@ -15,7 +15,7 @@ from gradientmail.session.data.probe import spread
 
 
 class WeightSample:
-    """A few elements of each trainable parameter, as this rank holds them now."""
+    """A copy of a few elements of each trainable parameter on this rank, to detect a change."""
 
     def __init__(self, model: nn.Module) -> None:
         trainable = (parameter for parameter in model.parameters() if parameter.requires_grad)

@@ -9,6 +9,8 @@ type Method = Callable[..., Any]
 
 
 class _Wrapped(partial[Any]):
+    """A wrapper bound to the method that it replaces. It pickles as that method alone."""
+
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle as the unwrapped method, for example for a spawned worker."""
         return partial, self.args

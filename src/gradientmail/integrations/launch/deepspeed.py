@@ -1,4 +1,4 @@
-"""Lets a tool's own configuration of DeepSpeed run as it is shipped."""
+"""Adapts the DeepSpeed configuration of a command under ``gradientmail run``, or refuses it."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,4 +1,7 @@
-"""Every ``Trainer`` of Lightning calls one of these. Only ``gradientmail run`` makes them act."""
+"""Entry points that every Lightning ``Trainer`` calls to collect additional callbacks.
+
+They return a callback only in a command that ``gradientmail run`` has started.
+"""
 
 import os
 

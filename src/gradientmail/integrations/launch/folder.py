@@ -20,7 +20,10 @@ has its own handler for SIGHUP; the training has ended; a signal has ended it.""
 
 @dataclass(frozen=True)
 class LaunchFolder:
-    """The folder of one ``gradientmail run``."""
+    """The temporary folder that ``gradientmail run`` shares with the processes of its command.
+
+    It passes the callback's arguments to them, and they record in it how far they have come.
+    """
 
     path: Path
 

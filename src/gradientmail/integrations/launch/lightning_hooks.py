@@ -1,4 +1,4 @@
-"""Gives a ``Trainer`` of ``lightning`` or ``pytorch_lightning`` its callback."""
+"""Adds ``GradientMailCallback`` to a Lightning ``Trainer`` under ``gradientmail run``."""
 
 from typing import Any
 

@@ -66,7 +66,7 @@ def _temporary_folder() -> Generator[LaunchFolder]:
 
 
 class _Command:
-    """A started command, with the Python processes below it."""
+    """The user's command as a subprocess: passes signals to it, and waits for all its trainers."""
 
     def __init__(self, command: Sequence[str], folder: LaunchFolder) -> None:
         self._folder = folder

@@ -1,4 +1,4 @@
-"""What happens around a training below ``gradientmail run``, whatever the framework."""
+"""Makes the callback for any trainer under ``gradientmail run``, and records its start and end."""
 
 import os
 import signal

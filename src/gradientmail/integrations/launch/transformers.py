@@ -1,4 +1,7 @@
-"""Gives a ``Trainer`` of transformers or TRL its callback. The import hook calls this module."""
+"""Adds ``GradientMailCallback`` to a ``Trainer`` of transformers or TRL, for ``gradientmail run``.
+
+The import hook in ``startup/sitecustomize.py`` calls this module.
+"""
 
 from functools import cache, wraps
 from typing import Any
@@ -13,6 +16,8 @@ from gradientmail.integrations.transformers.callback import (
 
 
 class _AddedCallback(GradientMailCallback):
+    """A ``GradientMailCallback`` that also tells ``gradientmail run`` of its start and end."""
+
     def __init__(self, *, stop_on: list[int], **arguments: Any) -> None:
         super().__init__(stop_on=stop_on, **arguments)
         self._stop_on = stop_on

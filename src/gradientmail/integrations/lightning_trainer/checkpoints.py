@@ -43,7 +43,10 @@ RATES = ("lr", "initial_lr")
 
 
 class LightningCheckpoints:
-    """Manages the checkpoints of one ``fit``. All ranks call its methods, in the order listed."""
+    """Manages the checkpoints of one Lightning ``fit`` call: their folders, resuming and metadata.
+
+    All ranks call its methods, in the order in which they are defined.
+    """
 
     def __init__(self, trainer: Any, module: Any, arguments: CallbackOptions) -> None:
         """Call it in ``setup``: a ``ModelCheckpoint`` restores state only for its own folder."""

@@ -45,7 +45,10 @@ class Stream:
         return getattr(self.loader, name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle without the feed, for a spawned worker whose data set refers to the trainer."""
+        """Pickle only the wrapped loader, and not its ``LoaderShard``.
+
+        A spawned ``DataLoader`` worker pickles this object if its data set refers to the trainer.
+        """
         return type(self), (self.loader,)
 
 
@@ -121,7 +124,7 @@ def release_streams(trainer: Any) -> None:
 
 
 class Loaders:
-    """The feeds for the training loaders of one ``fit`` call."""
+    """Shards the training loaders of one Lightning ``fit``, with a ``LoaderShard`` for each."""
 
     def __init__(self, trainer: Any, session: Session, deal: bool | str) -> None:
         self._trainer = trainer
@@ -133,7 +136,7 @@ class Loaders:
         self.begin_epoch()
 
     def begin_epoch(self) -> None:
-        """Shard the next pass of each loader, reopening the feeds if the loaders have changed."""
+        """Shard the next pass of each loader, reopening the shards if the loaders have changed."""
         loaders = internals.train_loaders(self._trainer)
         if list(map(id, loaders)) != list(map(id, self._loaders)):
             self.close()
@@ -189,7 +192,7 @@ class Loaders:
             loader_shard.count_batch()
 
     def close(self) -> None:
-        """Close the feeds, and restore the loaders."""
+        """Close the loader shards, and restore the loaders."""
         for loader, loader_shard in zip(self._loaders, self.loader_shards, strict=True):
             loader_shard.close()
             if isinstance(loader, Stream):

@@ -24,7 +24,11 @@ from gradientmail.utils import child_processes, stop_signals
 
 
 class Preparation:
-    """The changes to a trainer that last from ``setup``, before joining, until ``teardown``."""
+    """The changes to a Lightning trainer that must be made in ``setup``, before the node joins.
+
+    They cover its checkpoint folders, its iterable loaders, and its worker processes' handling of
+    stop signals. ``teardown`` undoes them.
+    """
 
     def __init__(
         self, trainer: Any, module: Any, arguments: CallbackOptions, callback: object
@@ -47,7 +51,11 @@ class Preparation:
 
 
 class Fit:
-    """Joins the run in ``on_train_start``, and follows it until ``on_train_end``."""
+    """One Lightning ``fit`` call as a node, from ``on_train_start`` to ``on_train_end``.
+
+    It joins the run and counts the steps. It makes the trainer's data, epochs and schedulers follow
+    the run, and saves the last commit as a checkpoint.
+    """
 
     def __init__(self, trainer: Any, model: Any, preparation: Preparation) -> None:
         self._checkpoints = preparation.checkpoints

@@ -31,14 +31,17 @@ REFUSED_STRATEGIES = {
 
 
 class LightningHooks:
-    """A Lightning callback without the base class, which differs between the packages."""
+    """The implementation of ``GradientMailCallback`` for ``lightning`` and ``pytorch_lightning``.
+
+    Each of the two packages has its own ``Callback`` base class, which a subclass adds.
+    """
 
     _trainer: weakref.ref[Any] | None = None
     """The trainer that has called ``setup`` last."""
     _preparation: Preparation | None = None
     _fit: Fit | None = None
     _trainer_session: TrainerSession | None = None
-    """The membership of the latest call of ``fit``."""
+    """Manages the session of the latest call of ``fit``."""
 
     def __init__(
         self,

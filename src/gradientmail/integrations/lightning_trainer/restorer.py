@@ -1,7 +1,8 @@
 """Restores the node-local parts of a Lightning checkpoint, in ``on_fit_start``.
 
 A ``ModelCheckpoint`` may save only weights, or only when its metric improves. So the node also
-keeps *notes* beside its checkpoints: the current state of schedulers, early stopping and savers.
+keeps *notes* beside its checkpoints: the current state of its schedulers, and of its
+``EarlyStopping`` and ``ModelCheckpoint`` callbacks.
 """
 
 from collections.abc import Mapping
@@ -53,7 +54,10 @@ def callback_settings(trainer: Any) -> Settings:
 
 
 class LightningRestorer(ResumeReport):
-    """Reads the script's settings, and restores the parts that still match. Used on all ranks."""
+    """Restores the optimizers, schedulers, callbacks and counters from a Lightning checkpoint.
+
+    It skips each part whose settings the script has changed since. Used on all ranks.
+    """
 
     def __init__(self, trainer: Any, model: Any, callbacks: Settings, *, is_fresh: bool) -> None:
         """``model`` is the exchanged module. ``is_fresh`` means that it has not trained yet."""

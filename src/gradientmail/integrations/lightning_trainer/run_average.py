@@ -17,7 +17,7 @@ MOST_UPDATES = 64
 
 
 class RunAverage:
-    """Calls the hook of one ``WeightAveraging`` for each step that other nodes have made."""
+    """Updates a Lightning ``WeightAveraging`` callback for the steps that other nodes have made."""
 
     def __init__(self, averaging: Any, base: Any, position: JobProgress) -> None:
         """``base`` is the class ``WeightAveraging``."""

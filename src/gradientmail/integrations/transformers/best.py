@@ -1,4 +1,4 @@
-"""Extends ``load_best_model_at_end`` beyond the checkpoints of this node."""
+"""Extends ``load_best_model_at_end`` to other nodes' checkpoints, and to the run's best commit."""
 
 from contextlib import suppress
 from functools import partial

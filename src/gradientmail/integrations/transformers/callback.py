@@ -55,7 +55,7 @@ class GradientMailCallback(TrainerCallback):
     """
 
     _trainer_session: TrainerSession | None = None
-    """The membership of the latest call of ``train``."""
+    """Manages the session of the latest call of ``train``."""
     _training: TrainCall | None = None
     _requested: Saved | None = None
     """The script's checkpoint, if the callback must load it instead of the trainer."""

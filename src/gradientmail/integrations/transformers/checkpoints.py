@@ -67,7 +67,10 @@ def exchanged_model(trainer: Any) -> Any:
 
 
 class TransformersCheckpoints:
-    """Manages the checkpoints of one ``train`` call. All ranks make the same calls."""
+    """Manages the checkpoints of one ``Trainer.train`` call: their folder, resuming and metadata.
+
+    All ranks make the same calls.
+    """
 
     def __init__(
         self,

@@ -10,7 +10,10 @@ FLAGS = {"logging": "should_log", "eval": "should_evaluate", "save": "should_sav
 
 
 class TransformersFractions:
-    """Triggers logging, evaluation and saving at the same fractions of the run as one machine."""
+    """Triggers logging, evaluation and saving by the run's progress, if set as a fraction.
+
+    With ``eval_steps=0.1``, a node evaluates after each tenth of the run, as one machine would.
+    """
 
     def __init__(self, position: JobProgress, planned_steps: int, args: Any) -> None:
         self._position = position

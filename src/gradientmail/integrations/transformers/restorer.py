@@ -46,7 +46,10 @@ SCHEDULE = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_
 
 
 class TransformersRestorer(ResumeReport):
-    """Reads the script's settings, and restores the parts that still match. Used on all ranks."""
+    """Restores the optimizer, scheduler, callbacks and counters from a transformers checkpoint.
+
+    It skips each part whose settings the script has changed since. Used on all ranks.
+    """
 
     def __init__(self, trainer: Any, *, is_fresh: bool) -> None:
         """``is_fresh`` means that the model and the optimizer have not been trained yet."""

@@ -21,7 +21,7 @@ BEST = ("best_metric", "best_global_step", "best_model_checkpoint")
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """A complete checkpoint that a node has saved."""
+    """A complete transformers checkpoint that a node has saved: its folder and its metadata."""
 
     path: Path
     origin: CheckpointOrigin

@@ -44,7 +44,11 @@ class _Preempted(BaseException):
 
 
 class TrainCall:
-    """One ``train`` call: joins the run, and patches the trainer until ``undo`` closes."""
+    """One call of transformers' ``Trainer.train`` as a node, from joining the run to leaving it.
+
+    It wraps some of the trainer's methods until ``undo`` closes, to shard the data, count the steps
+    and save the session's state.
+    """
 
     def __init__(
         self,
@@ -285,7 +289,7 @@ class TrainCall:
     # The trainer's methods
 
     def _get_batch_samples(self, method: Method, batches: Any, *args: Any, **kwargs: Any) -> Any:
-        """Read sharded data from the feed. A resumed trainer's iterator would skip some of it."""
+        """Read sharded data from the shard. A resumed trainer's iterator would skip some."""
         if (
             self._loader_shard is not None
             and self._loader_shard.is_dealt

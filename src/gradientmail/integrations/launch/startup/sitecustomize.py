@@ -26,6 +26,8 @@ FIRST_STEPS = 5
 
 
 class _TrainerFinder:
+    """An import hook that gives the modules of trainers and optimizers the loaders below."""
+
     def find_spec(self, name: str, path: Any = None, _target: Any = None) -> "ModuleSpec | None":
         if name in TRAINER_MODULES:
             _require_gradientmail()
@@ -43,7 +45,7 @@ class _TrainerFinder:
 
 
 class _OptimizerLoader(SourceFileLoader):
-    """Marks a process whose optimizers make steps, so that a loop without a trainer is noticed."""
+    """Imports PyTorch's optimizers with a step hook, so that training without a trainer is seen."""
 
     def exec_module(self, module: Any) -> None:
         super().exec_module(module)
@@ -59,7 +61,7 @@ class _OptimizerLoader(SourceFileLoader):
 
 
 class _MlxLmLoader(SourceFileLoader):
-    """Wraps ``train`` before any other module can import that name."""
+    """Imports mlx-lm's trainer, and wraps ``train`` before another module can import that name."""
 
     def exec_module(self, module: Any) -> None:
         super().exec_module(module)
@@ -75,6 +77,8 @@ class _MlxLmLoader(SourceFileLoader):
 
 
 class _TransformersLoader(SourceFileLoader):
+    """Imports transformers' callback module, and patches it to add ``GradientMailCallback``."""
+
     def exec_module(self, module: Any) -> None:
         super().exec_module(module)
         original_init_end = module.CallbackHandler.on_init_end
