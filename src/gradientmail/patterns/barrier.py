@@ -1,7 +1,7 @@
 """A barrier: nodes wait until a given number of them have arrived.
 
-Each learner's arrival is an object under ``barriers/{name}/``, and is never removed. So a name can
-be used once in a run, a learner counts once, and a late learner passes at once.
+Each node's arrival is an object under ``barriers/{name}/``, and is never removed. So a name can
+be used once in a run, a node counts once, and a late node passes at once.
 """
 
 import asyncio
@@ -57,7 +57,7 @@ class Meeting:
         deadline = self.clock.now() + seconds
         while True:
             if self.learner not in self.arrived:  # at first, or if the mailbox was cleared
-                # The result does not matter. False means that this learner has already arrived: in
+                # The result does not matter. False means that this node has already arrived: in
                 # a retried request, an earlier wait or an earlier process.
                 await self.mailbox.put_if_absent(layout.arrival_key(self.name, self.learner), b"")
                 self.present = True
@@ -165,7 +165,7 @@ class Barrier:
 
 
 def _log_waiting(meeting: Meeting, where: str, seconds: float) -> None:
-    """Log a long wait, and do so again when it has doubled. The loop's end stops that."""
+    """Log a long wait, and do so again when it has doubled. It ends with the event loop."""
     who = shown_names(sorted(meeting.arrived)) or "nobody"
     place = f" in {where}" if where else ""
     logger.info(WAITING, meeting.name, place, seconds, len(meeting.arrived), meeting.parties, who)

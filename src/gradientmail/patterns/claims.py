@@ -1,4 +1,8 @@
-"""Claims on the units of a shared queue. A claim holds its learner's id, and is never removed."""
+"""Claims the units of work in a shared queue, so that each goes to one node.
+
+A claim is an object in the mailbox that holds its owner's ``learner_id``. It can be created only
+once, and is never removed.
+"""
 
 import asyncio
 from collections import deque

@@ -1,4 +1,7 @@
-"""What a queue's reader knows of the run's nodes. It reads the mailbox, so any process can."""
+"""Tells a shared queue which nodes are alive, and which one trains on the units that it yields.
+
+It reads this from the mailbox, so it also works in a ``DataLoader`` worker, which has no session.
+"""
 
 from collections.abc import Callable
 from multiprocessing import parent_process
@@ -21,7 +24,10 @@ class NodeIdentity(NamedTuple):
 
 
 class Fleet:
-    """The run's live nodes as of the last ``refresh``. Use it on the loop of ``store``."""
+    """The run's live nodes as a shared queue sees them, read from the leases by ``refresh``.
+
+    It also finds the node that trains on this queue's units. Use it on the event loop of ``store``.
+    """
 
     def __init__(
         self, store: BlockingMailbox, learner: str, session: Callable[[], OpenSession | None]

@@ -1,8 +1,9 @@
-"""Lends the units of a shared queue to its readers, and gives them out again.
+"""The protocol of a shared queue: lends units of work to nodes, and reassigns unfinished ones.
 
-A *reader* is one open queue. Claims stay forever, so they cannot show which units are unfinished.
-Markers do. A reader writes one before it claims a unit. It goes once the claim is lost, or the unit
-is finished or taken over. So every unfinished unit has a marker.
+A *reader* is one open queue. Claims, markers, notes and starts are small objects in the mailbox.
+A *claim* gives a unit to one reader. Claims stay forever, so they cannot show which units are
+unfinished. *Markers* do. A reader writes one before it claims a unit. It goes once the claim is
+lost, or the unit is finished or taken over. So every unfinished unit has a marker.
 
 A reader's *notes* name the node that trains on its units, and that marks them as finished
 (``session/queue_units.py``). A marker is an *orphan* if that node has no live lease, or if the
@@ -45,7 +46,11 @@ WAITING = "the queue is empty; waiting in case one of these nodes fails to finis
 
 
 class Ledger:
-    """One reader's part in a queue. The coroutines run on the loop of ``store``."""
+    """Claims, finishes and gives up units of work for one open shared queue (a *reader*).
+
+    It also takes over the units that other nodes fail to finish. Its coroutines run on the event
+    loop of ``store``.
+    """
 
     def __init__(
         self, store: BlockingMailbox, units: Iterable[str], learner: str, fleet: Fleet

@@ -1,6 +1,6 @@
 """A queue that nodes share: each unit of work goes to one of them.
 
-This module has the threads, and ``ledger`` the protocol.
+This module has the iterator and its threads. ``ledger.py`` has the protocol in the mailbox.
 """
 
 import atexit
@@ -290,7 +290,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
         return starting.cancelled() or starting.exception() is not None or starting.result()
 
     def _submit[R](self, work: Coroutine[Any, Any, R]) -> Future[R]:
-        with self._lock:  # never submit to a loop that ``__exit__`` is stopping
+        with self._lock:  # never submit to an event loop that ``__exit__`` is stopping
             if self._store is not None and not self._closed:
                 return self._store.submit(work)
         work.close()
@@ -424,7 +424,7 @@ class SharedQueue[V, T](AbstractContextManager["SharedQueue[V, T]"], Iterator[T]
 
 
 class _Group:
-    """Passes the first rank's units to the others: those it loads, and those it yields."""
+    """Broadcasts a queue's units from a node's first rank, so that all ranks yield the same."""
 
     def __init__(
         self,

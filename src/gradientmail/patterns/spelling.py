@@ -1,4 +1,4 @@
-"""Keys in the Unicode form that the user gave, which nodes of version 0.1.0 read and write."""
+"""Lets barriers and queues also use a name without Unicode normalization, as version 0.1.0 does."""
 
 from contextlib import suppress
 

@@ -1,4 +1,8 @@
-"""Sorts the markers of a shared queue by the state of their readers. ``ledger`` has the terms."""
+"""Classifies the unfinished units of a shared queue, to find those that a node may take over.
+
+A *reader* is one open queue. In the mailbox, a *marker* says that a reader holds a unit, and the
+reader's *notes* name its node. ``ledger.py`` describes the protocol.
+"""
 
 from collections import deque
 from collections.abc import Callable, Container, Sequence
@@ -11,7 +15,11 @@ from gradientmail.exchange.layout import Marker
 
 @dataclass(frozen=True, slots=True)
 class QueueSurvey:
-    """What one listing of a queue's markers and notes shows to a reader."""
+    """A shared queue's unfinished units, grouped by the state of the reader that holds each.
+
+    A *reader* is one open queue, and a ``Marker`` stands for a unit that it holds. The survey comes
+    from one listing of the mailbox.
+    """
 
     busy: dict[Marker, str] = field(default_factory=dict)
     """The markers of readers at work, each with its node."""
