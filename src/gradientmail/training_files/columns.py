@@ -1,4 +1,4 @@
-"""Which columns of a file make an example."""
+"""Chooses the columns of a fine-tuning file that hold the text, the chat, or prompt and answer."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

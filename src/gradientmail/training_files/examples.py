@@ -1,4 +1,4 @@
-"""Makes a text or a chat of a row's cells."""
+"""Converts one row of a fine-tuning file into a training example: plain text or a chat."""
 
 import ast
 import math

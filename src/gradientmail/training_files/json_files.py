@@ -1,4 +1,4 @@
-"""The rows of JSON and JSONL files, and JSON's values as text."""
+"""Reads the rows of JSON and JSONL files, and writes JSON values back as the file spells them."""
 
 import json
 import re

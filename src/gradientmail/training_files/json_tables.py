@@ -1,4 +1,4 @@
-"""A JSON file that is one object of columns, as from pandas' ``to_json`` or a ``to_dict``."""
+"""Reads rows from a JSON file that is one object of columns, as pandas' ``to_json`` writes it."""
 
 from itertools import islice
 from typing import Any, cast

@@ -1,4 +1,4 @@
-"""Stores the tokens of all rows in a ``Dataset`` on the disk, and accounts for every row."""
+"""``load_training_data``: tokenizes a file into a cached ``Dataset``, and reports dropped rows."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -95,7 +95,11 @@ def load_training_data(
 
 @dataclass(frozen=True)
 class _Conversion:
-    """All that the tokens depend on. ``datasets`` names their cache by a hash of these fields."""
+    """Tokenizes the rows of all sources, as the generator of a ``datasets.Dataset``.
+
+    Its fields are all that the tokens depend on, because ``datasets`` names its cache by their
+    hash.
+    """
 
     sources: list[RowSource]
     tokenizer: Any

@@ -26,7 +26,7 @@ HELD_OUT_WORDS = {"test", "testing", "eval", "evaluation", "validation", "valid"
 
 @dataclass(frozen=True)
 class RowSource:
-    """A file or a data set whose columns are chosen."""
+    """An opened file or data set: a function that yields its rows, and the columns to train on."""
 
     name: str
     rows: Callable[[], Rows]

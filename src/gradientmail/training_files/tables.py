@@ -19,7 +19,7 @@ QUOTED_CELL = re.compile(r'"(?:[^"]|"")*+"')
 
 @dataclass(frozen=True)
 class TableHeader:
-    """A line of a table, split into the names of columns."""
+    """A candidate for the header of a CSV or TSV file: one line, split into column names."""
 
     line: int
     separator: str

@@ -10,7 +10,7 @@ NO_LOSS = -100
 
 
 class Tokens(NamedTuple):
-    """An example's tokens, and for each of them the token again or ``NO_LOSS``."""
+    """An example's token ids and labels. A label is the token's id, or ``NO_LOSS`` to ignore it."""
 
     input_ids: list[int]
     labels: list[int]
