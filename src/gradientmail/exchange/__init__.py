@@ -1,1 +1,1 @@
-"""The wire format and its operations: keys, records, payloads, leases."""
+"""The wire format: how a run's keys, records, payloads and leases are stored in a mailbox."""

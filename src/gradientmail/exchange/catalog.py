@@ -1,4 +1,4 @@
-"""The run's list of the data that its nodes have read, and of the cursor that deals each.
+"""The run's catalog, which lists each dataset that nodes have read and the cursor that shards it.
 
 Entries are numbered, and each is created once. So of two nodes that bring the same data at the same
 time, one names the cursor and the other finds that name. An entry holds hashes, never examples.
@@ -33,7 +33,7 @@ _Count = Annotated[int, integer()]
 
 @dataclass(frozen=True, slots=True)
 class FieldDigest:
-    """One field of the probed examples, such as the image or the label."""
+    """Hashes of one field, such as the image or the label, in a few examples of a dataset."""
 
     name: _Text
     kind: _Text
@@ -46,7 +46,7 @@ class FieldDigest:
 
 @dataclass(frozen=True, slots=True)
 class DataDescription:
-    """A loader's data, and how it is read."""
+    """A fingerprint of a loader's dataset and order, by which nodes recognize the same data."""
 
     order: _Text
     """How positions become batches. Nodes share a cursor only if they agree on this."""
@@ -72,17 +72,17 @@ def _is_cursor_name(name: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """How an entry's data differs from that of an earlier entry. ``DataDiffers`` has the kinds."""
+    """How a dataset differs from an earlier one in the catalog. ``DataDiffers`` lists the kinds."""
 
     kind: _Text
     other: _Text
-    """The learner of the earlier entry."""
+    """The node of the earlier entry."""
     fields: Annotated[tuple[str, ...], sequence(any_text)] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class CatalogEntry:
-    """Data that ``learner`` was the first to bring."""
+    """One dataset in the catalog, with its cursor and the node (``learner``) that read it first."""
 
     learner: _Text
     data: Annotated[DataDescription, annotated(DataDescription)]
@@ -98,7 +98,10 @@ class CatalogEntry:
 
 @dataclass(frozen=True, slots=True)
 class StreamSample:
-    """One batch from the middle of a stream, as ``learner`` has found it."""
+    """A fingerprint of one batch from the middle of a streaming dataset, as one node read it.
+
+    Other nodes compare their batch with it, to detect streams that only begin alike.
+    """
 
     learner: _Text
     data: Annotated[DataDescription, annotated(DataDescription)]
@@ -119,7 +122,10 @@ async def first_sample(mailbox: Mailbox, place: str, own: StreamSample) -> Strea
 
 
 class Catalog:
-    """Reads each entry once, and ignores damaged ones. Call ``read`` before each ``append``."""
+    """Reads and extends the run's list of datasets, which nodes use to find their data's cursor.
+
+    It reads each entry once, and ignores damaged ones. Call ``read`` before each ``append``.
+    """
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox

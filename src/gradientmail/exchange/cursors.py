@@ -1,10 +1,11 @@
-"""How far the nodes have come in a data set, as a chain of records that are each created once.
+"""The cursor of data sharding: records of which ranges of a dataset the nodes have claimed.
 
-The newest record holds the whole state. To change it, a node creates the next one. A node that has
-slept may create a swept key again. No listing takes that for the newest, so it costs only repeats.
+The records form a chain, and each is created once. The newest record holds the whole state. To
+change it, a node creates the next one. A node that was paused may create a key again that has been
+garbage-collected. No listing takes that for the newest, so it only repeats some examples.
 
-Only forks read the *past* records, which are copies of the chain's last one in each period. A copy
-stays as long as the run keeps a model that it belongs to.
+Only ``gradientmail fork`` reads the *past* records, which are copies of the chain's last one in
+each sync interval. A copy stays as long as the run keeps a model that it belongs to.
 """
 
 from bisect import bisect_right
@@ -29,9 +30,9 @@ from gradientmail.exchange.records import ROUND_LIMIT
 from gradientmail.mailbox.base import Mailbox, get_at_most
 
 RETAINED = 8
-"""A sweep leaves this many records, so that older ones can stand in for a damaged one."""
+"""Garbage collection leaves this many records, so that an older one can replace a damaged one."""
 MOST_SWEPT = 100
-"""A sweep deletes at most this many past records, since the node's next claim waits for it."""
+"""At most this many past records are deleted at once, since the node's next claim waits for it."""
 
 type Span = tuple[int, int]
 """The positions from the first number up to the second, which is not among them."""
@@ -45,11 +46,14 @@ _Spans = Annotated[Spans, sequence(_span)]
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """The positions that one loop of a node holds, and that have not reached commits."""
+    """The positions in a dataset's ordering that one data loop of a node has claimed.
+
+    It lists only those whose training is not committed yet.
+    """
 
     learner: Annotated[str, any_text]
     token: Annotated[str, any_text]
-    """The token of the learner's lease."""
+    """The token of the node's lease."""
     loop: _Count
     """Numbers the loops over data in that session."""
     spans: _Spans
@@ -60,13 +64,16 @@ class Grant:
     """The round that was open when the grant was written."""
     step: _Count
     trained: _Count
-    """How many of the positions the learner had trained on by ``step``."""
+    """How many of the positions the node had trained on by ``step``."""
     per_step: Annotated[float, number]
 
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """Each position before ``end`` is returned, granted, or done."""
+    """The state of one dataset's sharding: which positions in its ordering are handed out.
+
+    Each position before ``end`` is in a node's grant, has been returned unread, or is done.
+    """
 
     end: _Count
     round: _Round = 0
@@ -99,7 +106,10 @@ async def read_cursor(mailbox: Mailbox, key: str) -> Cursor | None:
 
 
 class Chain:
-    """The records of one data set. Call ``newest`` before each ``append``."""
+    """Reads, appends and garbage-collects the cursor records of one dataset.
+
+    Call ``newest`` before each ``append``.
+    """
 
     def __init__(self, mailbox: Mailbox, name: str, fragments: int) -> None:
         self._mailbox = mailbox
@@ -108,7 +118,7 @@ class Chain:
         self._numbers: list[int] = []
         self._previous: Cursor | None = None
         self._past: list[int] = []
-        """The rounds of the past records that the last sweep has left."""
+        """The rounds of the past records that the last garbage collection has left."""
 
     async def newest(self, on_damage: Callable[[ProtocolError], None]) -> Cursor | None:
         """The newest sound record; None if there is none."""
@@ -135,7 +145,7 @@ class Chain:
             return False
 
     async def sweep(self, appended: Cursor, fork_rounds: Sequence[int]) -> None:
-        """Copy the last record of a period that has ended, and delete old records and copies.
+        """Copy the last record of a finished sync interval, and delete old records and copies.
 
         A fork may begin after any of ``fork_rounds``, or after any round later than those.
         """

@@ -1,4 +1,4 @@
-"""A run's loss, speed and period, computed from its records for reports."""
+"""Computes a run's loss, speed and sync interval (``period``) from its records, for reports."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from gradientmail.exchange.records import Participant, RoundRecord
 
 LOSS = "loss"
 EVERYONE = 2**31
-"""As the argument ``most``, this counts all learners of a record."""
+"""As the argument ``most``, this counts all nodes of a record."""
 STALL_RATIO = 4
 """A round has stalled if it took over this many times as long as a later one."""
 BURST_ROUNDS = 8
@@ -18,16 +18,16 @@ BURST_ROUNDS = 8
 
 
 class _Mark(NamedTuple):
-    """How far a learner had come when a round closed."""
+    """A node's step count at the time of a commit. Two of these give the node's speed."""
 
     closed_at: float
     local_step: int
 
 
 def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
-    """The sample-weighted mean loss, or None if no learner reported a loss.
+    """The sample-weighted mean loss, or None if no node reported a loss.
 
-    Only the first ``most`` learners of each record count, each as far as the guard has let it.
+    Only the first ``most`` nodes of each record count, each as far as outlier clipping has let it.
     """
     known: list[tuple[float, float]] = []
     for record in records:
@@ -40,7 +40,7 @@ def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | N
 
 
 def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
-    """The steps that the quickest learner made in a period. The rounds of a flush have none."""
+    """The steps that the quickest node made in a sync interval. The rounds of a flush have none."""
     gaps = list[int]()
     for before, after in pairwise(records):
         earlier = {part.learner: part.local_step for part in before.participants}
@@ -56,7 +56,7 @@ def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
 
 
 def period_limit(record: RoundRecord) -> str:
-    """What limits the period, in words; empty if it is fixed, or as short as the run wants it."""
+    """What limits the sync interval, in words; empty if it is fixed, or already short enough."""
     period = record.period
     if period is None or not period.cause:
         return ""
@@ -85,10 +85,10 @@ def mean_speed(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | 
 
 
 def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> list[float | None]:
-    """The run's speed at each record: the sum of the speeds of the record's learners.
+    """The run's speed at each record: the sum of the speeds of the record's nodes.
 
-    A learner's speed is measured from the previous record in which it took part, and in a burst
-    from before the stall. If a record has more than ``most`` learners, the sum is extrapolated from
+    A node's speed is measured from the previous record in which it took part, and in a burst
+    from before the stall. If a record has more than ``most`` nodes, the sum is extrapolated from
     the first ``most``.
     """
     marks_by_learner: dict[str, deque[_Mark]] = {}
@@ -102,7 +102,7 @@ def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> 
         for part in record.participants[:most]:
             marks = marks_by_learner.setdefault(part.learner, deque(maxlen=BURST_ROUNDS + 1))
             if marks and part.local_step < marks[-1].local_step:
-                marks.clear()  # a restarted learner counts from 0 again
+                marks.clear()  # a restarted node counts from 0 again
             if marks and part.local_step == marks[-1].local_step and shares_steps:
                 continue  # the round shares its step with the one before
             if marks and part.steps and record.closed_at > marks[-1].closed_at:
@@ -114,7 +114,7 @@ def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> 
 
 
 def _learner_speed(part: Participant, closed_at: float, marks: Sequence[_Mark]) -> float:
-    """Return a learner's samples a second since its last mark, or since before the last stall."""
+    """Return a node's samples a second since its last mark, or since before the last stall."""
     since = marks[-1]
     round_seconds = closed_at - since.closed_at
     for start, end in pairwise(marks):

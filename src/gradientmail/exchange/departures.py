@@ -28,7 +28,7 @@ UNPLANNED = ("failed", "preempted")
 
 @dataclass(frozen=True, slots=True)
 class _Details:
-    """The content of a record. Its key has the node, the round and the reason."""
+    """The JSON content of a departure record. Its key has the node, the round and the reason."""
 
     run: Annotated[str, any_text]
     detail: Annotated[str, any_text] = ""

@@ -30,7 +30,7 @@ LISTINGS = 3
 
 @dataclass(frozen=True, slots=True)
 class Evaluation:
-    """One value of a metric."""
+    """One value of an evaluation metric, with the node and the round at which it was measured."""
 
     name: Annotated[str, fields.text(is_metric, "the name of a metric")]
     value: Annotated[float | None, fields.optional(fields.signed_number)]
@@ -40,9 +40,9 @@ class Evaluation:
     round: Annotated[int, fields.integer(-1, layout.MAX_ROUND)]
     """The newest round that the measured model held."""
     at: Annotated[float, fields.number]
-    """Seconds since 1970 by the learner's clock."""
+    """Seconds since 1970 by the node's clock."""
     model: Annotated[str, fields.any_text] = ""
-    """``commit``, or ``node`` for the learner's own parameters; empty if that is unknown."""
+    """``commit``, or ``node`` for the node's own parameters; empty if that is unknown."""
 
     @property
     def is_of_commit(self) -> bool:
@@ -58,6 +58,8 @@ class Evaluation:
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
+    """The JSON object in which several evaluations are stored together."""
+
     run: Annotated[str, fields.any_text]
     evaluations: Annotated[Sequence[Evaluation], fields.sequence(fields.annotated(Evaluation))]
 
@@ -119,7 +121,10 @@ def _recency(evaluation: Evaluation) -> tuple[int, float]:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationLog:
-    """The evaluations of the run ``run_id``. A damaged object, or another run's, holds none."""
+    """Appends and reads the evaluations of the run ``run_id`` in a mailbox.
+
+    It ignores damaged objects, and those of another run.
+    """
 
     mailbox: Mailbox
     run_id: str

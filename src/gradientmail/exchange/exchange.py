@@ -40,7 +40,10 @@ CREATE_ATTEMPTS = 5
 
 
 class Exchange:
-    """Reads and writes the small objects of one run. Used on the background thread."""
+    """Reads and writes one run's JSON objects, such as its manifest, claims and round records.
+
+    It is used on the background thread. ``PayloadCache`` transfers the tensors.
+    """
 
     def __init__(self, mailbox: Mailbox) -> None:
         self.mailbox = mailbox
@@ -160,7 +163,7 @@ class Exchange:
         raise ProtocolError(f"{key} can neither be created nor read")
 
     async def snapshot(self, number: int, learner: str) -> bytes | None:
-        """The raw snapshot record of a learner; the aggregator decodes and judges it.
+        """The raw snapshot record of a node; the aggregator decodes and judges it.
 
         An oversized object reads as empty, which the aggregator rejects.
         """
@@ -174,7 +177,7 @@ class Exchange:
         return None if data is None else bytes(data)
 
     async def beat(self, key: str) -> Beat | None:
-        """The beat under ``key``; None if it is gone or unreadable."""
+        """The heartbeat under ``key``; None if it is gone or unreadable."""
         with suppress(ProtocolError):
             data = await self._read_small(key)
             if data is not None:
@@ -196,16 +199,16 @@ class Exchange:
         return await self.mailbox.put_if_absent(key, record.to_bytes())
 
     async def snapshots(self, since: int = 0) -> list[tuple[int, str]]:
-        """List the round and learner of each snapshot record from round ``since`` on."""
+        """List the round and node of each snapshot record from round ``since`` on."""
         keys = await self.keys(layout.SNAPSHOTS, since)
         parsed = (layout.parse_snapshot_key(key) for key in keys)
         return [found for found in parsed if found is not None]
 
     async def claim(self, number: int | None, attempt: int, learner: str) -> bool:
-        """Try to create a claim on round ``number``, and return whether this learner holds it.
+        """Try to create a claim on round ``number``, and return whether this node holds it.
 
         If ``number`` is None, the claim is on creating the run. An existing claim counts if it
-        names this learner: it comes from an attempt whose answer was lost, or from before a
+        names this node: it comes from an attempt whose answer was lost, or from before a
         restart.
         """
         key = layout.claim_key(number, attempt)
@@ -215,9 +218,9 @@ class Exchange:
         return data is not None and _learner_of(data) == learner
 
     async def last_claim(self, number: int | None, known: int = 1) -> tuple[int, str | None] | None:
-        """Return the newest claim's number (from 1) and learner, or None if there is no claim.
+        """Return the newest claim's number (from 1) and node, or None if there is no claim.
 
-        If the claim cannot be decoded, the learner is None, and the claimant never counts as live.
+        If the claim cannot be decoded, the node is None, and the claimant never counts as live.
         The claims before number ``known`` are not read.
         """
         newest: tuple[int, str | None] | None = None
@@ -264,7 +267,7 @@ class Exchange:
 
 @lru_cache(maxsize=8)
 def _round_record(data: bytes) -> RoundRecord | None:
-    """Decode a round's record once for all nodes of a process: it may list a thousand learners."""
+    """Decode a round's record once for all nodes of a process: it may list a thousand nodes."""
     return None if data == SEAL else RoundRecord.from_bytes(data)
 
 

@@ -1,4 +1,4 @@
-"""The JSON in a mailbox: written canonically, read as untrusted input.
+"""Writes a mailbox's JSON objects in a canonical form, and validates them as untrusted input.
 
 A *reader* takes a decoded value and its location, such as ``round.theta.size``. It returns the
 checked value, or raises a ``ProtocolError`` that names the location. Each field of a record in

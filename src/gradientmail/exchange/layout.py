@@ -1,12 +1,12 @@
-"""The keys of a run. No other module builds or parses them.
+"""Builds and parses the keys of a run's objects in the mailbox. No other module does.
 
 Keys are relative to the run's prefix. A function that builds a key raises ``ValueError`` for an
 argument that cannot be part of one. A function that parses a key returns None for any key that this
 module could not have built. Examples are a user's own file, a folder marker, and a key with an
 invalid id or the wrong number of digits.
 
-Round and beat numbers have ten digits, so that their keys sort in numeric order. Fragment and claim
-numbers are padded to three digits, and grow longer from 1000 on.
+Round and heartbeat numbers have ten digits, so that their keys sort in numeric order. Fragment and
+claim numbers are padded to three digits, and grow longer from 1000 on.
 """
 
 import os
@@ -26,9 +26,9 @@ SNAPSHOTS = "snapshots/"
 CLAIMS = "claims/"
 LEASES = "leases/"
 SWEPT = "leases/_swept/"
-"""The prefix of sweep notes. A note records the highest beat number that a sweep has deleted.
+"""The prefix of sweep notes, which record the highest garbage-collected heartbeat number.
 
-The prefix cannot clash with a learner's, because ids cannot contain ``_``.
+The prefix cannot clash with a node's, because ids cannot contain ``_``.
 """
 STOPS = "leases/_stop/"
 """The prefix of stop requests. Every node sees them when it lists the leases."""
@@ -84,7 +84,7 @@ ZSTD_EXT = ".safetensors.zst"
 """The extension of a shuffled and compressed payload."""
 
 MAX_ROUND = 10**10 - 1
-"""The highest round or beat number that a key can hold."""
+"""The highest round or heartbeat number that a key can hold."""
 MAX_COUNT = 10**9 - 1
 """The highest fragment or claim number that a key can hold."""
 
@@ -257,7 +257,7 @@ def snapshot_key(round_number: int, learner: str) -> str:
 
 
 def parse_snapshot_key(key: str) -> tuple[int, str] | None:
-    """The round and the learner in a snapshot's key."""
+    """The round and the node in a snapshot's key."""
     match = _SNAPSHOT.fullmatch(key)
     return (int(match[1]), match[2]) if match else None
 
@@ -277,40 +277,40 @@ def parse_claim_key(key: str) -> tuple[int | None, int] | None:
 
 
 def beats_prefix(learner: str) -> str:
-    """The prefix of all beats of ``learner``."""
+    """The prefix of all heartbeats of ``learner``."""
     return f"{LEASES}{check_learner_id(learner)}/"
 
 
 def beat_key(learner: str, number: int) -> str:
-    """The key of beat ``number`` (from 0) of the lease of ``learner``."""
+    """The key of heartbeat ``number`` (from 0) of the lease of ``learner``."""
     return f"{beats_prefix(learner)}{_ten_digits(number, 'beat')}.json"
 
 
 @lru_cache(maxsize=2**14)
 def parse_beat_key(key: str) -> tuple[str, int] | None:
-    """The learner and the number in a beat's key. Cached: each beat is listed many times."""
+    """The node and the number in a heartbeat's key. Cached: each heartbeat is listed many times."""
     match = _BEAT.fullmatch(key)
     return (match[1], int(match[2])) if match else None
 
 
 def beats_among(keys: Iterable[str]) -> Iterator[tuple[str, int]]:
-    """Learner and number of every beat among ``keys``."""
+    """Node and number of every heartbeat among ``keys``."""
     return (beat for beat in map(parse_beat_key, keys) if beat is not None)
 
 
 def swept_key(number: int) -> str:
-    """The key of a sweep's note, which says that beats up to ``number`` may have been deleted."""
+    """The key of a note that heartbeats up to ``number`` may have been garbage-collected."""
     return f"{SWEPT}{_ten_digits(number, 'beat')}.json"
 
 
 def parse_swept_key(key: str) -> int | None:
-    """The beat number in the key of a sweep's note."""
+    """The heartbeat number in the key of a sweep's note."""
     match = _SWEPT.fullmatch(key)
     return int(match[1]) if match else None
 
 
 def start_key(slot: int) -> str:
-    """The key of a description of some learner's first batches."""
+    """The key of a description of some node's first batches."""
     return f"{STARTS}{slot:03d}.json"
 
 
@@ -320,7 +320,7 @@ def seed_key(seed: int, learner: str) -> str:
 
 
 def parse_seed_key(key: str) -> tuple[int, str] | None:
-    """The seed and the learner in a seed's key."""
+    """The seed and the node in a seed's key."""
     match = _SEED.fullmatch(key)
     return (int(match[1]), match[2]) if match else None
 
@@ -391,7 +391,7 @@ def out_among(keys: Iterable[str]) -> frozenset[str]:
 
 
 class DepartureKey(NamedTuple):
-    """The parts of the key that says why a node has left."""
+    """The parts of the key of a departure record, which says why a node has left the run."""
 
     round: int
     learner: str
@@ -458,7 +458,7 @@ def round_blob_key(round_number: int, sha256: str, ext: str) -> str:
 
 
 def snapshot_blob_key(round_number: int, learner: str, sha256: str, ext: str) -> str:
-    """The key of the delta of ``learner`` for a round. ``sha256`` hashes the stored bytes."""
+    """The key of ``learner``'s pseudo-gradient for a round. ``sha256`` hashes the stored bytes."""
     folder = f"{BLOBS_SNAPSHOTS}{_ten_digits(round_number, 'round')}/{check_learner_id(learner)}/"
     return folder + _blob_name(sha256, ext)
 
@@ -498,10 +498,14 @@ def done_key(unit: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """Says that ``holder`` may own a generation of a unit, and has not finished it."""
+    """The parts of a key that says that a shared queue's work unit may be claimed and unfinished.
+
+    ``holder`` is the reader that may own it. ``generation`` grows each time that the unit is handed
+    out again.
+    """
 
     holder: str
-    """A reader: a learner id, ``_`` and random digits. Version 0.2.0 wrote just its node's id."""
+    """A reader: a node id, ``_`` and random digits. Version 0.2.0 wrote just its node's id."""
     generation: int
     unit: str
 
@@ -539,7 +543,11 @@ def unit_start_key(marker: Marker) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """Says that a queue's ``reader`` feeds the ``node`` whose lease has this ``token``."""
+    """The parts of a key that links a shared queue's ``reader`` to the ``node`` that it supplies.
+
+    ``token`` is that of the node's lease. If the lease expires, the reader's unfinished work units
+    are handed out again.
+    """
 
     node: str
     token: str
@@ -582,7 +590,7 @@ def arrival_key(name: str, learner: str) -> str:
 
 
 def parse_arrival_key(key: str) -> tuple[str, str] | None:
-    """The barrier's name and the learner in an arrival's key."""
+    """The barrier's name and the node in an arrival's key."""
     name, _, learner = key.removeprefix(BARRIERS).partition("/")
     try:
         is_arrival = arrival_key(name, learner) == unicodedata.normalize("NFC", key)

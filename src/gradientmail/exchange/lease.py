@@ -1,21 +1,23 @@
-"""Leases: how a learner shows that it is alive.
+"""Leases: how a node (``learner``) shows that it is alive.
 
-A learner creates a numbered beat at intervals and deletes its older ones.
+A node creates a numbered heartbeat (``beat``) at intervals and deletes its older ones.
 
-If two processes have the same learner id, the newer process keeps it, so that a restart is never
-blocked. Each process writes its own random token into its beats. Each beat also lists the tokens of
-the processes known to be older: the writer's predecessor, and those that the predecessor listed. A
-process knows that it has been replaced if it finds its own token in such a list. It draws the same
-conclusion if its last beat is gone and it finds a beat of an unknown process.
+If two processes have the same node id, the newer process keeps it, so that a restart is never
+blocked. Each process writes its own random token into its heartbeats. Each heartbeat also lists the
+tokens of the processes known to be older: the writer's predecessor, and those that the predecessor
+listed. A process knows that it has been replaced if it finds its own token in such a list. It draws
+the same conclusion if its last heartbeat is gone and it finds one of an unknown process.
 
-Beat numbers alone do not show which process is newer. Suppose that A is paused, B replaces it and
-leaves, and C starts. B has deleted all beats, so C begins at 1, below A's number. When A wakes, it
-finds its last beat gone and stops. If C sees A's higher beat number, C continues above that number.
+Heartbeat numbers alone do not show which process is newer. Suppose that A is paused, B replaces it
+and leaves, and C starts. B has deleted all heartbeats, so C begins at 1, below A's number. When A
+wakes, it finds its last heartbeat gone and stops. If C sees A's higher number, C continues above
+that number.
 
-A killed process leaves its beats behind. An aggregator sweeps them once they have not changed for
-``kept_seconds``. A process that was only paused for that long continues with its next beat. It must
-not mistake the sweep for a replacement. So a sweep first writes a *note* of the highest number that
-it deletes, and new leases begin above the note.
+A killed process leaves its heartbeats behind. The aggregator's garbage collection (``sweep``)
+deletes them once they have not changed for ``kept_seconds``. A process that was only paused for
+that long continues with its next heartbeat. It must not mistake the deletion for a replacement. So
+garbage collection first writes a *note* of the highest number that it deletes, and new leases begin
+above the note.
 """
 
 import asyncio
@@ -56,7 +58,10 @@ it is read.
 
 
 class Lease:
-    """This process's lease. Used on the background thread."""
+    """Writes the heartbeats that show this node to be alive, and deletes them when it leaves.
+
+    It also detects a newer process with the same node id. It is used on the background thread.
+    """
 
     def __init__(
         self,
@@ -104,7 +109,7 @@ class Lease:
         """Whether the last renewal found this process's previous beat gone."""
 
     async def acquire(self) -> None:
-        """Write a beat with a higher number than this learner's existing ones, and delete those.
+        """Write a beat with a higher number than this node's existing ones, and delete those.
 
         An older process with this id finds the beat when it renews. If the older process keeps
         taking the next number first, each retry skips more numbers.
@@ -160,7 +165,7 @@ class Lease:
         if written:
             self.beat = new
         # List after the put, so that if two processes write at once, one sees the other. Listing
-        # all learners' leases costs the same, and the watch can use the result.
+        # all nodes' leases costs the same, and the ``RunPoller`` can use the result.
         keys = await self._mailbox.list(layout.LEASES)
         if self._observe is not None:
             self._observe(keys)
@@ -269,7 +274,7 @@ class Lease:
         return is_older and number < self.beat and not self._replaced
 
     def _own_numbers(self, keys: Iterable[str]) -> list[int]:
-        """The numbers of this learner's beats among ``keys``."""
+        """The numbers of this node's beats among ``keys``."""
         prefix = layout.beats_prefix(self._learner)
         beats = layout.beats_among(key for key in keys if key.startswith(prefix))
         return [number for _, number in beats]

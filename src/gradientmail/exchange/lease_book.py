@@ -1,7 +1,7 @@
-"""One observer's view of all leases: which learners live, and which have long been silent.
+"""One observer's view of all leases: which nodes are alive, and which have long been silent.
 
-No wall clock is compared: an observer notes on its own clock when it last saw a learner's newest
-beat change.
+No wall clock is compared: an observer notes on its own clock when it last saw a node's newest
+heartbeat (``beat``) change.
 """
 
 import math
@@ -15,24 +15,24 @@ KEPT_SECONDS = 3600.0
 
 
 def kept_seconds(timeout: float) -> float:
-    """Seconds for which a lease must be seen unchanged before it may be swept."""
+    """Seconds for which a lease must be seen unchanged before it may be garbage-collected."""
     return max(KEPT_TIMEOUTS * timeout, KEPT_SECONDS)
 
 
 @dataclass(slots=True)
 class _SeenBeat:
-    """A learner's newest beat, and when it was first seen."""
+    """A node's newest heartbeat, and when it was first seen."""
 
     beat: int
     since: float
     timeout: float | None = None
-    """How long the beat keeps its lease live; None until ``LeaseBook.allow`` has set that."""
+    """How long the heartbeat keeps its lease live; None until ``LeaseBook.allow`` has set that."""
 
 
 class LeaseBook:
-    """The leases as of the last listing. It does no I/O.
+    """Tracks which nodes are alive, from successive listings of their heartbeats. It does no I/O.
 
-    A learner may renew less often than the observer expects. So a lease that has outlived the
+    A node may renew less often than the observer expects. So a lease that has outlived the
     observer's timeout is only *overdue*, and stays live until ``allow`` has set its own timeout.
     """
 
@@ -48,8 +48,8 @@ class LeaseBook:
     def observe(self, keys: Iterable[str], now: float) -> None:
         """Record a listing of ``leases/``, made at ``now``.
 
-        After an outage or a pause of this process, every beat seems old. So at most half a timeout
-        of the time between two listings counts against a lease.
+        After an outage or a pause of this process, every heartbeat seems old. So at most half a
+        timeout of the time between two listings counts against a lease.
         """
         unobserved_seconds = max(now - self._now - self._timeout / 2, 0.0)
         self._now = now
@@ -65,7 +65,7 @@ class LeaseBook:
             self._seen[learner] = seen
 
     def overdue(self) -> dict[str, int]:
-        """By learner, the newest beat of each lease that waits for ``allow``."""
+        """By node, the newest heartbeat of each lease that waits for ``allow``."""
         return {
             learner: seen.beat
             for learner, seen in self._seen.items()
@@ -73,14 +73,14 @@ class LeaseBook:
         }
 
     def allow(self, learner: str, beat: int, seconds: float) -> None:
-        """Give a beat a timeout of ``seconds``: the observer's at least, and an hour at most."""
+        """Give a heartbeat a timeout of ``seconds``: at least the observer's, at most an hour."""
         seen = self._seen.get(learner)
         if seen is not None and seen.beat == beat:
             seen.timeout = max(self._timeout, min(seconds, KEPT_SECONDS))
             self.longest_timeout = max(self.longest_timeout, seen.timeout)
 
     def live(self) -> dict[str, float]:
-        """The live learners, each with the time at which its lease may expire."""
+        """The live nodes, each with the time at which its lease may expire."""
         return {
             learner: seen.since + (seen.timeout or self._timeout)
             for learner, seen in self._seen.items()
@@ -88,11 +88,11 @@ class LeaseBook:
         }
 
     def newest_beat(self, learner: str) -> int | None:
-        """The number of a learner's newest beat; None if it has no lease, live or stale."""
+        """The number of a node's newest heartbeat; None if it has no lease, live or stale."""
         return self._seen[learner].beat if learner in self._seen else None
 
     def silent(self, seconds: float) -> list[str]:
-        """The keys of all beats of the learners whose leases have not changed for ``seconds``."""
+        """The keys of all heartbeats of the nodes whose leases have not changed for ``seconds``."""
         silent = {
             learner for learner, seen in self._seen.items() if self._now - seen.since > seconds
         }

@@ -34,7 +34,7 @@ _RESERVED = "__metadata__"
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """Where one tensor lies: its bytes are ``buffer[start:stop]`` of the whole payload."""
+    """The place of one tensor in a payload: its bytes are ``buffer[start:stop]``."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -48,7 +48,7 @@ class Slot:
 
 
 class PayloadLayout:
-    """The header and the tensors' offsets, shared by all payloads that hold these tensors."""
+    """The safetensors header and the offsets of a set of tensors, shared by all their payloads."""
 
     __slots__ = ("header", "nbytes", "slots", "specs")
 

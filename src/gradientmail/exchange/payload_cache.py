@@ -30,7 +30,10 @@ def _untimed(download: _Downloading, _nbytes: int) -> _Downloading:
 
 @dataclass(eq=False)
 class PayloadCache:
-    """The payloads of one mailbox. Used on the background thread, except for ``forget``."""
+    """Uploads and downloads one mailbox's payloads, and reuses those that are still in memory.
+
+    It is used on the background thread, except for ``forget``.
+    """
 
     mailbox: Mailbox
     _: KW_ONLY

@@ -1,9 +1,10 @@
-"""The JSON objects of a run as frozen values, and their canonical bytes.
+"""The records (JSON objects) of a run as frozen dataclasses, and their canonical bytes.
 
 Each field has the same name as in the wire format, and is annotated with the reader that checks it.
 A field with a default is optional: it is left out if it has that value. Older versions ignore it.
+The wire format calls a node ``learner``, the sync interval ``period``, and samples ``tokens``.
 
-A constructor raises ``ValueError`` if its members contradict each other, so that no node writes
+A constructor raises ``ValueError`` if its fields contradict each other, so that no node writes
 what another would refuse. Checks that need more than the record itself, such as whether its
 payloads exist, are left to the caller.
 """
@@ -47,7 +48,7 @@ MANIFEST_LIMIT = 2**25
 ROUND_LIMIT = 2**22
 """A round record may have this many bytes: enough for 25,000 participants."""
 SMALL_LIMIT = 2**16
-"""A snapshot record, a claim or a beat may have this many bytes."""
+"""A snapshot record, a claim or a heartbeat may have this many bytes."""
 MAX_DIMENSIONS = 64
 
 
@@ -94,7 +95,7 @@ _reader_of = cache(annotated)
 _Learner = Annotated[str, _learner]
 _Sha256 = Annotated[str, text(is_sha256, "64 lowercase hexadecimal digits")]
 _Count = Annotated[int, integer()]
-_AnyInteger = Annotated[int, integer(-INT_LIMIT)]  # the closer rejects bad ones, with a reason
+_AnyInteger = Annotated[int, integer(-INT_LIMIT)]  # the aggregator rejects bad ones, with a reason
 _Round = Annotated[int, integer(0, layout.MAX_ROUND)]
 _Seconds = Annotated[float | None, optional(number)]
 _WallTime = Annotated[float | None, or_default(number, None)]
@@ -106,7 +107,7 @@ _Metrics = Annotated[Metrics, or_default(sequence(_metric, MOST_METRICS), ())]
 
 
 class _Record:
-    """A JSON object in the mailbox."""
+    """The base class of records, which converts them to and from their JSON in the mailbox."""
 
     __slots__ = ()
     _most_bytes = SMALL_LIMIT
@@ -176,7 +177,10 @@ _spec = instance(TensorSpec, {"name": _name, "dtype": _dtype, "shape": _shape})
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """The run that ``gradientmail fork`` began a run from, or a trainer's earlier steps."""
+    """The training that came before a run's first round, as the manifest stores it.
+
+    That is the run from which ``gradientmail fork`` started it, or a trainer's earlier steps.
+    """
 
     round: Annotated[int, integer(-1, layout.MAX_ROUND)]
     samples: _Count
@@ -187,7 +191,7 @@ class Parent:
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """How the callback or the loop that has created a run counts its samples."""
+    """How the trainer callback or training loop that created a run counts the run's samples."""
 
     count: Annotated[str, any_text]
     """``trainer`` if it counts by the trainer's batch size. Otherwise the callback's argument
@@ -198,7 +202,7 @@ class Unit:
 
 @dataclass(frozen=True, slots=True)
 class Manifest(_Record):
-    """A run's definition: its schema, fragments, options and initial parameters."""
+    """The record that defines a run: its tensors, fragments, options and initial weights."""
 
     _most_bytes = MANIFEST_LIMIT
     schema: Annotated[Schema, sequence(_spec)]
@@ -220,7 +224,7 @@ class Manifest(_Record):
     unit: Annotated[Unit | None, annotated(Unit)] = None
     """How the creator's callback counts samples; None if the creator's own code counts them."""
     bounded: Annotated[bool, boolean] = False
-    """Whether ``Spectral`` bounds its factors and spares short deltas, as since version 0.5.0."""
+    """Whether ``Spectral`` bounds its factors and spares short pseudo-gradients, as since 0.5.0."""
 
     def __post_init__(self) -> None:
         """Refuse a schema, plan and payloads that do not belong together."""
@@ -282,28 +286,31 @@ class Manifest(_Record):
 
 @dataclass(frozen=True, slots=True)
 class Claim(_Record):
-    """A learner's claim to close a round, or to create the run."""
+    """The record that elects a node as the aggregator of a round, or as the creator of the run."""
 
     learner: _Learner
 
 
 @dataclass(frozen=True, slots=True)
 class Wanted(_Record):
-    """The initial parameters that a run's creator is about to upload, for others to share that."""
+    """Lists the initial weights that a run's creator is about to upload.
+
+    Other nodes that hold the same weights use it to help with the upload.
+    """
 
     _most_bytes = MANIFEST_LIMIT
     init: Annotated[tuple[Ref, ...], sequence(annotated(Ref))]
 
 
 BEAT_SECONDS = 60.0
-"""The interval between a learner's beats in seconds, if they do not name it."""
+"""The interval between a node's heartbeats in seconds, if they do not name it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Beat(_Record):
-    """A learner's sign of life.
+    """A heartbeat: the record by which a node renews its lease.
 
-    ``token`` distinguishes processes that have the same learner id. Older versions of the library
+    ``token`` distinguishes processes that have the same node id. Older versions of the library
     write no token.
     """
 
@@ -311,22 +318,22 @@ class Beat(_Record):
     after: Annotated[tuple[str, ...] | None, optional(sequence(_token))] = None
     """The tokens of older processes with this id, newest first.
 
-    None if an earlier version of the library wrote the beat.
+    None if an earlier version of the library wrote the heartbeat.
     """
     at: _WallTime = None
-    """Seconds since 1970 by the learner's clock, for ``gradientmail status``."""
+    """Seconds since 1970 by the node's clock, for ``gradientmail status``."""
     every: _WallTime = None
-    """Seconds until the next beat; None if unknown."""
+    """Seconds until the next heartbeat; None if unknown."""
     since: _WallTime = None
     """When this process joined, for ``gradientmail status``; None if unknown."""
     processes: Annotated[tuple[str, ...] | None, or_default(sequence(_token), None)] = None
     """The ``process_tag`` of each rank, by which a queue in a child process finds its node."""
     timeout: _WallTime = None
-    """The learner's ``lease_timeout``, for a queue in a child process."""
+    """The node's ``lease_timeout``, for a queue in a child process."""
 
     @override
     def to_bytes(self) -> bytes:
-        """Canonical JSON without the members that are None."""
+        """Canonical JSON without the fields that are None."""
         members = {field.name: getattr(self, field.name) for field in fields(self)}
         return canonical({name: value for name, value in members.items() if value is not None})
 
@@ -337,7 +344,10 @@ FIRST_EXAMPLES = 2048
 
 @dataclass(frozen=True, slots=True)
 class Start(_Record):
-    """A learner's first batches: their digest, ``FIRST_LOSSES`` losses, or their examples."""
+    """A fingerprint of a node's first batches, used to detect nodes that read the same data.
+
+    It holds their digest, the first ``FIRST_LOSSES`` losses, or hashes of their examples.
+    """
 
     learner: _Learner
     digest: Annotated[str, any_text] = ""
@@ -345,7 +355,7 @@ class Start(_Record):
     examples: Annotated[tuple[int, ...], sequence(integer(), FIRST_EXAMPLES)] = ()
     """A hash of each of the first examples."""
     cursor: Annotated[str, any_text] = ""
-    """The data set's name, if it is dealt."""
+    """The data set's name, if it is sharded."""
 
 
 # Rounds
@@ -353,7 +363,7 @@ class Start(_Record):
 
 @dataclass(frozen=True, slots=True)
 class Best:
-    """The lowest held-out loss so far, and the committed state that stands for it."""
+    """The lowest held-out loss so far, and the round whose global weights are kept for it."""
 
     round: Annotated[int, integer(-1, layout.MAX_ROUND)]
     """The last round of that state. It is ``measured``, unless that round was gone too soon."""
@@ -395,66 +405,69 @@ _Counter = Annotated[tuple[int, int] | None, or_default(pair(integer(), integer(
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRecord(_Record):
-    """A learner's contribution to a round. The closer rejects one with 0 steps or 0 tokens."""
+    """The record of a node's snapshot for a round: its pseudo-gradient's payload and counts.
+
+    The aggregator rejects one with 0 steps or 0 samples (``tokens``).
+    """
 
     learner: _Learner
     round: _Round
     local_step: _Count
     steps: _AnyInteger
-    """The number of optimizer steps that the delta covers, including any carried over."""
+    """The number of optimizer steps that the pseudo-gradient covers, including any carried over."""
     tokens: _AnyInteger
-    """The number of samples in the steps that the delta covers."""
+    """The number of samples in the steps that the pseudo-gradient covers."""
     base_version: _AnyInteger
-    """Committed version of the fragment that the delta starts from."""
+    """Committed version of the fragment that the pseudo-gradient starts from."""
     rounds_seen: Annotated[int, integer(-1, layout.MAX_ROUND)]
-    """Newest round that the learner had aligned with, −1 for none."""
+    """Newest round that the node had aligned with, −1 for none."""
     step_seconds: _Seconds
-    """Mean seconds per optimizer step; None if the learner has not measured one."""
+    """Mean seconds per optimizer step; None if the node has not measured one."""
     schema_digest: Annotated[str, any_text]
     final: Annotated[bool, boolean]
     payload: _Ref
     metrics: _Metrics = ()
-    """Means over the steps since the learner's last snapshot."""
+    """Means over the steps since the node's last snapshot."""
     run: _RunId = ""
     """The manifest's ``run_id``; empty if an earlier version of the library wrote the record."""
     upload_seconds: _Measured = None
     """How long the payload's upload took."""
     uplink: _Measured = None
-    """The bytes a second that the learner's link has lately carried while it was uploading."""
+    """The bytes a second that the node's link has lately carried while it was uploading."""
     downlink: _Measured = None
-    """The bytes a second that the learner's link has lately carried while it was downloading."""
+    """The bytes a second that the node's link has lately carried while it was downloading."""
     poll_seconds: _Measured = None
     copy_seconds: _Measured = None
     """The time that a round costs the training thread."""
     work_seconds: _Measured = None
     """The time that a round costs the threads that work on tensors."""
     kept: Annotated[bool, boolean] = False
-    """Whether the payload may be unstored, because its learner expects to close the round."""
+    """Whether the payload may be unstored, because its node expects to close the round."""
     best: _Best = None
-    """The learner's best evaluation, while that beats the run's."""
+    """The node's best evaluation, while that beats the run's."""
     remote: Annotated[bool, boolean] = False
-    """Whether the learner reaches the mailbox through a server, rather than as a folder."""
+    """Whether the node reaches the mailbox through a server, rather than as a folder."""
     billed: Annotated[bool, boolean] = False
-    """Whether the learner's traffic costs money."""
+    """Whether the node's traffic costs money."""
     rate_factor: _RateFactor = 1.0
-    """What the learner multiplied its learning rate by, as a mean over the delta's steps. It is
-    written only in a run that merges by ``Sum``."""
+    """What the node multiplied its learning rate by, as a mean over the pseudo-gradient's steps.
+    It is written only in a run that merges by ``Sum``."""
     resumed_at: _Count = 0
-    """The ``local_step`` of the saved state that the learner has resumed from."""
+    """The ``local_step`` of the saved state that the node has resumed from."""
     resumed_from: _Learner = ""
-    """The learner that saved that state, if it had another name."""
+    """The node that saved that state, if it had another name."""
     loop: _Loop = None
     counter: _Counter = None
-    """A random number for the learner's process, and that process's running count of samples.
+    """A random number for the node's process, and that process's running count of samples.
 
     A training loop writes it, because its steps may differ much in size.
     """
     settings: _Settings = ""
-    """The digest of the settings that the learner has stored, if it knows its job's."""
+    """The digest of the settings that the node has stored, if it knows its job's."""
     timesheet: Annotated[Timesheet | None, or_default(annotated(Timesheet), None)] = None
 
     def __post_init__(self) -> None:
-        """Refuse a payload of another round or learner."""
+        """Refuse a payload of another round or node."""
         _check_place(self.payload, "snapshot", self.round, self.learner)
 
     @property
@@ -465,7 +478,10 @@ class SnapshotRecord(_Record):
 
 @dataclass(frozen=True, slots=True)
 class Direction:
-    """Where a long delta points: the guard's sketch, and its cosine with the learner's last one."""
+    """The direction of a pseudo-gradient whose norm is too large, for outlier clipping.
+
+    It holds a short sketch of that direction, and its cosine with the node's previous one.
+    """
 
     sketch: Annotated[str, text(_is_hex, "hexadecimal bytes")]
     cosine: Annotated[float | None, signed_number] = None
@@ -473,7 +489,10 @@ class Direction:
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """One learner's contribution to a commit; ``weight`` is that of ``Run.weight``."""
+    """One node's contribution to a commit, as the round's record lists it.
+
+    ``weight`` is its weight in the merge, from ``Run.weight``.
+    """
 
     learner: _Learner
     local_step: _Count
@@ -482,12 +501,12 @@ class Participant:
     weight: Annotated[float, number]
     metrics: _Metrics = ()
     length: Annotated[float | None, number] = None
-    """The norm of the delta's trained tensors, as it came; None in the published design."""
+    """The pseudo-gradient's unclipped norm over trained tensors; None in the published design."""
     scale: Annotated[float, number] = 1.0
-    """The guard's factor for the delta. With 0 the delta is left out."""
+    """The clipping factor for the pseudo-gradient. With 0 the pseudo-gradient is left out."""
     direction: Annotated[Direction | None, annotated(Direction)] = None
     rate_factor: _RateFactor = 1.0
-    """As in the learner's snapshot."""
+    """As in the node's snapshot."""
     loop: _Loop = None
     counter: _Counter = None
     settings: _Settings = ""
@@ -500,7 +519,10 @@ class Participant:
 
 @dataclass(frozen=True, slots=True)
 class Usual:
-    """A fragment's reference delta, as the guard's ``Move``."""
+    """The usual norm of a fragment's pseudo-gradients, with the steps and samples behind it.
+
+    Outlier clipping compares the next pseudo-gradients with it.
+    """
 
     length: Annotated[float, number]
     steps: Annotated[int, integer(1)]
@@ -509,7 +531,7 @@ class Usual:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """The difference between a fragment's new version and its previous one."""
+    """The quantized difference between a fragment's new global weights and its previous ones."""
 
     payload: _Ref
     theta_digest: _Sha256
@@ -518,7 +540,7 @@ class Update:
 
 @dataclass(frozen=True, slots=True)
 class Estimates:
-    """Usual durations in seconds, None while unknown."""
+    """The aggregator's estimates of how many seconds steps and rounds take; None while unknown."""
 
     step: _Seconds
     """The duration of one optimizer step."""
@@ -530,23 +552,26 @@ class Estimates:
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """The seconds that a period of an adaptive run needs: see ``timing.adaptive``."""
+    """The seconds that an adaptive sync interval needs, and what limits it, as of one round.
+
+    ``node/timing/adaptive.py`` explains how nodes use it.
+    """
 
     even: Annotated[float, number]
-    """The seconds that a period needs for what takes equally long in each round."""
+    """The seconds that a sync interval needs for what takes equally long in each round."""
     sized: Annotated[float, number]
-    """The seconds that a period needs for what grows with the size of a round's fragment."""
+    """The seconds that a sync interval needs for what grows with the size of a round's fragment."""
     wait: Annotated[float, number]
     """How much longer the next round stays open for the participants and the ``awaited``."""
     cause: Annotated[str, _reason] = ""
-    """What limits the period, on ``node``; empty if nothing does."""
+    """What limits the sync interval, on ``node``; empty if nothing does."""
     node: _Learner = ""
     too_slow: Annotated[tuple[str, ...], sequence(_learner)] = ()
-    """The learners that are not worth waiting for."""
+    """The nodes that are not worth waiting for."""
     merger_halves: Annotated[bool, boolean] = False
-    """Whether ``gradientmail merge`` beside the store would halve the period."""
+    """Whether ``gradientmail merge`` beside the store would halve the sync interval."""
     bursts: _Count = 0
-    """The steps among which a period's rounds are divided; 0 if each round has its own."""
+    """The steps among which a sync interval's rounds are divided; 0 if each round has its own."""
     ahead: _Count = 0
     """How far the record's ``step``, which keeps up with the schedule, exceeds the real one."""
 
@@ -557,7 +582,10 @@ class Period:
 
 @dataclass(frozen=True, slots=True)
 class RoundRecord(_Record):
-    """The commit of a round: created once, never deleted."""
+    """The record that commits a round: it lists the merged snapshots and the resulting payloads.
+
+    It is created once, and never deleted.
+    """
 
     _most_bytes = ROUND_LIMIT
     round: _Round
@@ -568,9 +596,9 @@ class RoundRecord(_Record):
     """The version of the fragment that this commit makes, counted from 1."""
     participants: Annotated[tuple[Participant, ...], sequence(annotated(Participant))]
     rejected: Annotated[tuple[tuple[str, str], ...], sequence(pair(_learner, _reason))]
-    """The learner and the reason for each rejected snapshot."""
+    """The node and the reason for each rejected snapshot."""
     cosine: Annotated[float | None, optional(signed_number)]
-    """Mean cosine between pairs of deltas; None with fewer than two deltas."""
+    """Mean cosine between pairs of pseudo-gradients; None with fewer than two pseudo-gradients."""
     theta: _Ref
     outer: _Ref
     update: Annotated[Update | None, optional(annotated(Update))]
@@ -578,30 +606,30 @@ class RoundRecord(_Record):
     grace_seconds: Annotated[float, number]
     estimates: Annotated[Estimates, annotated(Estimates)]
     closed_at: _WallTime = None
-    """Seconds since 1970 by the closer's clock."""
+    """Seconds since 1970 by the aggregator's clock."""
     samples: Annotated[int | None, or_default(integer(), None)] = None
-    """The samples that all learners have trained on so far."""
+    """The samples that all nodes have trained on so far."""
     run: _RunId = ""
     """The manifest's ``run_id``; empty if an earlier version of the library wrote the record."""
     momentum: Annotated[float | None, number] = None
     """The β of this outer step; None if the run's options alone decide it."""
     usual: Annotated[Usual | None, annotated(Usual)] = None
-    """What the guard compares the fragment's next deltas with."""
+    """What outlier clipping compares the fragment's next pseudo-gradients with."""
     awaited: Annotated[tuple[str, ...], sequence(_learner)] = ()
-    """The learners with slow links, for which the next round stays open longer."""
+    """The nodes with slow links, for which the next round stays open longer."""
     whole: _Count = 0
-    """In a thin run, the fragment's newest version whose ``theta`` is known to be stored."""
+    """With incremental commits, the newest version whose ``theta`` is known to be stored."""
     without_momentum: Annotated[bool, boolean] = False
     """Whether the outer state was lost, so that this step began from the parameters alone."""
     period: Annotated[Period | None, annotated(Period)] = None
     merger: _Learner = ""
-    """The closer, if it is a node of ``gradientmail merge``."""
+    """The aggregator, if it is a node of ``gradientmail merge``."""
     mean: Annotated[bool, boolean] = False
-    """Whether the deltas got the weighted mean instead of the run's merge."""
+    """Whether the pseudo-gradients got the weighted mean instead of the run's merge."""
     bounded: Annotated[bool, boolean] = False
-    """Whether the closer has followed the manifest's ``bounded``."""
+    """Whether the aggregator has followed the manifest's ``bounded``."""
     rms: Annotated[bool, boolean] = False
-    """Whether the fragment has slices, and its deltas' lengths count by their root mean square."""
+    """Whether the fragment has slices, so pseudo-gradient norms count by root mean square."""
     tally: Annotated[Tally | None, or_default(annotated(Tally), None)] = None
     best: _Best = None
     """The state that the run keeps as its best, from this round on."""
@@ -627,7 +655,7 @@ class RoundRecord(_Record):
 
     @property
     def payloads(self) -> tuple[Ref, ...]:
-        """The parameters, the outer state and any update. A thin run may store only the last."""
+        """The parameters, the outer state and any update, which may be the only one stored."""
         update = () if self.update is None else (self.update.payload,)
         return (self.theta, self.outer, *update)
 

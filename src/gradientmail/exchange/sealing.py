@@ -1,4 +1,4 @@
-"""The stages of a payload in memory: being written, sealed for upload, and stored."""
+"""The stages of a payload in memory: being written, ready for upload (sealed), and stored."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -39,7 +39,7 @@ class Sealed:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PayloadBuffer:
-    """A payload that is written, but has no key yet."""
+    """A payload in memory that is not hashed yet, and so has no key."""
 
     buffer: memoryview
     layout: PayloadLayout

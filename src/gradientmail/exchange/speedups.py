@@ -1,4 +1,4 @@
-"""Computes a run's ``Speedup`` from the tally in its newest record."""
+"""Computes a run's speedup over one machine, from the time totals in its newest round record."""
 
 from collections.abc import Sequence
 from statistics import fmean

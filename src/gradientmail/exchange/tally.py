@@ -31,7 +31,7 @@ _Amount = Annotated[float, _amount]
 
 @dataclass(frozen=True, slots=True)
 class Timesheet:
-    """How one process has spent its time in the run."""
+    """One node's speed, and its time outside of training steps, as its snapshots report them."""
 
     since: _Amount
     """When it began to join, in seconds since 1970."""
@@ -45,7 +45,7 @@ class Timesheet:
 
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """Sums over all rounds of a run so far."""
+    """A run's totals of time and samples over all rounds so far, from which its speedup follows."""
 
     seconds: _Amount = 0.0
     """The time during which the run had nodes."""
