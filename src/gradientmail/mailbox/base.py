@@ -82,7 +82,7 @@ class Cautious(Protocol):
 
 @runtime_checkable
 class Browsable(Protocol):
-    """A mailbox that can name folders without listing their keys. ``Mailbox`` need not."""
+    """A mailbox that can list its folders without listing their keys. This method is optional."""
 
     async def folders(self, prefix: str, /) -> Sequence[str]:
         """The names of the folders directly in ``prefix``, which is empty or ends in ``/``.
@@ -148,7 +148,7 @@ class Unreadable(MailboxUnavailable):
 
 
 class Abandoned(Exception):
-    """Ends a put early because its caller was cancelled."""
+    """Raised inside an upload to end it early, because its caller was cancelled."""
 
 
 def check_size(key: str, size: int, limit: int | None = None) -> int:

@@ -18,11 +18,14 @@ STOP_SECONDS = 0.8
 """Seconds that ``stop`` waits for cancelled calls to end."""
 REFUSED_SECONDS = 30.0
 """While a session is open, a refusal by a store that has worked is retried for this many seconds.
-The session survives such a refusal, and an error here would end its loop."""
+The session survives such a refusal, and an error here would end its training loop."""
 
 
 class _RefusalsAsOutages(WrappedMailbox):
-    """Takes a refusal for an outage at first, as happens while keys or policies are replaced."""
+    """Turns ``MailboxRefused`` into a retryable error for a while, if the store has worked before.
+
+    A store may refuse requests briefly while its credentials or policies are replaced.
+    """
 
     def __init__(self, mailbox: Mailbox, clock: Clock, *, has_worked: bool) -> None:
         super().__init__(mailbox)
@@ -50,7 +53,10 @@ class _RefusalsAsOutages(WrappedMailbox):
 
 
 class BlockingMailbox:
-    """A retrying mailbox, and the thread that drives it."""
+    """Lets synchronous code call a mailbox, on an event loop in a thread of its own.
+
+    Calls are retried while the store is unavailable, and those that hang are logged.
+    """
 
     def __init__(self, mailbox: Mailbox, name: str, slow_prefixes: tuple[str, ...] = ()) -> None:
         """Start a thread called ``name``; ``stop`` ends it.

@@ -1,4 +1,4 @@
-"""Looks around in a folder or a bucket that may hold many runs."""
+"""Lists and opens the subfolders of a folder or a bucket that may hold many runs."""
 
 import os
 import re

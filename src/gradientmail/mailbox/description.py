@@ -16,9 +16,9 @@ def _no_host() -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreDescription:
-    """The result of a store's optional method ``describe_store``.
+    """What kind of store a mailbox uses and where it is, as its ``describe_store`` method reports.
 
-    A store without that method counts as a server on the internet, whose traffic is billed.
+    A store without that optional method counts as a server on the internet, with billed traffic.
     """
 
     kind: Literal["memory", "folder", "server"] = "server"

@@ -8,7 +8,10 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Download:
-    """State that the caller of ``get`` shares with the store. A store is free to ignore it."""
+    """The buffer and progress of one ``get``, which let a retry resume the download.
+
+    The caller shares it with the store, which is free to ignore it.
+    """
 
     take: Callable[[int], memoryview] | None = None
     """If set, the store gets its read buffer from this function instead of from its own pool."""

@@ -1,4 +1,7 @@
-"""The names of a mailbox's objects in a bucket. ``base`` is empty, or a folder with its ``/``."""
+"""Maps a mailbox's keys to the names of objects in a bucket.
+
+``base`` is the run's prefix in the bucket: empty, or a folder with its trailing ``/``.
+"""
 
 import re
 

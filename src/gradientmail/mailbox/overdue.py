@@ -41,13 +41,15 @@ def reported_if_overdue(on_overdue: Callable[[float], object]) -> Generator[None
 
 @dataclass(slots=True, eq=False)
 class _PendingCall:
+    """A mailbox call that has not returned yet, and how long it has waited."""
+
     operation: Operation
     ticks: int = -1
     """Whole intervals since the call began. The first tick ends only a part of an interval."""
 
 
 class OverdueMailbox(WrappedMailbox):
-    """Reports the oldest unanswered call at growing intervals. Used on the background thread.
+    """A wrapper that reports a hanging call at growing intervals. Used on the background thread.
 
     It counts the ticks of a timer instead of reading the clock. So a process that was suspended
     does not blame the store for that time.

@@ -1,4 +1,4 @@
-"""Recognizes payloads by their keys, and cuts large ones into parts."""
+"""Recognizes payloads by their keys, and splits large ones into parts for parallel transfer."""
 
 import re
 

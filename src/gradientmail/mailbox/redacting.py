@@ -1,4 +1,4 @@
-"""Removes credentials from the words of a client or a store, before an error quotes them."""
+"""Removes credentials from the message of a client or a store, before an error quotes it."""
 
 import os
 import re

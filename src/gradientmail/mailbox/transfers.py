@@ -22,7 +22,7 @@ from gradientmail.utils.lanes import Lanes
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """An unread answer: the bytes up to ``stop`` of an object of ``total`` bytes."""
+    """A response whose body is unread: the bytes up to ``stop`` of an object of ``total`` bytes."""
 
     body: Any
     stop: int
@@ -31,7 +31,7 @@ class Content:
 
 
 class RangeReader(Protocol):
-    """The blocking requests that a download needs."""
+    """A bucket client that can read byte ranges of an object, with blocking requests."""
 
     where: str
     """The bucket, as messages name it."""
@@ -94,7 +94,7 @@ async def _fetch(
             found.body.close()
             raise
         if found.stop < found.total:
-            with suppress(RuntimeError):  # the loop is closed, so nobody waits
+            with suppress(RuntimeError):  # the event loop is closed, so nobody waits
                 loop.call_soon_threadsafe(emitted.set_result, (whole, found.etag))
         bucket.fill(name, found, whole[: found.stop])
         return whole

@@ -13,7 +13,7 @@ type Operation = Literal["put_if_absent", "get", "list", "delete"]
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call of an operation, as a wrapper sees it."""
+    """Describes one call of a mailbox to a wrapper: its operation, its keys and the bytes sent."""
 
     operation: Operation
     keys: tuple[str, ...]
@@ -28,7 +28,7 @@ class Call:
 
 
 class WrappedMailbox(ABC):
-    """Passes every operation to ``inner`` by way of ``around``."""
+    """The base class of mailbox wrappers. Every call reaches ``inner`` through ``around``."""
 
     def __init__(self, inner: Mailbox) -> None:
         """Wrap ``inner``."""

@@ -1,4 +1,4 @@
-"""Azure's ways to sign in that obstore does not look for."""
+"""Finds Azure credentials that obstore, the storage client, does not look for by itself."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The blocking requests to one store of obstore.
+"""Makes the blocking requests of ``CloudMailbox`` through obstore, a client for cloud storage.
 
 obstore's coroutines would call into Python from its own threads, also while the interpreter ends.
 """
@@ -32,7 +32,7 @@ NO_OBJECT = re.compile(r"NoSuchKey|BlobNotFound|blob does not exist")
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A folder in a bucket of Google, or in a container of Azure."""
+    """The location of a run in a Google Cloud Storage bucket or an Azure container."""
 
     scheme: Literal["gs", "az"]
     bucket: str

@@ -41,7 +41,7 @@ HINTS = {
 
 @dataclass(frozen=True, slots=True)
 class CloudFailure:
-    """A failed request: the HTTP status (0 if nobody answered), and obstore's words."""
+    """A failed request to a cloud store: the HTTP status (0 if none), and obstore's message."""
 
     status: int
     words: str

@@ -1,4 +1,7 @@
-"""The warning about soft delete. obstore cannot read whether it is on."""
+"""The warning that a bucket with soft delete bills for objects that the run has deleted.
+
+obstore cannot read whether soft delete is on.
+"""
 
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.cloud.azure import azure_options

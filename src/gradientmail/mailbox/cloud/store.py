@@ -1,4 +1,4 @@
-"""A mailbox over a store of obstore, which speaks Google's and Azure's own interfaces.
+"""A mailbox in Google Cloud Storage or Azure Blob Storage, through the client library obstore.
 
 Create-once is obstore's ``mode="create"``. A store that ignores it would let two nodes commit one
 round, so a mailbox tests the condition before its first put.

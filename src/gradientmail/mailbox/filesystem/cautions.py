@@ -1,4 +1,4 @@
-"""Warns of folders in which create-once fails, or into which nodes cannot write."""
+"""Warns of folders that cannot guarantee that a file is created only once, or are not writable."""
 
 import os
 import re

@@ -178,7 +178,7 @@ def _finish_others_turn(turn: str, target: str, make_parents: Callable[[str], No
         names = os.listdir(turn)
         waiting = [name for name in names if not name.startswith(".")]
         if not waiting:
-            # Hidden files, such as macOS's companions, would block the turn.
+            # Hidden files, such as macOS's ``._`` files, would block the turn.
             discard(os.unlink, *(os.path.join(turn, name) for name in names))
         elif not _is_there(target):
             os.rename(os.path.join(turn, waiting[0]), target)

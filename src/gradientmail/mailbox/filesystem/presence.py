@@ -1,4 +1,4 @@
-"""Distinguishes a mailbox's root from the bare folder at its path while its share is unmounted."""
+"""Detects that a mailbox's network share is unmounted, although a folder remains at its path."""
 
 import os
 import stat
@@ -12,7 +12,10 @@ WITNESSES = 16
 
 
 class Presence:
-    """What a mailbox knows of its root. Safe from any thread."""
+    """Checks that a mailbox's root folder is still mounted, and still holds its objects.
+
+    It remembers the mount point and a few names in the root. Thread-safe.
+    """
 
     def __init__(self, root: str) -> None:
         """Note where the mount of ``root`` begins."""

@@ -1,4 +1,4 @@
-"""Writes new objects to temporary files, publishes them, and removes what dead writers left.
+"""Writes new objects to temporary files, moves them into place, and cleans up after crashes.
 
 The files are in ``.tmp`` under the mailbox's root. Their names, ``{host}-{pid}-{random}``, show
 whether the writer is still running. Files with other names are never removed: the folder that a
@@ -56,7 +56,7 @@ class TemporaryNames:
 
 
 class Staging:
-    """The folder of writes in progress below ``root``."""
+    """Manages the folder ``.tmp`` below ``root``, in which objects stay until they are complete."""
 
     def __init__(self, root: str) -> None:
         """Compute the folder's path without creating it."""

@@ -6,7 +6,7 @@ replaces anything.
 
 Power loss: a put that has returned is on the disk. Its bytes are flushed before the object is
 visible; its name and its folders' names are flushed after that. A delete is not flushed. If a
-deleted object reappears after a power loss, a later sweep deletes it again.
+deleted object reappears after a power loss, garbage collection deletes it again.
 
 Symbolic links: the root may be a link or lie behind one. Links below the root are not followed. A
 key that leads through a link is refused, and a link to a file does not count as an object.

@@ -1,4 +1,4 @@
-"""The blocking requests to one bucket."""
+"""Makes the blocking requests of ``S3Mailbox`` to one bucket."""
 
 import base64
 import hashlib

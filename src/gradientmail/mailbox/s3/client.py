@@ -39,7 +39,7 @@ type Checksums = Literal["when_supported", "when_required"]
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """How to reach a store. ``S3Mailbox`` describes these."""
+    """The connection settings of an S3 client. ``S3Mailbox`` documents them as its arguments."""
 
     endpoint_url: str | None
     region: str | None
@@ -61,7 +61,7 @@ def require_boto3() -> None:
 
 
 class Client:
-    """Connections with the credentials that boto3 finds at the first request. Thread-safe."""
+    """Sends requests to S3, with the credentials that boto3 finds at the first one. Thread-safe."""
 
     def __init__(self, options: Options) -> None:
         self._options = options

@@ -1,6 +1,6 @@
-"""Turns a failed request into ``MailboxUnavailable`` or ``MailboxRefused``.
+"""Turns a failed S3 request into ``MailboxUnavailable`` or ``MailboxRefused``.
 
-The message quotes the store. A hint follows where the store's words do not say what to do.
+The message quotes the store. A hint follows where the store's own message does not say what to do.
 """
 
 from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
@@ -86,7 +86,7 @@ HINTS: dict[str | int, str] = {
 
 
 class Failure(Exception):
-    """A failed request: the HTTP status (0 if nobody answered), the error's code, and its words."""
+    """A failed S3 request: the HTTP status (0 if none), the error's code, and its message."""
 
     def __init__(self, status: int, code: str, words: str) -> None:
         super().__init__()

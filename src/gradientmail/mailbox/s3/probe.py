@@ -1,4 +1,4 @@
-"""Tests whether a bucket creates objects once, and removes the leftovers of dead processes."""
+"""Tests whether a bucket honours conditional writes, and removes what dead processes left."""
 
 import secrets
 import time

@@ -1,1 +1,1 @@
-"""Stores a run in a folder of another machine, which OpenSSH reaches."""
+"""Stores a run in a folder of another machine, over SFTP with the user's OpenSSH client."""

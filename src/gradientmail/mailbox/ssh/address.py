@@ -1,4 +1,4 @@
-"""The place that an ``ssh://`` URL names."""
+"""The user, host, port and folder that an ``ssh://`` URL names."""
 
 from dataclasses import dataclass
 

@@ -29,7 +29,7 @@ LOGIN_SECONDS = 120.0
 
 @dataclass(slots=True)
 class _RequestBatch:
-    """Requests that were sent together."""
+    """SFTP requests that were sent together, and the replies that have arrived so far."""
 
     count: int
     nbytes: int = 0
@@ -41,7 +41,10 @@ class _RequestBatch:
 
 
 class SshConnection:
-    """One login. Its methods block, and raise the ``failure`` once the connection has ended."""
+    """One SFTP connection to a host, which many threads may use at once.
+
+    Its methods block, and raise the ``failure`` once the connection has ended.
+    """
 
     def __init__(self, address: SshAddress, *, uses_master: bool = False) -> None:
         """Begin to connect, through the user's ``ControlMaster`` if ``uses_master`` is set."""

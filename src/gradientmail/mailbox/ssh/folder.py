@@ -1,4 +1,4 @@
-"""The run's folder on the host: its paths, whether it is there, and the errors of requests."""
+"""An ssh mailbox's remote folder: its paths, whether it exists, and the errors of requests."""
 
 import stat
 import time
@@ -19,7 +19,10 @@ class Denied(MailboxRefused):
 
 @dataclass(slots=True)
 class RemoteFolder:
-    """What a mailbox knows of its root. Safe from any thread."""
+    """The root folder of an ssh mailbox, which maps keys to paths on the remote host.
+
+    It notices if the folder disappears, and turns failed SFTP replies into errors. Thread-safe.
+    """
 
     address: SshAddress
     root: Attributes | None = None

@@ -26,7 +26,7 @@ for each refused login, and blocks it when these penalties accumulate."""
 
 
 class Logins:
-    """Opens authenticated connections. Not thread-safe.
+    """Opens authenticated ssh connections to one host. Not thread-safe.
 
     A separate login is preferred, because it has its own TCP window and keepalives. If it fails or
     stalls, as on a host with two-factor login, the user's running ``ControlMaster`` is used.

@@ -1,4 +1,4 @@
-"""The connections of one mailbox: one for each purpose, and more where one cannot fill the link."""
+"""Pools ssh connections: one for each kind of request, and more if one cannot fill the link."""
 
 import itertools
 import logging
@@ -26,7 +26,7 @@ type Purpose = Literal["short", "upload", "download"]
 
 
 class ConnectionPool:
-    """The connections of one mailbox in one process. Thread-safe.
+    """The ssh connections of one mailbox in one process. Thread-safe.
 
     Each ``Purpose`` has its own, so that neither a heartbeat nor a download waits behind an upload.
     If the server allows fewer, purposes share a connection.

@@ -1,4 +1,4 @@
-"""Starts the user's ``ssh``, and reads from its last words why it has ended.
+"""Starts the user's ``ssh`` as a subprocess, and reads from its error output why it has ended.
 
 That program knows the user's configuration, keys, agent, known hosts and jump hosts. It also
 encrypts in a process of its own, where it does not compete for the interpreter's lock.
@@ -63,7 +63,7 @@ _starting = lock_over_forks()
 
 @dataclass(frozen=True, slots=True)
 class SshFailure:
-    """Why a connection has ended. Each caller gets an error of its own from it."""
+    """Why an ssh connection has ended, as the class and message of the error for each caller."""
 
     kind: type[GradientMailError]
     message: str

@@ -1,4 +1,4 @@
-"""Reads an object, and lists keys. Both block."""
+"""The blocking implementations of ``get`` and ``list`` over SFTP."""
 
 import itertools
 import threading

@@ -37,7 +37,7 @@ class NotSftp(Exception):
 
 
 class SftpStatus(IntEnum):
-    """The outcome of a request. The comments give the errors that OpenSSH reports in that way."""
+    """The status code of an SFTP reply. The comments give the errors that OpenSSH maps to each."""
 
     OK = 0
     END = 1
@@ -73,7 +73,7 @@ class Attributes:
 
 @dataclass(frozen=True, slots=True)
 class SftpRequest:
-    """A packet that has no number yet."""
+    """An SFTP request packet, before the connection gives it a request number."""
 
     kind: int
     fields: bytes
@@ -183,7 +183,7 @@ def _string(value: str | bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """The answer to one request."""
+    """The SFTP server's reply packet to one request."""
 
     kind: int
     fields: bytes
@@ -243,7 +243,7 @@ def _read(stream: IOBase, nbytes: int) -> bytes:
 
 
 class _Fields:
-    """Reads the fields of a packet in turn."""
+    """Parses the fields of an SFTP packet, one after another."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data

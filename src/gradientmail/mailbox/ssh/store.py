@@ -36,14 +36,14 @@ NO_FSYNC = Caution(
 
 @dataclass(frozen=True, slots=True)
 class _OfProcess:
-    """What a forked child cannot share with its parent."""
+    """An ssh mailbox's threads and connections, which a forked child cannot inherit."""
 
     lanes: Lanes
     pool: ConnectionPool
 
 
 class SshMailbox:
-    """Objects as files on a host with OpenSSH. Safe from many processes, threads and loops.
+    """Objects as files on a host with OpenSSH. Safe from many processes, threads and event loops.
 
     ``open_mailbox`` makes one for an ``ssh://`` URL. Each process logs in several times with the
     program ``ssh``, and again after a connection has dropped. A cancelled put creates the object

@@ -1,4 +1,4 @@
-"""Spreads the transfer of one file over all connections of its direction.
+"""Splits the upload or download of one file into ranges (*stripes*), over several connections.
 
 Each connection opens the file itself, and takes the next stripe whenever it has room. A slow
 connection therefore carries fewer stripes, and one that logs in late still joins.
@@ -21,7 +21,7 @@ type Move = Callable[[SshConnection, bytes, Iterator[int]], None]
 
 
 class Striper:
-    """Transfers files in one direction. Thread-safe."""
+    """Uploads or downloads each file over several ssh connections in parallel. Thread-safe."""
 
     def __init__(self, pool: ConnectionPool, purpose: Purpose, lanes: Lanes) -> None:
         """Transfers run on ``lanes``, and also use its free threads for their other stripes."""

@@ -12,7 +12,10 @@ link reaches about 0.85."""
 
 @dataclass(slots=True)
 class Window:
-    """Compares a connection's throughput with one window per round trip."""
+    """Detects whether a connection's throughput is limited by ssh's flow-control window.
+
+    That is so if nearly a whole window of data arrives per round trip.
+    """
 
     delivered: int = 0
     """The bytes of all answered requests, and of their replies."""

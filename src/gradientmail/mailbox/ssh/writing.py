@@ -30,7 +30,7 @@ DELETES_AT_ONCE = 1000
 
 
 class Writer:
-    """Changes one folder. Safe from any thread."""
+    """Creates and deletes the objects of one remote folder over SFTP. Thread-safe."""
 
     def __init__(self, folder: RemoteFolder, *, creates_root: bool) -> None:
         """Send no request yet."""
