@@ -1,4 +1,4 @@
-"""One backend per framework: it reads and writes models, and does the exchange's arithmetic.
+"""One backend per framework: it reads and writes models, and does the tensor math of a round.
 
 A backend and its framework are imported on first use: when a model of that framework is passed, or
 when the backend is imported by name, as in ``from gradientmail.backend import NumpyBackend``. To

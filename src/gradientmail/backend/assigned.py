@@ -1,4 +1,4 @@
-"""What JAX and Keras models share: a commit enters them by the assignment of whole arrays."""
+"""Shared code for JAX and Keras models, which load a commit by assigning whole arrays."""
 
 import math
 from abc import abstractmethod
@@ -16,7 +16,10 @@ _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
 
 
 class AssignedParameters(Parameters):
-    """A model's floating-point arrays. Each is trained, a buffer or frozen."""
+    """The base of ``Parameters`` for models whose arrays are replaced, not written in place.
+
+    Each floating-point array of the model is trained, a buffer or frozen.
+    """
 
     takes_slices = True
 

@@ -6,7 +6,7 @@ of buffers that the caller owns, and results go into arrays that the caller pass
 stays in one place from the model to the store.
 
 Arrays are contiguous. A backend processes them in few, long calls that release the interpreter's
-lock, since each call takes the lock from the training loop. It may ``runtime.pool.spread`` those
+lock, since each call takes the lock from the training loop. It may ``utils.pool.spread`` those
 calls over the node's threads. Sums are float64. Equal inputs give equal bytes.
 """
 
@@ -36,7 +36,7 @@ type Sums = Mapping[str, tuple[Any, int]]
 
 
 class Parameters(ABC):
-    """The parameters that one model exchanges: all trainable ones. Tied parameters count once.
+    """Reads and writes a model's trainable parameters for syncing. Tied parameters count once.
 
     "Training thread" in a method's docstring means that the method is called on that thread.
     """
@@ -162,7 +162,10 @@ class Parameters(ABC):
 
 
 class Backend(ABC):
-    """Arithmetic over host memory in one framework."""
+    """The tensor operations that rounds need, implemented in one framework on host memory.
+
+    ``bind`` wraps a model of that framework as ``Parameters``.
+    """
 
     name: str
 

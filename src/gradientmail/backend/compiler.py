@@ -1,4 +1,4 @@
-"""Brings in the fused kernels of ``numpy/kernels.py``, once a process has enough work for them.
+"""Compiles the numba kernels of ``numpy/kernels.py``, once a process has enough work for them.
 
 Compiling holds the interpreter's lock for many seconds, so a child process does it, and fills
 numba's cache. A thread then loads the kernels from there. Until then NumPy computes, and it goes on
@@ -35,7 +35,10 @@ LOAD_SECONDS = 60.0
 
 
 class Compiler:
-    """Counts the work that kernels could do, and gets them when it is enough. Thread-safe."""
+    """Compiles and loads the numba kernels in the background, once NumPy has done enough work.
+
+    Until then it counts the elements that the kernels could have processed. Thread-safe.
+    """
 
     def __init__(self) -> None:
         self._kernels: ModuleType | None = None

@@ -55,7 +55,7 @@ class JaxBackend(HostArithmetic):
 
 
 class JaxParameters(AssignedParameters):
-    """The arrays of a pytree. NNX variables are set in place, and other leaves are replaced."""
+    """Reads and writes a pytree's arrays. NNX variables are set in place, other leaves replaced."""
 
     def __init__(self, model: object, *, averaged: bool) -> None:
         """Raise ``TypeError`` or ``ValueError`` if the model cannot be exchanged."""

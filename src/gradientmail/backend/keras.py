@@ -46,7 +46,7 @@ class KerasBackend(Arithmetic):
 
 
 class KerasParameters(AssignedParameters):
-    """The weights of a model or a layer. Seeds and metrics are no weights."""
+    """Reads and writes the weights of a Keras model or layer, except for seeds and metrics."""
 
     def __init__(self, model: object, *, averaged: bool) -> None:
         """Raise ``TypeError`` or ``ValueError`` if the model cannot be exchanged."""

@@ -56,7 +56,7 @@ class MlxBackend(HostArithmetic):
 
 
 class MlxParameters(Parameters):
-    """The parameters that were trainable when the model was bound.
+    """Reads and writes the parameters of an MLX module that were trainable when it was bound.
 
     A later ``freeze`` or ``unfreeze`` does not change which ones are exchanged.
     """

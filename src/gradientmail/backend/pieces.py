@@ -4,7 +4,7 @@ from typing import Any, NamedTuple
 
 
 class Piece(NamedTuple):
-    """A rectangular part (a box) of a tensor."""
+    """The rectangular part (a *box*) of a sharded tensor that one rank or device holds."""
 
     offsets: tuple[int, ...]
     shape: tuple[int, ...]

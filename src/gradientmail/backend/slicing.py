@@ -38,7 +38,7 @@ class HostTensors:
 
 
 class _HostSlicing(Parameters):
-    """Reads and writes each slice by way of a host copy of its whole tensor."""
+    """Adds slices to ``Parameters`` that handle only whole tensors, by host copies of those."""
 
     takes_slices = True
 
@@ -102,7 +102,7 @@ class _HostSlicing(Parameters):
         zeros = self._backend.array(memoryview(bytearray(spec.nbytes)), spec.dtype, spec.shape)
         self._backend.subtract(source, zeros, out)
 
-    # What a learner needs besides
+    # What a training node needs besides
 
     @override
     def check_step(self) -> None:

@@ -1,4 +1,4 @@
-"""Tells whoever loads a run that it lacks the model's running statistics."""
+"""Warns that a model loaded from a run lacks its running statistics, such as BatchNorm's."""
 
 from collections.abc import Collection
 

@@ -6,7 +6,7 @@ from typing import Any
 
 @dataclass(slots=True)
 class Cell:
-    """What a ``Tree`` shares with the backend."""
+    """The state that a ``Tree`` shares with the JAX backend: the pytree, and if it was read."""
 
     value: Any
     is_unread: bool = False

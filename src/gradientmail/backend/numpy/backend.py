@@ -1,7 +1,7 @@
 """The NumPy backend, for models that are dicts of arrays. It is the reference implementation.
 
-With NumPy alone, a node can close rounds, train its own arrays and read a run. Once ``kernels.py``
-is compiled, it does the outer step and the work on F4, with the same results.
+With NumPy alone, a node can aggregate, train its own arrays and read a run. Once ``kernels.py``
+is compiled, it does the outer step and the work on 4-bit floats (F4), with the same results.
 """
 
 import math

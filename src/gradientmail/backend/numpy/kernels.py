@@ -1,4 +1,4 @@
-"""Fused loops for the hot arithmetic. Importing this module compiles them with numba.
+"""Fused kernels for the outer step and 4-bit floats. Importing this compiles them with numba.
 
 Each gives the same bits as the NumPy code beside it, so a node may switch at any moment. Therefore
 the loops round where NumPy does, and leave to it all sums whose order matters. Arrays are flat, and

@@ -22,7 +22,7 @@ CHUNK = 2**15
 
 
 class NumpyParameters(Parameters):
-    """The floating-point arrays of one mapping."""
+    """Reads and writes the floating-point arrays of a model that is a dict of NumPy arrays."""
 
     takes_slices = True
 

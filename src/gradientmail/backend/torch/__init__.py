@@ -1,4 +1,4 @@
-"""The PyTorch backend. It reads and writes modules, and does the exchange's arithmetic."""
+"""The PyTorch backend. It reads and writes modules, and does the tensor math of a round."""
 
 from gradientmail.backend.torch.backend import TorchBackend
 

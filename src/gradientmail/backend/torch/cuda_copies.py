@@ -7,7 +7,7 @@ Streams and events keep the order, so that the training thread does not wait for
   room for clones, the training stream waits for the whole transfer, which takes 20 to 50 times as
   long as cloning.
 * Upload: a side stream copies into new device tensors, and the calling thread waits for it. During
-  training the caller is a background thread, except when a learner repairs a NaN. Since the copy is
+  training the caller is a background thread, except when a node repairs a NaN. Since the copy is
   complete, the training stream needs no event. It only registers its use of the tensors with the
   allocator. If the device has no room, the training thread copies from the host arrays and waits.
 
@@ -28,7 +28,10 @@ from gradientmail.utils.buffers import BufferPool
 
 
 class DeviceCopies:
-    """The side streams of one device. ``download`` and ``upload`` may run at the same time."""
+    """Copies tensors between one CUDA device and the host on side streams, while training goes on.
+
+    ``download`` and ``upload`` may run at the same time.
+    """
 
     def __init__(self, cuda: Any, device: Any) -> None:
         """Make the streams; ``cuda`` is ``torch.cuda`` or stands in for it."""
@@ -125,7 +128,7 @@ class PinnedPool(BufferPool):
 
 
 class _PinnedAllocator:
-    """Allocates a pool's blocks. It does not refer to the pool, which a cycle would keep alive."""
+    """Allocates a ``PinnedPool``'s blocks, without a reference cycle that would keep it alive."""
 
     def __init__(self, torch: Any, device: Any) -> None:
         self._torch = torch

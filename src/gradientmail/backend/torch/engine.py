@@ -1,6 +1,6 @@
 """Reads and writes a model that DeepSpeed trains.
 
-ZeRO 3 *partitions* each parameter: a rank holds a range of the flat elements, which is no box. So
+ZeRO 3 *partitions* each parameter: a rank holds a range of the flat elements, not a rectangle. So
 the first rank stands for the whole tensor. To read or write one, all ranks gather it, the first
 copies it from or to the host, and all partition it again before they turn to the next.
 """
@@ -25,7 +25,7 @@ NOTHING = Piece(offsets=(0,), shape=(0,))
 
 
 class EngineParameters(ModuleParameters):
-    """The tensors of a model that is or holds the ``engines`` of DeepSpeed.
+    """Reads and writes the tensors of a model that is or holds DeepSpeed ``engines``.
 
     All ranks must read and write together, with arrays of the same names.
     """

@@ -1,4 +1,4 @@
-"""Makes commits survive DeepSpeed's optimizers.
+"""Keeps DeepSpeed's optimizers from undoing a commit that was loaded into the model.
 
 Such an optimizer steps a float32 copy of each parameter, the *master*, and then rounds it into the
 parameter. That would undo a commit that has reached only the parameter. So a master moves by as

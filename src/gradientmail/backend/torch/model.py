@@ -1,4 +1,4 @@
-"""Reads and writes a PyTorch model's tensors for the exchange."""
+"""Copies a PyTorch model's tensors out for snapshots, and writes commits into them."""
 
 import math
 import operator
@@ -25,7 +25,7 @@ each separate call would launch a kernel or release the GIL."""
 
 
 class TorchParameters(Parameters):
-    """Parameters and buffers on any devices. Copies from and to CUDA devices use side streams.
+    """Reads and writes PyTorch parameters and buffers on any device; on CUDA, by side streams.
 
     Only the training thread touches any other device.
 

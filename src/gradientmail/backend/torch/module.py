@@ -22,7 +22,7 @@ _UNFREEZE = (
 
 
 class ModuleParameters(TorchParameters):
-    """A module's trainable parameters and, with ``averaged``, its floating-point buffers.
+    """Reads and writes a module's trainable parameters and, with ``averaged``, its float buffers.
 
     A buffer with infinities is a *mask*. It stays local, unless the run exchanges it.
     """

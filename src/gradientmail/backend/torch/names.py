@@ -1,6 +1,6 @@
 """Finds the tensors of a PyTorch model, and the names under which they are exchanged.
 
-One learner may wrap its model (``torch.compile``, ``DistributedDataParallel``, activation
+One node may wrap its model (``torch.compile``, ``DistributedDataParallel``, activation
 checkpointing) while another does not. The names therefore leave out the attribute in which a
 wrapper holds its module. Wrappers are recognized by class alone, so a user's own attribute called
 ``module`` stays in the names.

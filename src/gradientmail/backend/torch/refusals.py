@@ -1,4 +1,4 @@
-"""The PyTorch modules and tensors that cannot be exchanged. Each check raises ``ValueError``."""
+"""Checks that raise ``ValueError`` for PyTorch modules and tensors that a run cannot sync."""
 
 import sys
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Fingerprints of the tensors of a PyTorch model that a run does not exchange."""
+"""Hashes a PyTorch model's tensors that a run does not sync, to compare them between nodes."""
 
 from collections.abc import Collection, Iterator
 from contextlib import suppress
