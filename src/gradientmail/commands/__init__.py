@@ -2,7 +2,7 @@
 
 A subcommand is one module in ``COMMANDS`` with two functions. ``add_to(subcommands)`` adds its
 parser and returns it. ``async run(arguments)`` does the work and returns the exit status. The
-folders ``runs``, ``models`` and ``stores`` hold the larger parts of that work, and print nothing.
+folders ``runs``, ``models``, ``stores`` and ``devices`` hold the larger parts, and print nothing.
 
 ``ValueError`` and ``TypeError`` mean a wrong command line; ``GradientMailError`` and ``OSError``
 mean a fault of the store or the run. Each is printed as one line, without a traceback.
@@ -86,7 +86,7 @@ def _run(arguments: argparse.Namespace) -> int:
         loop.set_default_executor(Lanes(16, "gradientmail-command"))  # daemon threads
 
         def wake() -> None:
-            # A signal that the system gives to another thread does not wake the loop.
+            # A signal that the system gives to another thread does not wake the event loop.
             loop.call_later(0.2, wake)
 
         wake()

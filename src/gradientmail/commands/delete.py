@@ -96,7 +96,7 @@ async def _confirm(exchange: Exchange, url: str) -> bool:
 
 
 async def _typed_line() -> str:
-    """Read a line from the terminal. It waits on the loop, so that Ctrl-C ends the command."""
+    """Read a line from the terminal. It waits on the event loop, so Ctrl-C ends the command."""
     loop = asyncio.get_running_loop()
     is_typed = asyncio.Event()
     loop.add_reader(sys.stdin, is_typed.set)

@@ -1,4 +1,4 @@
-"""``gradientmail fork URL NEW_URL``: a new run that begins from a kept state of another."""
+"""``gradientmail fork URL NEW_URL``: a new run that starts from a model that another has kept."""
 
 import argparse
 import asyncio
@@ -100,7 +100,7 @@ async def run(arguments: argparse.Namespace) -> int:
     await commits.find()
     commits.go_back()
     parent = await _parent(source, old, commits.round)
-    # A live run may sweep them while the parameters are copied.
+    # A live run may garbage-collect them while the parameters are copied.
     cursors = await cursors_at(source, len(old.fragments), parent.round, _warn_of_cursor)
     store = await asyncio.to_thread(open_with_key, arguments.new_url, customer_key())
     target = Exchange(RetryingMailbox(store, clock=MonotonicClock(), random=Random(), retries=5))

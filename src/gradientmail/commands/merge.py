@@ -1,4 +1,4 @@
-"""``gradientmail merge URL``: a node that trains nothing, and closes the rounds of a run."""
+"""``gradientmail merge URL``: a dedicated aggregator, which merges rounds and trains nothing."""
 
 import argparse
 import asyncio

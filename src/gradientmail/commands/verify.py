@@ -1,8 +1,8 @@
 """``gradientmail verify URL``: checks a mailbox against the protocol, and suggests remedies.
 
 The command only reads, so it is safe on a live run. A live run can seem faulty for a moment, for
-example when an object is listed and then swept. Such a violation counts only if a second pass finds
-it too. That pass reads only the objects that the violations depend on.
+example when an object is listed and then garbage-collected. Such a violation counts only if a
+second pass finds it too. That pass reads only the objects that the violations depend on.
 """
 
 import argparse

@@ -16,7 +16,7 @@ TIMED_PRODUCTS = 8
 
 
 class DeviceFault(Exception):
-    """A check has failed; the message says how."""
+    """A check of ``doctor --device`` has failed; the message says how."""
 
 
 class Workload:
@@ -49,7 +49,7 @@ class Workload:
 
 
 class Sessions:
-    """Opens the sessions of one check. Any thread can end them all, and a failure in one does."""
+    """Opens the sessions of one device check. Any thread, or any failure, can abort them all."""
 
     def __init__(self) -> None:
         self.failure = ""

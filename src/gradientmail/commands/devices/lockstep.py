@@ -37,7 +37,7 @@ TOLERANCE = 0.01
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """The settings of one comparison."""
+    """The dtype and options of one comparison between training on the device and on the CPU."""
 
     dtype: torch.dtype = torch.float32
     algorithm: DiLoCo = ALGORITHM
@@ -144,7 +144,7 @@ def _model(case: Case, device: torch.device) -> torch.nn.Module:
 
 @dataclass(frozen=True, slots=True)
 class _Node:
-    """A model that learns to equal its ``targets``."""
+    """A node of the lockstep check: a session and a model that learns to equal its ``targets``."""
 
     model: torch.nn.Module
     targets: dict[str, Tensor]

@@ -30,7 +30,7 @@ far after a fraction of its steps, so this holds however few rounds merge the no
 
 
 class Script:
-    """A model that learns a vector for each token, with all that a script needs to train it."""
+    """The device check's training script: a small model, its optimizer, scheduler and loader."""
 
     def __init__(self, device: torch.device, workload: Workload, sessions: Sessions) -> None:
         self.model = _model().to(device)

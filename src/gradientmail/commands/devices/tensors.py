@@ -1,4 +1,4 @@
-"""Checks single operations on a model's tensors. Their results must be exact."""
+"""Checks that single operations on a model's tensors give exact results on a device."""
 
 import math
 
@@ -44,7 +44,10 @@ def race_copies(device: torch.device) -> str:
 
 
 class _Copies:
-    """Copies one large parameter. Each method fills it with a ``value`` that it has not had yet."""
+    """Checks the copies of one large parameter between a CUDA device and the host for races.
+
+    Each method fills the parameter with a ``value`` that it has not had yet.
+    """
 
     def __init__(self, device: torch.device, workload: Workload, *, stage_on_device: bool) -> None:
         model = torch.nn.ParameterDict({"weight": torch.zeros(ELEMENTS).to(device)})

@@ -1,1 +1,1 @@
-"""The model of a run as safetensors files. Nothing here needs a framework."""
+"""Reads a run's model, and exports it as safetensors files. Nothing here needs a framework."""

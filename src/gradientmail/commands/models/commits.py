@@ -1,4 +1,4 @@
-"""Reads the committed parameters of a run that may be committing and sweeping meanwhile."""
+"""Reads the global weights of a run that may be committing and collecting garbage meanwhile."""
 
 import math
 import struct
@@ -20,7 +20,10 @@ from gradientmail.verification.reading import payloads_in
 
 
 class CommittedModel:
-    """The model after the round ``wanted``, or after the newest. Call ``find``, then ``read``."""
+    """Downloads a run's global weights as of the round ``wanted``, or as of the newest round.
+
+    Call ``find``, then ``read``.
+    """
 
     def __init__(self, exchange: Exchange, run: Run, wanted: int | None) -> None:
         self._exchange = exchange
@@ -68,9 +71,9 @@ class CommittedModel:
         return sorted(kept)
 
     async def fragments(self) -> AsyncGenerator[tuple[Fragment, Payload]]:
-        """Yield each fragment with its parameters, in the order in which they will be swept.
+        """Yield each fragment with its parameters, in the order in which they will be deleted.
 
-        Raises ``ProtocolError`` if a record or a payload is damaged, missing or swept.
+        Raises ``ProtocolError`` if a record or a payload is damaged, missing or garbage-collected.
         """
         count = len(self._run.fragments)
         for number in range(self.round + 1 - count, self.round + 1):
@@ -110,7 +113,7 @@ class CommittedModel:
             kept = self._kept_rounds()
             is_newest = newer is None or newer == record
             is_kept = self._wanted is not None and self.round in (-1, *kept)
-            if is_newest or is_kept:  # so no sweep explains its absence
+            if is_newest or is_kept:  # so garbage collection does not explain its absence
                 damage = await self._exchange.damage_of(last + 1)
                 raise PayloadCorrupt(f"{missing}. {damage or REPAIR}")
             if self._wanted is not None:

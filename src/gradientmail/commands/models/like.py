@@ -43,7 +43,10 @@ ADAPTER_FOLDER = (
 
 @dataclass(frozen=True, slots=True)
 class Like:
-    """The parts of an export that are not in the run. The defaults stand for no folder."""
+    """What ``export --like`` takes from a saved model's folder: names, tensors and other files.
+
+    The defaults describe an export without such a folder.
+    """
 
     stem: str = "model"
     """The name of the weights' file without its suffix."""

@@ -38,7 +38,7 @@ NAMES_CODE = re.compile(rb'"auto_map"|"custom_pipe')
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What becomes of the files of ``--like``. Names are relative to the folders."""
+    """Which files of ``--like`` an export copies, and which it does not, by relative path."""
 
     copied: Mapping[Path, Path]
     """The source of each file that the target lacks, or has with other contents."""

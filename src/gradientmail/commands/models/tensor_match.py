@@ -25,7 +25,7 @@ WAY_OUT = "Or load the run with gm.align, and save the model yourself"
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """The tensors of a run and of a saved model, sorted by what the other side has of them."""
+    """The tensors of a run and of a saved model, grouped by whether the other side has them too."""
 
     names: Mapping[str, str]
     """The saved name for each trained or untrained tensor of the run."""

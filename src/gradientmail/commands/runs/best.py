@@ -1,4 +1,4 @@
-"""Finds the state that a run keeps as its best, and says which one it is."""
+"""Finds and describes a run's best model: the kept round with the lowest validation loss."""
 
 from collections.abc import Sequence
 

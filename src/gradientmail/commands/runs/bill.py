@@ -1,8 +1,8 @@
 """Estimates the requests of a run and their cost, with formulas fitted to measured counts.
 
-``tests/node/syncer/test_requests.py`` compares the estimates with the requests of simulated nodes. The
-formulas assume a healthy run: nodes step evenly, and the same node closes every round. Rates are
-totals over all nodes.
+``tests/node/syncer/test_requests.py`` compares the estimates with the requests of simulated nodes.
+The formulas assume a healthy run: nodes step evenly, and the same node is always the aggregator.
+Rates are totals over all nodes.
 """
 
 import math
@@ -40,7 +40,10 @@ AGGREGATOR_MISSES = 1.5
 
 @dataclass(frozen=True)
 class Workload:
-    """A planned run. The fields that are compared are the keys of ``doctor --json``."""
+    """The size, speed and options of a planned run, from which its requests and cost follow.
+
+    The fields that take part in ``==`` are the keys of ``doctor --json``.
+    """
 
     nodes: int = 2
     parameters: int = 100_000_000
@@ -61,7 +64,7 @@ class Workload:
     quick_poll: float | None = field(default=REMOTE_POLL, compare=False)
     """The time between polls in quick rounds, unless the sessions have a ``poll_interval``."""
     over_ssh: bool = field(default=False, compare=False)
-    """Whether the mailbox is a folder of the aggregator's machine, which the others reach by ssh."""
+    """Whether the mailbox is a folder of the aggregator's machine, which others reach by ssh."""
 
     @property
     def shortest_poll(self) -> float:
@@ -107,7 +110,7 @@ class Workload:
 
 
 def plan_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
-    """The plan of an existing run, with the most learners and the last step time of ``records``.
+    """The plan of an existing run, with the most nodes and the last step time of ``records``.
 
     What the records do not show keeps its default.
     """
@@ -125,7 +128,7 @@ def plan_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
 
 
 def over_a_month(plan: Workload) -> Workload:
-    """``plan`` with the mean period of its first month in a bucket, where prices lengthen it.
+    """``plan`` with the mean sync interval of its first month in a bucket, as prices lengthen it.
 
     The overhead may lengthen it further. That depends on the device, so the bill leaves it out.
     """
@@ -188,26 +191,26 @@ def _requests(plan: Workload, part: Sizes) -> Requests:
     """The requests and bytes of a round whose fragment has the sizes ``part``."""
     beats = plan.nodes * plan.round_seconds / plan.lease_every
     _, received_bytes = plan.costs.moved(part, plan.nodes)
-    if plan.over_ssh:  # the aggregator reads the deltas from its own disk
+    if plan.over_ssh:  # the aggregator reads the pseudo-gradients from its own disk
         received_bytes = (plan.nodes - 1) * part.read
     return Requests(
         puts=_round_puts(plan, part) + beats,
         lists=_round_lists(plan) + beats,
-        gets=_round_gets(plan, part) + beats,  # to renew its lease, a node reads its previous beat
+        gets=_round_gets(plan, part) + beats,  # each renewal reads the previous heartbeat
         received_bytes=received_bytes,
         stored_bytes=_stored_bytes(plan, part),
     )
 
 
 def _round_puts(plan: Workload, part: Sizes) -> float:
-    deltas = plan.nodes - 1 if plan.costs.is_thin else plan.nodes  # a thin aggregator keeps its own
+    deltas = plan.nodes - 1 if plan.costs.is_thin else plan.nodes  # less the aggregator's own
     commit = sum(_puts(nbytes) * share for nbytes, share in plan.costs.payloads(part))
     records = plan.nodes + 2  # the snapshots, the commit, and the claim on the next round
     return deltas * _puts(part.delta) + commit + records
 
 
 def _round_lists(plan: Workload) -> float:
-    sweeps = 3 / (4 * plan.fragments)  # a thorough sweep lists three times in four periods
+    sweeps = 3 / (4 * plan.fragments)  # a thorough sweep lists three times in four sync intervals
     pause = max(LEASE_ROUNDS * plan.round_seconds, LEASE_POLLS * plan.poll)
     leases = plan.nodes * plan.round_seconds / pause if pause < plan.lease_every else 0
     return sweeps + leases
@@ -219,14 +222,14 @@ def _round_gets(plan: Workload, part: Sizes) -> float:
     quiet = quiet_pause(CommitTimes(plan.poll, 0.0, (plan.round_seconds,) * 2), plan.poll)
     looks = math.ceil(plan.round_seconds / quiet) - 1
     aggregator_misses = (AGGREGATOR_MISSES + looks) * math.ceil(followers / 3)
-    # It reads each snapshot and delta, and an old record to see that the run is still its own.
+    # It reads each snapshot and pseudo-gradient, and an old record to check the run's identity.
     aggregator_reads = followers * (1 + _gets(part.delta)) + 1
     return followers * per_follower + aggregator_misses + aggregator_reads
 
 
 def _stored_bytes(plan: Workload, part: Sizes) -> float:
     if plan.full_every:
-        # A version of a thin run takes a whole one, and half of the updates until the next.
+        # With incremental commits, a version takes a full one and half the updates until the next.
         version = part.theta + part.update * plan.full_every / 2
         newest = version + part.update
     else:
@@ -253,7 +256,7 @@ def link_megabits(plan: Workload) -> tuple[float, float]:
     if plan.over_ssh:
         aggregator_up = (plan.nodes - 1) * traffic.read
     aggregator_down = (plan.nodes - 1) * traffic.deltas
-    to_megabits = 8e-6 / (plan.sync_every * plan.step_seconds)  # from bytes per period
+    to_megabits = 8e-6 / (plan.sync_every * plan.step_seconds)  # from bytes per sync interval
     return to_megabits * follower, to_megabits * max(aggregator_up, aggregator_down)
 
 

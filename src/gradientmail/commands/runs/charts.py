@@ -35,7 +35,7 @@ from gradientmail.node.costs import EGRESS, GB
 MOST_METRICS = 8
 """Up to this many regular metrics get a chart, and as many rare ones."""
 MOST_LEARNERS = 24
-"""Up to this many learners get their own line. Those in the most rounds are chosen."""
+"""Up to this many nodes get their own line. Those in the most rounds are chosen."""
 MOST_POINTS = 500
 """A line of evaluations is thinned to about this many points, one for each pixel."""
 
@@ -205,7 +205,7 @@ def _evaluation_charts(history: History) -> tuple[list[object], list[object]]:
 
 
 def _evaluation_lines(history: History, evaluations: Sequence[Evaluation]) -> list[object]:
-    """A line for the commit and one for each learner. A point is a position and a value."""
+    """A line for the commit and one for each node. A point is a position and a value."""
     by_source: dict[tuple[str, str], list[Evaluation]] = {}
     for evaluation in evaluations:
         learner = "" if evaluation.is_of_commit else evaluation.learner
@@ -236,7 +236,7 @@ def _rates(stretch: Sequence[RoundRecord]) -> Series:
     return _by_period(stretch, samples_per_second(stretch), weights=[0.0, *durations])
 
 
-# Learners
+# Nodes
 
 
 def _learner(name: str, history: History, stints: Sequence[range]) -> dict[str, object]:
@@ -268,7 +268,7 @@ def _mean_merged_share(name: str, history: History) -> float | None:
 
 
 def _stints(history: History) -> dict[str, list[range]]:
-    """By learner, the indices of the records from each arrival to the next absence or restart."""
+    """By node, the indices of the records from each arrival to the next absence or restart."""
     longest_gap = max(len(history.run.fragments), FEW_ROUNDS)
     stints: dict[str, list[range]] = {}
     last_steps: dict[str, int] = {}
@@ -301,7 +301,7 @@ def _breaks(stints: Sequence[range]) -> list[float]:
 def _by_period(
     records: Sequence[RoundRecord], values: Series, weights: Sequence[float] = ()
 ) -> Series:
-    """For each round, the weighted mean of its period. Single rounds differ by their fragments."""
+    """For each round, the weighted mean over its sync interval, since fragments differ."""
     means: Series = []
     for _, indices in groupby(range(len(records)), lambda index: records[index].version):
         period = [(values[index], weights[index] if weights else 1.0) for index in indices]

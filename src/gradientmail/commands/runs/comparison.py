@@ -20,7 +20,7 @@ MODELS_IN_WORDS = {"commit": "the commit", "node": "the nodes' models"}
 
 
 class Point(NamedTuple):
-    """A loss, and the training that it took."""
+    """A point of a loss curve: the loss, and the seconds and samples that it took to get there."""
 
     seconds: float
     samples: float
@@ -28,7 +28,7 @@ class Point(NamedTuple):
 
 
 class Curve(NamedTuple):
-    """One run's values of a loss, in order."""
+    """One run's curve of one loss, in the order of training."""
 
     points: list[Point]
     commits: list[Point]
@@ -44,7 +44,7 @@ class Curve(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """The verdict as a sentence and a table, and the curves of all runs for each loss."""
+    """The result of comparing runs: a sentence, a table, and all runs' curves for each loss."""
 
     about: str
     table: list[tuple[str, ...]]
@@ -193,8 +193,7 @@ def _elapsed_seconds(history: History) -> list[float]:
     elapsed = []
     seconds = 0.0
     for record in records:
-        seconds = max(
-            seconds, (record.closed_at or 0.0) - began
-        )  # the aggregators' clocks may differ
+        # The aggregators' clocks may differ.
+        seconds = max(seconds, (record.closed_at or 0.0) - began)
         elapsed.append(seconds)
     return elapsed

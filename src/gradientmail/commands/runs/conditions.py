@@ -1,4 +1,4 @@
-"""The conditions that cost much of the speedup. ``status`` measures them, ``doctor`` predicts."""
+"""The conditions that cost a run much of its speedup, as ``status`` and ``doctor`` report them."""
 
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
@@ -7,7 +7,7 @@ from gradientmail.events.speedup import Speedup
 
 
 class Condition(NamedTuple):
-    """A threshold for one figure, and what to say if the figure is beyond it."""
+    """The healthy range of one figure of a run's ``Speedup``, and the advice if it is outside."""
 
     figure: str
     """The name of a field of ``Speedup``."""

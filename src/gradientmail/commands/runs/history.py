@@ -23,12 +23,12 @@ MOST_BATCHES = 3000
 """At most this many stored batches of evaluations are read."""
 STRETCH_ROUNDS = 50
 """A sample consists of stretches of this many consecutive rounds. Speeds and merged shares are
-measured between neighbouring rounds, and need about two periods of them."""
+measured between neighbouring rounds, and need about two sync intervals of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """What was read of the run at ``url``, in the order of the rounds."""
+    """The round records and evaluations that ``report`` has read of one run, in order."""
 
     url: str
     run: Run

@@ -1,4 +1,4 @@
-"""How good the older states are that a run keeps, so that a user can choose one to go back to."""
+"""Finds the loss of each older model that a run keeps, so that a user can choose among them."""
 
 from bisect import bisect_left
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Each learner of a run, as its lease and the newest rounds show it."""
+"""The status of each node (``learner``) of a run, as its lease and the newest rounds show it."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -18,9 +18,9 @@ from gradientmail.node.run import is_outlier
 from gradientmail.verification.reading import read_concurrently
 
 SILENT_BEATS = 3
-"""A learner is silent after this many intervals between beats without a beat or a contribution."""
+"""A node is silent after this many heartbeat intervals without a heartbeat or a contribution."""
 FEW_ROUNDS = 4
-"""A new learner may miss this many rounds before it counts as late."""
+"""A new node may miss this many rounds before it counts as late."""
 
 type State = Literal["live", "starting", "late", "silent", "left", "unknown", "merges", "out"]
 type Contributions = Sequence[tuple[RoundRecord, Participant]]
@@ -28,7 +28,7 @@ type Contributions = Sequence[tuple[RoundRecord, Participant]]
 
 @dataclass(frozen=True, slots=True)
 class LearnerStatus:
-    """The state of a learner. The fields are the keys of ``status --json``."""
+    """What ``status`` shows of one node. The fields are the keys of ``status --json``."""
 
     learner: str
     state: State
@@ -45,20 +45,20 @@ class LearnerStatus:
     merged_share: float | None
     """The share of its steps that have reached the newest commits; None while that is unknown."""
     scaled: int
-    """In how many of the newest rounds the guard has scaled its delta down or left it out."""
+    """In how many of the newest rounds its pseudo-gradient was clipped or dropped as an outlier."""
     left_out: int
-    """In how many of the newest rounds the guard has left its delta out."""
+    """In how many of the newest rounds outlier clipping has left its pseudo-gradient out."""
     departure: Departure | None = None
     """Why it has left, if it has recorded that."""
 
     @property
     def is_training(self) -> bool:
-        """Whether the learner is alive and past its start."""
+        """Whether the node is alive and past its start."""
         return self.state in ("live", "late")
 
 
 async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]:
-    """The newest beat of each learner that has one among ``keys``; empty if it is unreadable."""
+    """The newest heartbeat of each node that has one among ``keys``; empty if it is unreadable."""
     newest = dict(sorted(layout.beats_among(keys)))
 
     async def read(learner: str) -> Beat:
@@ -70,7 +70,7 @@ async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]
 
 
 def seconds_until_silent(beat: Beat, now: float) -> float:
-    """How much longer a beat shows that its learner may be alive; at most 0 if it has no time."""
+    """How much longer a heartbeat shows that its node may be alive; at most 0 if it has no time."""
     return (beat.at or 0.0) + _max_wait(beat) - now
 
 
@@ -87,7 +87,7 @@ def learners_of(
     out: frozenset[str] = frozenset(),
     absences: Mapping[str, Departure] = MappingProxyType({}),
 ) -> tuple[LearnerStatus, ...]:
-    """The learners that hold a lease, appear in ``records``, are ``out`` or were lost, by id."""
+    """The nodes that hold a lease, appear in ``records``, are ``out`` or were lost, by id."""
     merged: dict[str, list[tuple[RoundRecord, Participant]]] = {}
     rejected: dict[str, list[str]] = {}
     for record in records:
@@ -162,7 +162,7 @@ def _learner(
 
 
 def merged_share(merged: Contributions, fragments: int) -> float | None:
-    """Steps merged ÷ steps made, over all fragments; None if ``merged`` spans under a period."""
+    """Steps merged ÷ steps made, over all fragments; None for less than a sync interval."""
     if not merged:
         return None
     first_record, first_part = merged[0]
@@ -173,7 +173,7 @@ def merged_share(merged: Contributions, fragments: int) -> float | None:
 
     steps_made = 0
     previous_step = first_part.local_step
-    starts: dict[int, int] = {}  # by fragment, the steps made before its first delta began
+    starts: dict[int, int] = {}  # by fragment, the steps before its first pseudo-gradient began
     ends: dict[int, int] = {}
     for record, part in merged:
         has_restarted = part.local_step < previous_step
@@ -182,7 +182,7 @@ def merged_share(merged: Contributions, fragments: int) -> float | None:
         starts.setdefault(record.fragment, steps_made - part.steps)
         ends[record.fragment] = steps_made
 
-    # A fragment is merged a period after its steps at the latest, unless rounds were missed.
+    # A fragment is merged a sync interval after its steps at the latest, unless rounds were missed.
     period = steps_made * fragments / rounds
     steps_due = sum(
         max(ends.get(fragment, 0) - starts.get(fragment, 0), steps_made - period)
@@ -217,7 +217,7 @@ def _state(
     seen: float | None,
     now: float,
 ) -> State:
-    """The state of a learner that is in ``rounds`` of ``possible``, and was last ``seen`` then."""
+    """The state of a node that is in ``rounds`` of ``possible``, and was last ``seen`` then."""
     if beat is None:
         return "left"
     if seen is None:

@@ -14,7 +14,7 @@ MEGABIT_BYTES = 125e3
 
 @dataclass(frozen=True, slots=True)
 class Alternative:
-    """A way to run, its period in seconds and in steps, and what limits that, if anything."""
+    """One way to set up a run, with its predicted sync interval and what limits that."""
 
     name: str
     seconds: float
@@ -23,7 +23,7 @@ class Alternative:
 
 
 def limit_of(plan: Workload, up: float, down: float, *, merger: bool = False) -> period.Limit:
-    """The period at the run's start. ``up`` and ``down`` are a node's Mbit/s."""
+    """The sync interval at the run's start. ``up`` and ``down`` are a node's Mbit/s."""
     node = period.Capacity(
         MEGABIT_BYTES * up, MEGABIT_BYTES * down, plan.shortest_poll, plan.step_seconds
     )
@@ -31,13 +31,13 @@ def limit_of(plan: Workload, up: float, down: float, *, merger: bool = False) ->
 
 
 def adapted(plan: Workload, up: float = math.inf, down: float = math.inf) -> Workload:
-    """``plan`` with the longer period that its run would choose, if it is adaptive."""
+    """``plan`` with the longer sync interval that its run would choose, if it is adaptive."""
     steps = round(limit_of(plan, up, down).seconds / plan.step_seconds)
     return replace(plan, sync_every=max(plan.sync_every, steps)) if plan.options.adaptive else plan
 
 
 def choices(plan: Workload, up: float, down: float) -> list[Alternative]:
-    """Three ways to run, and a fourth over ssh. The first two are equal for a thin run."""
+    """Three ways to run, and a fourth over ssh. Incremental commits make the first two equal."""
     thin = replace(plan, **THIN)
     in_bucket = replace(thin, over_ssh=False)
     found = {
@@ -54,7 +54,7 @@ def choices(plan: Workload, up: float, down: float) -> list[Alternative]:
 
 
 def lines_of_advice(found: list[Alternative]) -> Iterator[str]:
-    """The period, and what would shorten it."""
+    """The sync interval, and what would shorten it."""
     usual, thin, merged, *in_bucket = found
     is_hosts_link = in_bucket and usual.limit in ("uplink", "downlink")
     cause = "the ssh host's link" if is_hosts_link else usual.limit

@@ -1,4 +1,4 @@
-"""Tells whether a run has live nodes as its nodes do: by changes, and never by a wall clock."""
+"""Detects whether a run has live nodes by changes in the mailbox, never by a wall clock."""
 
 import asyncio
 import math
@@ -16,7 +16,7 @@ USUAL_TIMEOUT = 120.0
 
 
 class Liveness:
-    """Compares a run's heartbeats and claims with those that it saw first."""
+    """Detects live nodes by comparing a run's heartbeats and claims with those seen first."""
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange

@@ -16,11 +16,11 @@ STALL_ROUNDS = 5
 STALL_SECONDS = 60.0
 """A shorter wait than this is never a stall."""
 SLOWER = 4
-"""A learner is a straggler if the fastest learner steps more than this many times as fast."""
+"""A node is a straggler if the fastest node steps more than this many times as fast."""
 PARALLEL = 0.99
-"""Learners that read the same batches have a cosine above this."""
+"""Nodes that read the same batches have a cosine above this."""
 NEARLY_PARALLEL = 0.92
-"""Learners reach this cosine if they read the same batches a few steps apart, but also on their own
+"""Nodes reach this cosine if they read the same batches a few steps apart, but also on their own
 data early in training."""
 MOST_FAILURES = 5
 """At most this many failed nodes get a line of their own."""
@@ -30,7 +30,7 @@ FIRST_JUDGED = 8
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """What was seen, and what to do about it."""
+    """A problem of a run that ``status`` reports: what was seen, and what to do about it."""
 
     text: str
     is_notice: bool = False
@@ -103,7 +103,7 @@ def _damage(status: Status) -> Iterator[Problem]:
 
 
 def expected(status: Status) -> list[LearnerStatus]:
-    """The learners that should be training. The run needs no merger."""
+    """The nodes that should be training. The run needs no ``gradientmail merge``."""
     present = (node for node in status.learners if node.state not in ("left", "out"))
     return [node for node in present if not is_merger(node.learner)]
 
@@ -137,9 +137,9 @@ def _attendance(status: Status) -> Iterator[Problem]:
 
 
 def _guarded(status: Status) -> Iterator[Problem]:
-    """Deltas that the guard has scaled. After a learner's end, only those that it left out.
+    """Pseudo-gradients that were clipped. After a node's end, only those that were dropped.
 
-    If the nodes' settings differ, the node with the long deltas may be the one that is right.
+    If the nodes' settings differ, the node with the long pseudo-gradients may be the right one.
     """
     if status.setting_differences:
         return
@@ -194,7 +194,7 @@ def _divergence(status: Status) -> Iterator[Problem]:
 
 
 def _same_direction(status: Status) -> Iterator[Problem]:
-    """A sign that the nodes read the same examples. They cannot if these are dealt to them."""
+    """A sign that the nodes read the same examples. They cannot if the data is sharded."""
     if status.deals_data:
         return
     recent = (status.cosine or 0.0) if status.round >= FIRST_JUDGED else 0.0

@@ -23,8 +23,8 @@ LONGEST_GAP = 100
 async def newest_round(exchange: Exchange, run: Run) -> int:
     """The newest round with a record, even a damaged one; −1 for none.
 
-    The aggregator claims the next round with each commit, so the newest claim usually gives the answer.
-    Otherwise the records are searched. That search also finds records after a gap of deleted ones.
+    The aggregator claims the next round with each commit, so the newest claim usually gives the
+    answer. Otherwise the records are searched, which also finds those after a gap of deleted ones.
     """
 
     async def is_taken(number: int) -> bool:

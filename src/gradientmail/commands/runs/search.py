@@ -17,7 +17,7 @@ SIGNS = {layout.BLOBS, layout.CLAIMS, layout.ROUNDS}
 
 @dataclass(slots=True)
 class Found:
-    """The result of a search. A folder is a relative path, which is empty for the top."""
+    """The runs that a search found, by the relative path of their folder (empty for the top)."""
 
     runs: dict[str, Summary] = field(default_factory=dict)
     refused: dict[str, Exception] = field(default_factory=dict)

@@ -37,9 +37,9 @@ OLDER = 14
 YOUNG = 500
 """The cosines of a run's first rounds are read until the run reaches this round."""
 FIRST_ROUNDS = 3
-"""In this many first rounds, learners that read the same data are still at the same batches."""
+"""In this many first rounds, nodes that read the same data are still at the same batches."""
 OVERRUN = 8
-"""Learners that read a stop request late may publish this many rounds after the stop."""
+"""Nodes that read a stop request late may publish this many rounds after the stop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,25 +60,25 @@ class Status:
     rounds_per_hour: float | None
     tokens_per_second: float | None
     samples: int | None
-    """The total number of samples that the learners have trained on."""
+    """The total number of samples that the nodes have trained on."""
     loss: float | None
     """The training loss. Like ``metrics``, it is the mean over each fragment's newest round."""
     cosine: float | None
-    """The mean cosine between deltas in the newest rounds. One round's may be high on any data."""
+    """The newest rounds' mean cosine of pseudo-gradients. One round's may be high on any data."""
     learners: tuple[LearnerStatus, ...]
     losses: tuple[tuple[int, float], ...]
     """Pairs of round and mean loss, in order: a sample of older rounds, then the newest ones."""
     metrics: Mapping[str, float]
     first_cosine: float | None
-    """The median cosine of the first rounds; None unless all their learners are still live."""
+    """The median cosine of the first rounds; None unless all their nodes are still live."""
     grace_share: float
-    """The share of their time that the newest rounds spent waiting for slower learners."""
+    """The share of their time that the newest rounds spent waiting for slower nodes."""
     stop: tuple[str, int] | None
     """The stop request's unit (``round`` or ``samples``) and number, unless it is outdated."""
     damaged: tuple[int, ...]
     """The recent rounds whose records are missing or unreadable."""
     joined_at: float
-    """When the first of the present learners joined; 0 if unknown."""
+    """When the first of the present nodes joined; 0 if unknown."""
     loss_trend: tuple[tuple[int, float], ...]
     """The same as ``losses``."""
     kept: tuple[tuple[int, float | None], ...]
@@ -103,7 +103,7 @@ class Status:
     is_cut_short: bool = False
     """Whether a node has ended the run for good."""
     deals_data: bool = False
-    """Whether the nodes let the run deal their data out among them."""
+    """Whether the nodes let the run shard their data."""
     stopped_early: bool = False
     """Whether a trainer has stopped early, and no round has followed. The run can be continued."""
     unit: str = SAMPLES
@@ -229,7 +229,7 @@ async def _losses(
 async def _period(
     exchange: Exchange, run: Run, recent: range, records: Sequence[RoundRecord]
 ) -> int | None:
-    # A period of 24 fragments lies between 25 records, and its rounds may be far from equal.
+    # A sync interval of 24 fragments lies between 25 records, and its rounds may be far from equal.
     before = await read_records(exchange, range(recent.start)[-1:])
     return period_steps([*before, *records], len(run.fragments))
 
@@ -254,7 +254,7 @@ def _round_seconds(records: Sequence[RoundRecord], joined: float) -> float | Non
 
 
 def _cosines(run: Run, records: Sequence[RoundRecord]) -> list[float | None]:
-    """The cosines of the fragments in which parallel deltas mean something."""
+    """The cosines of the fragments in which parallel pseudo-gradients mean something."""
     return [record.cosine for record in records if record.fragment not in run.always_parallel]
 
 
@@ -272,7 +272,7 @@ async def _first_cosine(
 async def pending_stop(
     exchange: Exchange, run: Run, stop: tuple[str, int] | None, records: Sequence[RoundRecord]
 ) -> tuple[str, int] | None:
-    """The stop request; None if the run has gone on for longer than its learners take to leave."""
+    """The stop request; None if the run has gone on for longer than its nodes take to leave."""
     learners = len({part.learner for record in records for part in record.participants})
     newest = records[-1].round if records else -1
     flushed = len(run.fragments) * learners if run.algorithm.flush_on_close else 0

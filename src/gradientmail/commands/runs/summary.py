@@ -33,7 +33,7 @@ class Summary:
 
     state: RunState
     nodes: tuple[str, ...]
-    """The nodes that are alive, without mergers."""
+    """The nodes that are alive, without dedicated aggregators."""
     round: int | None = None
     """The newest committed round."""
     committed_at: float | None = None

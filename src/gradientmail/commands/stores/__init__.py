@@ -1,1 +1,1 @@
-"""Whether a store can hold a run, found out by sending it real requests."""
+"""The checks of ``gradientmail doctor``, which send real requests to see if a store is usable."""

@@ -37,7 +37,7 @@ ESSENTIAL: dict[str, Check] = {
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """The sizes of the checks, and their total time limit."""
+    """How much ``doctor`` tests a store: object size, key count, latency samples and time limit."""
 
     large_bytes: int
     keys: int
@@ -47,7 +47,7 @@ class Extent:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check."""
+    """The result of one check of a store, with advice for the user."""
 
     check: str
     state: Literal["ok", "warning", "fault", "skipped"]
@@ -66,7 +66,7 @@ class Latency:
 
 @dataclass(slots=True)
 class Examination:
-    """What is known of a store so far."""
+    """The results of ``doctor``'s checks of a store so far, and the store's measured latencies."""
 
     findings: list[Finding] = field(default_factory=list)
     latency: Sequence[Latency] = ()

@@ -1,4 +1,4 @@
-"""A temporary folder in the store that is being examined."""
+"""The temporary folder in which ``doctor`` tests a store."""
 
 import asyncio
 import math
