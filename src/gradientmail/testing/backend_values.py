@@ -133,7 +133,7 @@ def _signed(table: Doubles, codes: Codes, sign_bit: int) -> Doubles:
 
 @dataclass(frozen=True)
 class Placed:
-    """A backend's array and the memory under it."""
+    """A backend's array together with its underlying memory, so that a test can read its bytes."""
 
     array: Any
     memory: memoryview

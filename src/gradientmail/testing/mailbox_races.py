@@ -30,7 +30,7 @@ async def fill(mailbox: Mailbox, keys: Iterable[str]) -> None:
 
 
 class MailboxRaces:
-    """Tests with several tasks, threads and event loops. ``MailboxContract`` includes them."""
+    """The tests of ``MailboxContract`` that use concurrent tasks, threads and event loops."""
 
     large_bytes = 5 * 2**20
     """The size in bytes of the objects in the large-object tests."""
@@ -54,7 +54,7 @@ class MailboxRaces:
         asyncio.run(main())
 
     def test_one_of_several_threads_wins(self, open_mailbox: OpenMailbox) -> None:
-        """Exactly one put wins when eight threads, each with its own loop, share one mailbox."""
+        """Exactly one put wins when eight threads, each with an event loop, share one mailbox."""
         mailbox = open_mailbox()
         keys = [f"threads/{number}" for number in range(10)]
         wins: dict[str, list[int]] = {key: [] for key in keys}

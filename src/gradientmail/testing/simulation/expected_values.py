@@ -1,6 +1,7 @@
-"""Computes the expected deltas, averaged buffers and grants independently of the nodes.
+"""Computes what a simulation's pseudo-gradients (deltas), buffers and grants should be.
 
-It uses the formats' definitions and plain sums, and no code of ``deltas``, ``merge`` or ``outer``.
+It uses the formats' definitions and plain sums, and is independent of the nodes' code in
+``node/syncer/deltas.py``, ``algorithm/merge.py`` and ``algorithm/outer.py``.
 """
 
 import math
@@ -17,7 +18,7 @@ from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.verification.reading import memory
 
 LENGTHENING = {"F8_E4M3": 1.0 + 2.0**-4, "F4": 1.2}
-"""The largest factor by which rounding may increase a delta's norm, by format.
+"""The largest factor by which rounding may increase a pseudo-gradient's norm, by format.
 
 Rounding can raise the largest magnitude in a tensor or block by at most this factor, and no other
 value ends up above that magnitude. In E4M3, the increase is at most a sixteenth. In E2M1 (F4), the
@@ -45,16 +46,16 @@ def expected_delta(backend: Backend, run: Run, outgoing: Outgoing) -> memoryview
 def delta_arrays(
     backend: Backend, run: Run, fragment: Fragment, delta: Payload
 ) -> dict[str, Array]:
-    """Decode a delta's payload in the same way as an aggregator does."""
+    """Decode a pseudo-gradient's payload in the same way as an aggregator does."""
     return {spec.name: run.encoded(delta).whole(backend, spec, memory) for spec in fragment.specs}
 
 
 def delta_fault(
     backend: Backend, run: Run, record: SnapshotRecord, delta: Payload, most_a_step: float
 ) -> tuple[str, str] | None:
-    """Return the name of the invariant that a delta violates, with a description; else None.
+    """Return the invariant that a pseudo-gradient violates, with a description; else None.
 
-    ``most_a_step`` is the largest change that one step of the learner can make to a value.
+    ``most_a_step`` is the largest change that one step of the node can make to a value.
     """
     fragment = run.fragments[run.schedule.fragment(record.round)]
     decoded = delta_arrays(backend, run, fragment, delta)
@@ -92,7 +93,7 @@ def buffer_faults(
     new_state = after.arrays(backend)
     for name in names:
         if name in run.exact or run.algorithm.commit_dtype in (None, "F32"):
-            old = list(old_state.theta[name])  # the deltas were measured from it
+            old = list(old_state.theta[name])  # the pseudo-gradients were measured from it
         else:
             old = list(old_state.master(name))
         new = list(new_state.master(name))

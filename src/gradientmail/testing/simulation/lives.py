@@ -1,4 +1,4 @@
-"""Simulates one node of a plan across its restarts: it joins, trains, dies, returns and leaves."""
+"""Simulates one node across its restarts: it joins, trains, crashes, returns and leaves."""
 
 import asyncio
 import hashlib
@@ -87,7 +87,7 @@ def _batches(grant_queue: GrantQueue) -> Iterator[None]:
 
 
 class Life:
-    """All simulated processes that use one learner id of a plan.
+    """One node of a simulated run across its restarts: all the processes that use its node id.
 
     A process that starts while the previous one still runs is called its *twin*.
     """

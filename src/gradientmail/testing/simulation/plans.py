@@ -29,7 +29,7 @@ SAMPLES_A_STEP = 8
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault, of one of these kinds.
+    """A fault that a simulation injects, of one of these kinds.
 
     * ``crash``: the node ends as by SIGKILL, and restarts after ``seconds``.
     * ``pause``: the node is stopped for ``seconds``.
@@ -40,7 +40,7 @@ class Fault:
     * ``vandal``: invalid snapshots and foreign objects appear.
     * ``not_finite``: one value in each of the node's tensors becomes NaN.
     * ``signal``: as ``leave``, after a ``stop_on`` signal.
-    * ``merger``: a merger with the node's kind of link runs for ``seconds``, and is killed.
+    * ``merger``: ``gradientmail merge`` runs for ``seconds`` on a link like the node's, then dies.
     * ``taken_out``: ``gradientmail stop --node`` names the node. It trains on for ``seconds``,
       leaves, and is let in again.
     * ``end_run``: the node evaluates for ``seconds``, and then calls ``end_run``.
@@ -68,7 +68,7 @@ WORK_STRIKES = get_args(WorkStrike.__value__)
 
 @dataclass(frozen=True, slots=True)
 class Strike:
-    """A failure of one node's ``number``-th store call or background job, counted from 1."""
+    """An injected failure of a node's ``number``-th store call or background job (from 1)."""
 
     node: int
     number: int
@@ -78,7 +78,7 @@ class Strike:
 
 @dataclass(frozen=True, slots=True)
 class NodePlan:
-    """A node's name, start time, speed and connection."""
+    """A simulated node's name, start time, speed and connection."""
 
     name: str
     joins_at: float = 0.0
@@ -92,9 +92,9 @@ class NodePlan:
 
 @dataclass(frozen=True, slots=True)
 class Formats:
-    """The formats of a world's models and payloads, except the dtypes of deltas and commits.
+    """The dtypes, buffers and compression of a simulated run's models and payloads.
 
-    Those two are options of the algorithm.
+    The dtypes of pseudo-gradients and commits are options of the algorithm instead.
     """
 
     parameters: tuple[str, ...] = ("F32",)
@@ -112,7 +112,7 @@ PLAIN = Formats()
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The script of a simulation.
+    """Everything that defines a simulated run: its options, its nodes and the faults to inject.
 
     Faults begin within the first ``seconds``. When they are over, the nodes converge and leave.
     """
@@ -160,7 +160,7 @@ ALGORITHMS = (
 def random_plan(seed: int) -> Plan:
     """Draw a plan with 1 to 4 nodes, up to 9 faults within 40 or 80 seconds, and random formats.
 
-    Half of the plans deal data, half have evaluations, and half use ``DiLoCo.auto``.
+    Half of the plans shard data, half have evaluations, and half use ``DiLoCo.auto``.
     """
     plan = faulty_plan(seed)
     random = Random(f"more {seed}")
@@ -244,7 +244,7 @@ def ending_plan(seed: int) -> Plan:
 
 
 def with_several_rounds_a_step(plan: Plan) -> Plan:
-    """Make the steps so slow, and the links so quick, that a step has time for a whole period."""
+    """Make the steps so slow, and the links so quick, that a sync interval fits into one step."""
     nodes: list[NodePlan] = []
     for node in plan.nodes:
         link = Connection(latency_seconds=0.02, failures=node.connection.failures)

@@ -1,8 +1,8 @@
 """A store that checks every write and delete against the protocol.
 
-It checks all invariants of ``gradientmail.verification`` at each commit, while the deltas still
-exist. It also checks two things that cannot be seen in the mailbox afterward: that writes come in
-the right order, and that nothing is deleted while a node may need it.
+It checks all invariants of ``gradientmail.verification`` at each commit, while the pseudo-gradients
+(deltas) still exist. It also checks two things that cannot be seen in the mailbox afterward: that
+writes come in the right order, and that nothing is deleted while a node may need it.
 """
 
 import hashlib
@@ -69,7 +69,10 @@ SIMULATED_INVARIANTS: Mapping[str, str] = MappingProxyType(
 
 
 class RecordingMailbox(MemoryMailbox):
-    """An in-memory store that collects violations, and keeps a hash of all writes and deletes."""
+    """An in-memory store that checks each write and delete against the protocol's invariants.
+
+    It collects the violations, and keeps a hash of all writes and deletes.
+    """
 
     def __init__(
         self,
@@ -100,9 +103,9 @@ class RecordingMailbox(MemoryMailbox):
         self._most_a_step = most_a_step
         self._averaged = frozenset(averaged)
         self._expected: dict[tuple[int, str], dict[str, memoryview]] = {}
-        """By round, learner and sha256: each delta that the learner may publish."""
+        """By round, node and sha256: each pseudo-gradient that the node may publish."""
         self._kept: list[Payload] = []
-        """The deltas of open rounds that an aggregator has not uploaded, as this store expects them."""
+        """The expected pseudo-gradients of open rounds that an aggregator has not uploaded."""
         self._plain: dict[str, str] = {}
         """By key of a compressed parameter payload: the sha256 of its uncompressed bytes."""
         self.results: list[tuple[str, int]] = []
@@ -113,12 +116,12 @@ class RecordingMailbox(MemoryMailbox):
         self._states: dict[int, CommittedState | None] = {}
         self._restarted: set[str] = set()
         self._counted: dict[tuple[str, int], int] = {}
-        """By learner and fragment: the local step up to which commits hold its training."""
+        """By node and fragment: the local step up to which commits hold its training."""
         self._cursors: dict[str, list[Cursor]] = {}
         """By data set: every record of its chain, in order."""
         self._evaluation_numbers: dict[str, int] = {}
         self._beat_at: dict[str, float] = {}
-        """The creation time of each existing beat."""
+        """The creation time of each existing heartbeat."""
 
     @property
     def history(self) -> str:
@@ -140,7 +143,7 @@ class RecordingMailbox(MemoryMailbox):
         self._restarted.add(learner)
 
     def expect(self, learner: str, outgoing: Outgoing) -> None:
-        """Record the delta that a learner may publish for this snapshot."""
+        """Record the pseudo-gradient that a node may publish for this snapshot."""
         assert self.run is not None
         expected = self._expected.setdefault((outgoing.round, learner), {})
         delta = expected_delta(self._backend, self.run, outgoing)
@@ -290,7 +293,7 @@ class RecordingMailbox(MemoryMailbox):
             self._check_delta(record)
         if record.rounds_seen >= len(self.records):
             self.report("anchors", key, f"has seen round {record.rounds_seen}, not committed yet")
-        # With mixing, some committed steps stay in the next delta, so they may count again.
+        # With mixing, some committed steps stay in the next pseudo-gradient, and may count again.
         if self._counts_once(learner) and self.run is not None and record.steps:
             fragment = self.run.schedule.fragment(number)
             counted = self._counted.get((learner, fragment), 0)
@@ -303,7 +306,7 @@ class RecordingMailbox(MemoryMailbox):
                 )
 
     def _check_kept_delta(self, record: SnapshotRecord) -> None:
-        """Find a kept delta among the expected ones, so that its commit can be checked."""
+        """Find a kept pseudo-gradient among the expected ones, to check its commit."""
         assert self.run is not None
         assert self._commits is not None
         ref = record.payload
@@ -322,7 +325,7 @@ class RecordingMailbox(MemoryMailbox):
         return not mixing and learner not in self._restarted
 
     def _check_delta(self, record: SnapshotRecord) -> None:
-        """Check that a delta can be merged, and matches its learner's snapshot."""
+        """Check that a pseudo-gradient can be merged, and matches its node's snapshot."""
         delta = self._delta(record)
         if delta is None or self.run is None:
             return
@@ -390,10 +393,10 @@ class RecordingMailbox(MemoryMailbox):
             self._report_violation(violation)
 
     def _hash_delta(self, number: int, learner: str) -> Payload | None:
-        """Check a delta's hash without using the exchange's code.
+        """Check a pseudo-gradient's hash without using the exchange's code.
 
-        The check of averaged buffers needs the delta. So if the models have such buffers and the
-        hash is right, return the delta. Otherwise return None.
+        The check of averaged buffers needs the pseudo-gradient. So if the models have such buffers
+        and the hash is right, return the pseudo-gradient. Otherwise return None.
         """
         key = layout.snapshot_key(number, learner)
         try:
@@ -481,11 +484,11 @@ class RecordingMailbox(MemoryMailbox):
         return "its version may still be read" if key in needed else None
 
     def beats_before(self, when: float) -> list[str]:
-        """The beats that were created before ``when`` and are still there."""
+        """The heartbeats that were created before ``when`` and are still there."""
         return [key for key, since in self._beat_at.items() if since < when]
 
     def check_sweep(self, key: str, kept: float) -> None:
-        """Check that the beat ``key`` may be swept.
+        """Check that the heartbeat ``key`` may be swept.
 
         It must be at least ``kept`` seconds old. A note in ``leases/_swept/`` must already hold its
         number or a higher one.
@@ -502,7 +505,7 @@ class RecordingMailbox(MemoryMailbox):
             self.report("deletes", key, "no note in leases/_swept/ covers this beat's number")
 
     def _is_mergeable(self, key: str, number: int) -> bool:
-        """Whether a snapshot can be merged. If it cannot, its learner may delete and replace it."""
+        """Whether a snapshot can be merged. If it cannot, its node may delete and replace it."""
         run = self.run
         try:
             record = SnapshotRecord.from_bytes(self._objects[key])
@@ -518,10 +521,10 @@ class RecordingMailbox(MemoryMailbox):
 
 
 class SweepChecker(WrappedMailbox):
-    """Wraps the store for one learner, and checks each deletion of another learner's beat."""
+    """Wraps one node's store, to check that it deletes only stale heartbeats of other nodes."""
 
     def __init__(self, recording: RecordingMailbox, learner: str, kept_seconds: float) -> None:
-        """Another learner's beat may be swept only once it is ``kept_seconds`` old."""
+        """Another node's heartbeat may be deleted only once it is ``kept_seconds`` old."""
         super().__init__(recording)
         self._recording = recording
         self._own = layout.beats_prefix(learner)

@@ -40,7 +40,7 @@ responses are empty."""
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of a simulation."""
+    """The result of a simulated run: its counts, and the invariants that it violated."""
 
     rounds: int
     operations: int
@@ -53,14 +53,14 @@ class Outcome:
     """For each node, the number of background jobs that its first process ran after joining."""
     most_objects: int
     most_beats: int
-    """The peak number of lease beats in the store, including those of dead learners."""
+    """The peak number of lease heartbeats in the store, including those of dead nodes."""
     history: str
     """A hash of all writes and deletes with their times. Equal plans give equal hashes."""
     violations: tuple[Violation, ...]
 
 
 class Simulation:
-    """One run of one plan."""
+    """Simulates the nodes and faults of one ``Plan`` in virtual time, and checks the invariants."""
 
     def __init__(self, plan: Plan) -> None:
         """Prepare the store and the nodes. Call ``run`` under virtual time."""
@@ -289,7 +289,7 @@ class Simulation:
             await running[0].ended()
 
     def _check_old_beats(self) -> None:
-        """Check that a long-running aggregator has swept the beats of long-dead learners."""
+        """Check that a long-running aggregator has deleted the heartbeats of long-dead nodes."""
         newest = len(self.recording.records) - 1
         for life in self.lives:
             closer = life.node.node.aggregator if life.node is not None else None
@@ -328,7 +328,7 @@ class Simulation:
         return {name: number for name, number in seen.items() if number != newest}
 
     async def _check_sweeping(self) -> None:
-        """Start a new node, and check that it sweeps all leftovers within 4 rounds per fragment."""
+        """Start a new node, and check that it deletes all leftovers in 4 rounds per fragment."""
         run = self.recording.run
         assert run is not None
         alone = NodePlan("tidy", step_seconds=0.5)

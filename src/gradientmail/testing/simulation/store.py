@@ -1,6 +1,6 @@
 """Connects many nodes to one in-memory store, each over its own simulated link.
 
-Delays are measured on the running event loop's clock (see ``gradientmail.testing.simulation.virtual_time``).
+Delays are measured on the running event loop's clock (see ``virtual_time.py``).
 Random choices depend only on the store's seed and on the order in which its views were made, so a
 simulation is reproducible.
 """
@@ -25,7 +25,7 @@ from gradientmail.utils.clock import Signal, wait_or_sleep
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """How a node reaches the store."""
+    """The latency, bandwidth and failure rate of a simulated node's link to the store."""
 
     latency_seconds: float = 0.0
     """The one-way latency in seconds."""
@@ -46,7 +46,7 @@ class Connection:
 
 
 class Wire:
-    """One direction of a link."""
+    """One direction of a simulated link, whose bandwidth the running transfers share."""
 
     def __init__(self) -> None:
         self.carried = 0.0
@@ -81,7 +81,10 @@ class Wire:
 
 
 class SimulatedMailbox(WrappedMailbox):
-    """One node's view of the store. All its attributes may be changed at any time."""
+    """One node's view of the store, which delays and fails calls as its ``Connection`` says.
+
+    All its attributes may be changed at any time.
+    """
 
     def __init__(self, inner: Mailbox, connection: Connection, random: Random) -> None:
         """Connect to ``inner``. Use ``SimulatedStore.view``, which seeds ``random``."""
@@ -150,7 +153,7 @@ class SimulatedMailbox(WrappedMailbox):
 
 
 class SimulatedStore:
-    """A store that many nodes see, each through a view of its own."""
+    """An in-memory store that many simulated nodes share, each through a ``SimulatedMailbox``."""
 
     def __init__(self, *, seed: int) -> None:
         """Make an empty store."""

@@ -1,6 +1,6 @@
 """Reads a stored JSON object back, more strictly than a node does.
 
-A node passes over a damaged object, and replaces a bad optional member by its default. That would
+A node passes over a damaged object, and replaces a bad optional field by its default. That would
 hide a writer's mistake. So here an object must decode, and then encode to the same bytes.
 """
 

@@ -37,7 +37,7 @@ type _Timer = asyncio.TimerHandle | asyncio.Future[None]
 
 
 class _JumpingSelector(selectors.BaseSelector):
-    """The loop's selector. Where a real selector would block, it advances time to the next timer.
+    """The event loop's selector. Instead of blocking, it advances virtual time to the next timer.
 
     Timers are most of a simulation's work. For speed, the selector keeps them itself, grouped by
     the moment at which they are due. Timers of one moment fire in the order in which they were set.
@@ -94,7 +94,7 @@ class _JumpingSelector(selectors.BaseSelector):
 
     @override
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        """Accept only the first registration, which is the loop's own wake-up socket."""
+        """Accept only the first registration, which is the event loop's own wake-up socket."""
         if self._registered:
             raise VirtualTimeError("virtual time has no sockets and no pipes")
         key = selectors.SelectorKey(fileobj, fileobj, events, data)
@@ -117,7 +117,7 @@ def _is_over(timer: _Timer) -> bool:
 def _fire(timer: _Timer) -> None:
     if isinstance(timer, asyncio.TimerHandle):
         if not timer._cancelled:
-            timer._run()  # the callback's errors go to the loop's exception handler
+            timer._run()  # the callback's errors go to the event loop's exception handler
     elif not timer.done():
         timer.set_result(None)
 
@@ -125,7 +125,7 @@ def _fire(timer: _Timer) -> None:
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
     """An event loop that runs on virtual time, starting at 0 seconds.
 
-    Scheduling is much of a simulation's work, so the loop omits what asyncio needs only for real
+    Scheduling is much of a simulation's work, so this class omits what asyncio needs only for real
     I/O.
     """
 
@@ -134,14 +134,14 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     _closed: bool
 
     def __init__(self, *, limit_seconds: float = math.inf) -> None:
-        """The loop raises ``TimeLimitReached`` instead of advancing past ``limit_seconds``."""
+        """Raise ``TimeLimitReached`` instead of advancing past ``limit_seconds``."""
         self._timeline = _JumpingSelector(limit_seconds)
         self._thread = threading.get_ident()
         super().__init__(self._timeline)
 
     @override
     def time(self) -> float:
-        """Virtual seconds since the loop was made."""
+        """Virtual seconds since the event loop was made."""
         return self._timeline.now
 
     @override
@@ -195,7 +195,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     @override
     def call_soon_threadsafe(self, *args: Any, **kwargs: Any) -> asyncio.Handle:
-        """Act as ``call_soon`` on the loop's own thread. Raise on any other thread."""
+        """Act as ``call_soon`` on the event loop's own thread. Raise on any other thread."""
         if threading.get_ident() != self._thread:
             raise VirtualTimeError("another thread called into virtual time, which has only one")
         return self.call_soon(*args, **kwargs)
@@ -209,10 +209,10 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
 
 class VirtualClock:
-    """A ``Clock`` on the running loop's time, for a node whose clock may run at another rate."""
+    """A ``Clock`` on the event loop's time, for a node whose clock may run at another rate."""
 
     def __init__(self, rate: float = 1.0) -> None:
-        """This clock advances ``rate`` seconds for each second of the loop."""
+        """This clock advances ``rate`` seconds for each second of the event loop."""
         if not 0 < rate < math.inf:
             raise ValueError(f"a clock's rate must be positive and finite, got {rate!r}")
         self.rate = rate
@@ -220,7 +220,7 @@ class VirtualClock:
         self._deferred: list[_ClockTimer] = []
 
     def now(self) -> float:
-        """Seconds on this clock; 0 when the loop was made."""
+        """Seconds on this clock; 0 when the event loop was made."""
         return asyncio.get_running_loop().time() * self.rate
 
     def wall(self) -> float:
@@ -287,7 +287,7 @@ class _ClockTimer:
 
 
 def passing(seconds: float) -> Awaitable[None]:
-    """A cheaper ``asyncio.sleep`` for virtual time, which works on any loop."""
+    """A cheaper ``asyncio.sleep`` for virtual time, which works on any event loop."""
     loop = asyncio.get_running_loop()
     if seconds > 0 and isinstance(loop, VirtualTimeLoop):
         return loop.passing(seconds)

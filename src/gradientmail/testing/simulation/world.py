@@ -1,6 +1,6 @@
 """Runs many nodes in one thread, under virtual time, over one simulated store.
 
-Each node runs the real learner and the real code of the loop thread. Only the threads and the
+Each node runs the real learner and the real syncer. Only the threads and the
 training are simulated: a step sleeps on the node's clock, then changes a small model. The same seed
 gives the same sequence of writes and deletes.
 """
@@ -38,7 +38,7 @@ from gradientmail.utils.clock import Offload, Signal, inline, wait_or_sleep
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    """How a simulated node trains."""
+    """The model of a simulated node, what one step does to it, and how long a step takes."""
 
     model: object
     """Any model that a session takes, or a ``Vector``."""
@@ -58,7 +58,7 @@ class Training:
 
 
 class _NoticingSharedState(SharedState):
-    """A shared state that also wakes the simulated training when there is news.
+    """A ``SharedState`` that also wakes the simulated training when the syncer has news for it.
 
     The training runs as a task on the event loop, not as a thread, so it waits for ``noticed``.
     """
@@ -93,7 +93,7 @@ class SimulatedNode:
     emit: Callable[[Event], None] | None = None
     """Called with every event. If it is None, the events are collected in ``events``."""
     posted: Callable[[Outgoing], None] | None = None
-    """Called with every snapshot, before its delta overwrites the copied parameters."""
+    """Called with every snapshot, before its pseudo-gradient overwrites the copied weights."""
     hashing: Offload | None = None
     backend: Backend | None = None
     busy: float = 0.0
