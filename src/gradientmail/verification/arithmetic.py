@@ -1,8 +1,8 @@
 """Recomputes a commit with any backend, and compares the result with the stored one.
 
 The last bits depend on the backend and on the order of contributions, so tensors are compared by
-the norm of their difference. Theta must follow exactly from its master or its update, so it is
-compared byte by byte.
+the norm of their difference. The global weights (``theta``) must follow exactly from their master
+weights or their update, so they are compared byte by byte.
 """
 
 import math
@@ -46,7 +46,7 @@ COSINE_TOLERANCE = 1e-3
 
 
 class Merged(NamedTuple):
-    """A round's merged delta. It is ``final`` if all snapshots were."""
+    """A round's merged pseudo-gradient. It is ``final`` if all of its nodes were leaving."""
 
     tensors: Mapping[str, Combination]
     cosine: float | None
@@ -54,7 +54,7 @@ class Merged(NamedTuple):
 
 
 class Arithmetic:
-    """Recomputes the commits of one run."""
+    """Recomputes the merge and the outer step of a run's commits, to check the stored results."""
 
     def __init__(self, run: Run, backend: Backend) -> None:
         """``backend`` need not be the one that the commits were made with."""
@@ -62,9 +62,9 @@ class Arithmetic:
         self._backend = backend
         options = run.algorithm
         self._longest_step = max(1.0, (1 + options.outer_momentum) * run.outer_step(0).lr)
-        """The longest outer step, as a multiple of the round's merged delta."""
+        """The longest outer step, as a multiple of the round's merged pseudo-gradient."""
 
-    # Recomputing the whole step, if the deltas still exist
+    # Recomputing the whole step, if the pseudo-gradients still exist
 
     def measure(self, record: RoundRecord, part: Participant, delta: Payload) -> str | None:
         """Measure one contribution for ``merged``. Describe what is wrong with it."""
@@ -111,7 +111,7 @@ class Arithmetic:
     ) -> Iterator[str]:
         """Recompute the outer step from ``old`` and ``merged``, and describe how ``new`` differs.
 
-        An aggregator of an earlier version moves every buffer from its master. That result is accepted.
+        An earlier version's aggregator moves every buffer from its master. That result is accepted.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
         before = old.arrays(self._backend)
@@ -149,14 +149,14 @@ class Arithmetic:
         trained = self._run.outer_step(commits, momentum)
         return [(step_of(trained, spec, self._run.averaged), spec) for spec in fragment.specs]
 
-    # Old and new state, compared without the deltas
+    # Old and new state, compared without the pseudo-gradients
 
     def trace_faults(
         self, record: RoundRecord, old: CommittedState, new: CommittedState
     ) -> Iterator[str]:
-        """Describe how ``new`` contradicts ``old``, without knowing the deltas.
+        """Describe how ``new`` contradicts ``old``, without knowing the pseudo-gradients.
 
-        The momentum reveals the merged delta, ``Δ = m' − β·m``, which must lead from the old master
+        The momentum reveals the merged ``Δ = m' − β·m``, which must lead from the old master
         to the new one. Two cases cannot be checked: a final round, which leaves the momentum
         unchanged, and a tensor that was clamped to fp32's range.
         """
@@ -169,7 +169,7 @@ class Arithmetic:
         if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGE_TOLERANCE):
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
         if all(self._has_same_momentum(before, after, spec) for spec in fragment.specs):
-            return  # a final round, or one whose deltas were zero
+            return  # a final round, or one whose pseudo-gradients were zero
         for outer, spec in self._steps(fragment, old.version, record.momentum):
             new_momentum = after.momentum(spec.name)
             old_momentum = before.momentum(spec.name)

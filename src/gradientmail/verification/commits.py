@@ -1,4 +1,4 @@
-"""Checks one commit at a time: its payloads, the deltas that it lists, and its arithmetic."""
+"""Checks one commit at a time: its payloads, its pseudo-gradients (deltas), and its arithmetic."""
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
@@ -18,7 +18,7 @@ from gradientmail.verification.report import Violation
 
 
 class CommitChecker:
-    """Reads the versions of fragments, and checks each against the previous version."""
+    """Downloads the commits of a run, and checks each against its fragment's previous version."""
 
     def __init__(
         self,
@@ -85,8 +85,8 @@ class CommitChecker:
     ) -> CommittedState | None:
         """Check a commit against the previous version ``old``, if that is still known.
 
-        Returns the new version, or None if it cannot be read. With ``complete`` every listed delta
-        must exist; otherwise deltas may have been swept.
+        Returns the new version, or None if it cannot be read. With ``complete`` every listed
+        pseudo-gradient must exist; otherwise they may have been garbage-collected.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
         theta = None
@@ -132,7 +132,7 @@ class CommitChecker:
         return new
 
     async def check_kept(self, fragment: Fragment, last: int) -> None:
-        """Check the older and the best version after round ``last``; if thin, the newest too."""
+        """Check the older, the best and, if incremental, the newest version at round ``last``."""
         run = self._run
         newest = self._run.schedule.commits(fragment.index, last)
         versions = list(run.older_versions(newest))
@@ -185,7 +185,7 @@ class CommitChecker:
     async def _merge(
         self, record: RoundRecord, fragment: Fragment, old: CommittedState | None, *, complete: bool
     ) -> Merged | None:
-        """Merge the deltas that ``record`` lists; None if one is unusable, or without a backend."""
+        """Merge ``record``'s pseudo-gradients; None if one is unusable, or without a backend."""
         arithmetic = self._arithmetic
         final = True
         deltas: list[Payload] = []
@@ -194,7 +194,7 @@ class CommitChecker:
             if found is None:
                 if self._only is None:
                     return None
-                arithmetic = None  # a later participant's delta may be the one to fetch
+                arithmetic = None  # a later participant's pseudo-gradient may be the one to fetch
                 continue
             snapshot, delta = found
             final = final and snapshot.final
@@ -216,7 +216,7 @@ class CommitChecker:
         key = f"{record.key} ({participant.learner})"
         snapshot = await read_snapshot(self._exchange, record.round, participant.learner)
         listed = participant.local_step, participant.steps, participant.tokens
-        # The snapshot may be swept, or replaced by a late one from a restarted learner.
+        # The snapshot may be swept, or replaced by a late one from a restarted node.
         if snapshot is None or (snapshot.local_step, snapshot.steps, snapshot.tokens) != listed:
             if complete:
                 self._on_violation(

@@ -1,4 +1,4 @@
-"""The report of a verification."""
+"""The result of verifying a mailbox, and the list of the invariants that are checked."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Checks of records and keys alone, without reading a payload."""
+"""Checks the invariants that a run's records and keys show, without reading a payload."""
 
 import re
 from collections import Counter
@@ -11,9 +11,9 @@ from gradientmail.node.syncer.retention import round_of
 from gradientmail.verification.report import Violation
 
 MOST_BEATS = 8
-"""One learner may have at most this many beats in the mailbox.
+"""One node may have at most this many heartbeats in the mailbox.
 
-A process has two beats while it renews its lease. A killed process leaves one or two for its
+A process has two heartbeats while it renews its lease. A killed process leaves one or two for its
 successor to delete. Several successors in a row may be killed before they do so.
 """
 
@@ -101,7 +101,7 @@ def leftover_violations(stale: Iterable[str], last: int, fragments: int) -> Iter
 
 
 def lease_violations(keys: Iterable[str]) -> Iterator[Violation]:
-    """A violation for each learner whose beats pile up."""
+    """A violation for each node whose heartbeats pile up."""
     beats = Counter(learner for learner, _ in layout.beats_among(keys))
     for learner, count in sorted(beats.items()):
         if count > MOST_BEATS:

@@ -1,4 +1,4 @@
-"""The verification of a whole mailbox."""
+"""``verify``, which checks a whole mailbox against the protocol's invariants."""
 
 import itertools
 from bisect import bisect_left
@@ -65,7 +65,7 @@ def _ignore(_read: int, _total: int) -> None:
 
 
 class Verification:
-    """One pass over a mailbox."""
+    """One pass of ``verify`` over a mailbox: it reads the objects, and collects violations."""
 
     def __init__(
         self,
@@ -130,7 +130,7 @@ class Verification:
                         on_progress(next(records_read), len(wanted))
                     yield number, record
 
-        # The newest rounds come first: a live run would sweep them while older records are read.
+        # The newest rounds come first: a live run would delete them while older records are read.
         newest: dict[int, RoundRecord] = {}
         async for number, record in read(newest_rounds):
             if record is None:
@@ -228,7 +228,7 @@ class Verification:
         self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
     ) -> Counter[str]:
         """Check the payloads of the newest ``records``. Return the counts for the report."""
-        doubtful: list[Violation] = []  # a sweep during this pass may explain some of them
+        doubtful: list[Violation] = []  # garbage collection meanwhile may explain some of them
         listed = sum(1 for key in keys if layout.parse_blob_key(key))
         commits = CommitChecker(
             run,
@@ -251,7 +251,7 @@ class Verification:
             await commits.check_kept(fragment, last)
         await self._check_snapshots(run, commits, keys, last)
         await self._check_end(keys, last)
-        last = await self._newest_from(last)  # nodes may have committed and swept meanwhile
+        last = await self._newest_from(last)  # nodes may have committed and deleted since
         # Going back after damage leaves the payloads of up to P rounds without a record.
         newest = layout.newest_commit(keys)
         spare = len(run.fragments) if last >= 0 else 0
