@@ -1,4 +1,4 @@
-"""The warning for data that differs between nodes."""
+"""The event that warns of training data that differs between nodes."""
 
 from logging import WARNING
 

@@ -1,4 +1,4 @@
-"""Events of a run's ordinary course: joining, publishing, closing rounds, leaving."""
+"""Events of a run's ordinary course: joining, uploading snapshots, committing rounds, leaving."""
 
 from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING

@@ -1,4 +1,4 @@
-"""Events about a script's training loop and its job."""
+"""Events about a script's training loop, its optimizer, and early stopping."""
 
 from logging import INFO, WARNING
 

@@ -1,4 +1,4 @@
-"""How events reach callbacks and the log."""
+"""Emits events to a session's callbacks, and writes them to the log."""
 
 import logging
 import time

@@ -1,4 +1,4 @@
-"""What the other nodes have gained a run, as ``status`` and a node's last line show it."""
+"""A run's speedup over its fastest node alone, as ``status`` and a node's last log line show it."""
 
 from dataclasses import dataclass
 

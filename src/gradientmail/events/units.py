@@ -1,4 +1,4 @@
-"""Shows a run's count of samples in the unit that it really has."""
+"""Formats a run's count of samples in the unit that it really has: samples, steps or epochs."""
 
 from gradientmail.events.base import shown_rate
 
