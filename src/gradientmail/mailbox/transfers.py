@@ -82,7 +82,7 @@ async def _fetch(
     if buffer is not None:
         await _fetch_ranges(lanes, bucket, name, buffer, download, with_first=True)
         return buffer
-    emitted: asyncio.Future[tuple[memoryview, str]] = loop.create_future()
+    allocated: asyncio.Future[tuple[memoryview, str]] = loop.create_future()
 
     def fetch_first() -> memoryview | None:
         found = bucket.open(name, 0, WHOLE_BYTES)
@@ -95,15 +95,15 @@ async def _fetch(
             raise
         if found.stop < found.total:
             with suppress(RuntimeError):  # the event loop is closed, so nobody waits
-                loop.call_soon_threadsafe(emitted.set_result, (whole, found.etag))
+                loop.call_soon_threadsafe(allocated.set_result, (whole, found.etag))
         bucket.fill(name, found, whole[: found.stop])
         return whole
 
     first = asyncio.wrap_future(lanes.submit(fetch_first, bulk=bulk))
     try:
-        await asyncio.wait((first, emitted), return_when=asyncio.FIRST_COMPLETED)
-        if emitted.done():
-            buffer, download.etag = emitted.result()
+        await asyncio.wait((first, allocated), return_when=asyncio.FIRST_COMPLETED)
+        if allocated.done():
+            buffer, download.etag = allocated.result()
             download.buffer = buffer
             download.parts = {}
             first.add_done_callback(partial(_note_first, download.parts))

@@ -115,15 +115,17 @@ class Costs:
         learner = replace(
             node, arithmetic=learning * scale / THREAD_SPEEDUP, overhead=copying * scale
         )
-        closer = Capacity() if has_merger else learner
+        aggregator = Capacity() if has_merger else learner
         if over_ssh:
-            closer = replace(closer, uplink=math.inf, downlink=math.inf)
+            aggregator = replace(aggregator, uplink=math.inf, downlink=math.inf)
             followers = max(nodes - 1, 1)
             uplink = min(node.uplink, node.downlink / followers)
             downlink = min(node.downlink, node.uplink / followers)
             learner = replace(learner, uplink=uplink, downlink=downlink)
-        closer = replace(closer, arithmetic=closer.arithmetic + merging * scale / THREAD_SPEEDUP)
-        closing = period.limits(traffic, closer, "closer", trains=not has_merger, merges=nodes)
+        aggregator = replace(
+            aggregator, arithmetic=aggregator.arithmetic + merging * scale / THREAD_SPEEDUP
+        )
+        closing = period.limits(traffic, aggregator, "closer", trains=not has_merger, merges=nodes)
         shortest = shortest_period(options)
         learners = {str(number): learner for number in range(min(nodes, period.MOST_LATE))}
         stretch = math.inf if options.adaptive else STRETCH

@@ -94,7 +94,7 @@ class MainWorker(Worker):
         arguments = self._arguments
         self._arguments = None  # a closed session must not hold the model
         if arguments is None:
-            raise RuntimeError("a host joins once")
+            raise RuntimeError("a worker joins once")
         joiner = self._start(arguments)
         joining = joiner.join(
             self.parameters,

@@ -211,7 +211,7 @@ class Session:
         )
         signals = stop_signals.checked(stop_on)
         self._model = model  # held so that no other object gets its id
-        self._readings = loader_readers.LoaderReaders()
+        self._readers = loader_readers.LoaderReaders()
         self._step: Callable[[Any], None]
         if optimizer is None:
             if scheduler is not None or ema is not None:
@@ -412,13 +412,13 @@ class Session:
 
         return step_numbers(loop, total, every, samples)
 
-    def _loop_for(self, worker: str) -> "TrainingLoop":
+    def _loop_for(self, method: str) -> "TrainingLoop":
         if self._loop is None:
-            raise TypeError(f"session.{worker} needs gm.Session(..., optimizer=optimizer)")
+            raise TypeError(f"session.{method} needs gm.Session(..., optimizer=optimizer)")
         return self._loop
 
-    def _epochs_for(self, worker: str) -> "EpochLoop":
-        loop = self._loop_for(worker)
+    def _epochs_for(self, method: str) -> "EpochLoop":
+        loop = self._loop_for(method)
         from gradientmail.session.loop.epoch_loop import EpochLoop
 
         self._epoch_loop = self._epoch_loop or EpochLoop(loop)
@@ -456,7 +456,7 @@ class Session:
             return self.stopping
 
         options = ShardOptions(deal=checked_deal(deal), reshuffle=reshuffle)
-        batches = self._readings.batches(lambda: self._worker, loader, options, is_stopping)
+        batches = self._readers.batches(lambda: self._worker, loader, options, is_stopping)
         return batches if self._loop is None else self._loop.counted(batches, loader)
 
     def step(

@@ -47,7 +47,7 @@ class Away:
             self.depth -= 1
 
 
-def poller[T](
+def watch[T](
     patched: pytest.MonkeyPatch, backend: type[Backend], where: Callable[[], T]
 ) -> dict[str, Counter[T]]:
     """By name of the work, how often it was done where: a backend's arithmetic, and hashing."""

@@ -29,7 +29,7 @@ class CommittedModel:
         self._exchange = exchange
         self._run = run
         self._wanted = wanted
-        self._progress = CommitLog(exchange, len(run.fragments))
+        self._commit_log = CommitLog(exchange, len(run.fragments))
         self._commit_reader = CommitReader(
             run, exchange, payloads_in(exchange.mailbox), cache(any_backend), inline
         )
@@ -40,14 +40,14 @@ class CommittedModel:
     async def find(self) -> None:
         """Choose the round; ``ValueError`` if the wanted one is not committed."""
         try:
-            await self._progress.find_end()
+            await self._commit_log.find_end()
         except ProtocolError as error:
             if self._wanted is None:
                 raise
             self.round = self._wanted  # which may not need the damaged record
             self.warnings.add(str(error))
             return
-        newest = self._progress.next_round - 1
+        newest = self._commit_log.next_round - 1
         self.round = newest if self._wanted is None else self._wanted
         if self.round > newest:
             raise ValueError(f"round {self.round} is not committed; the newest is {newest}")
@@ -56,15 +56,15 @@ class CommittedModel:
 
     def go_back(self) -> None:
         """After ``find``: choose the newest round up to the wanted one whose model is kept."""
-        newest = self._progress.next_round - 1
+        newest = self._commit_log.next_round - 1
         if self.round < newest - len(self._run.fragments):
             kept = (-1, *self._kept_rounds())
             self.round = max(number for number in kept if number <= self.round)
 
     def _kept_rounds(self) -> list[int]:
         """The older rounds whose whole model the run keeps, the best one included."""
-        last = self._progress.next_round - 1
-        latest = self._progress.latest
+        last = self._commit_log.next_round - 1
+        latest = self._commit_log.latest
         kept = set(self._run.kept_rounds(last))
         if latest and latest.best and latest.best.round < last - len(self._run.fragments):
             kept.add(latest.best.round)
@@ -107,9 +107,9 @@ class CommittedModel:
             except PayloadCorrupt as error:
                 earlier = f". --round {number - 1} reads the model before it" if number > 0 else ""
                 raise PayloadCorrupt(f"{error}. {REPAIR}{earlier}") from None
-            await self._progress.catch_up()
-            newer = self._progress.newest(fragment.index)
-            last = self._progress.next_round - 1
+            await self._commit_log.catch_up()
+            newer = self._commit_log.newest(fragment.index)
+            last = self._commit_log.next_round - 1
             kept = self._kept_rounds()
             is_newest = newer is None or newer == record
             is_kept = self._wanted is not None and self.round in (-1, *kept)

@@ -243,14 +243,14 @@ def _learner(name: str, history: History, stints: Sequence[range]) -> dict[str, 
     parts = [record.part_of(name) for record in history.records]
     return {
         "name": name,
-        "presence": "".join(_connection(name, record) for record in history.records),
+        "presence": "".join(_presence(name, record) for record in history.records),
         "loss": _rounded([dict(part.metrics).get(LOSS) if part else None for part in parts]),
         "merged": _mean_merged_share(name, history),
         "breaks": _breaks(stints),
     }
 
 
-def _connection(name: str, record: RoundRecord) -> str:
+def _presence(name: str, record: RoundRecord) -> str:
     if part := record.part_of(name):
         return MERGED if part.scale else REJECTED
     return REJECTED if name in dict(record.rejected) else ABSENT

@@ -42,12 +42,12 @@ def as_fields(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) ->
     described = {name: value for name, value in asdict(plan).items() if name not in internal}
     per_round = asdict(bill.requests_of(plan))
     stored_bytes = per_round.pop("stored_bytes")
-    follower, closer = bill.link_megabits(plan)
+    follower, aggregator = bill.link_megabits(plan)
     return {
         "plan": described,
         "stored_bytes": round(stored_bytes),
         "round": {"seconds": plan.round_seconds, **per_round},
-        "link_megabits": {"follower": follower, "closer": closer},
+        "link_megabits": {"follower": follower, "closer": aggregator},
         "monthly_dollars": costs,
         "memory": asdict(memory),
         "gpu_bytes": gpu_bytes(plan),
@@ -67,9 +67,9 @@ def as_lines(
         f"{shown_bytes(round(requests.received_bytes))}. The mailbox holds "
         f"{shown_bytes(round(requests.stored_bytes))}."
     )
-    follower, closer = (max(round(rate), 1) for rate in bill.link_megabits(plan))
+    follower, aggregator = (max(round(rate), 1) for rate in bill.link_megabits(plan))
     yield (
-        f"Bandwidth needed: {follower:,} Mbit/s per node, and {closer:,} Mbit/s for the "
+        f"Bandwidth needed: {follower:,} Mbit/s per node, and {aggregator:,} Mbit/s for the "
         "aggregator.\n"
         "With less (--uplink, --downlink), the nodes sync less often."
     )

@@ -71,10 +71,10 @@ async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]
 
 def seconds_until_silent(beat: Beat, now: float) -> float:
     """How much longer a heartbeat shows that its node may be alive; at most 0 if it has no time."""
-    return (beat.at or 0.0) + _max_wait(beat) - now
+    return (beat.at or 0.0) + _silence_timeout(beat) - now
 
 
-def _max_wait(beat: Beat) -> float:
+def _silence_timeout(beat: Beat) -> float:
     return SILENT_BEATS * max(beat.every or 0.0, BEAT_SECONDS)
 
 
@@ -224,7 +224,7 @@ def _state(
         return "unknown"
     rounds_missed = len([record for record in possible if (record.closed_at or 0) > seen])
     longest_absence = max((end - start for start, end in pairwise(rounds)), default=math.inf)
-    if now - seen > _max_wait(beat) or rounds_missed > FEW_ROUNDS * longest_absence:
+    if now - seen > _silence_timeout(beat) or rounds_missed > FEW_ROUNDS * longest_absence:
         return "silent"
     if len(possible) <= FEW_ROUNDS:
         return "live" if rounds else "starting"

@@ -24,20 +24,20 @@ class Advice:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._trainer_session = worker_of(session)
-        self._trainer_session.data_services.first_batches.advice = NO_LENGTH
+        self._worker = worker_of(session)
+        self._worker.data_services.first_batches.advice = NO_LENGTH
         self._digests: list[str] = []
-        self._samples_per_node = session.samples_seen / self._trainer_session.run_state.live
+        self._samples_per_node = session.samples_seen / self._worker.run_state.live
         self._first_rate: float | None = None
         self._has_warned = False
 
     def see_batch(self, batch: object, loader_shard: LoaderShard | None) -> None:
         """Record a batch for comparison with other nodes, unless the first ones are identical."""
-        note_batch(self._trainer_session, batch, loader_shard)
+        note_batch(self._worker, batch, loader_shard)
         if len(self._digests) < BATCHES:
             self._digests.append(digest(batch))
             if len(self._digests) == BATCHES and len(set(self._digests)) > 1:
-                self._trainer_session.data_services.first_batches.add_digest(digest(self._digests))
+                self._worker.data_services.first_batches.add_digest(digest(self._digests))
 
     def see_rate(self, rate: float, planned_samples: float) -> None:
         """Record a step's learning rate, for a schedule that counts this node's steps from 0."""

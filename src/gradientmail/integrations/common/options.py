@@ -95,9 +95,9 @@ def upgraded(state: dict[str, Any]) -> dict[str, Any]:
     """Convert the attributes of a callback that was pickled before version 0.8.0."""
     if "_arguments" in state:
         return state
-    old = vars(state["_trainer_session"])
+    old = vars(state["_member"])
     is_planned = old.get("_is_planned", False)
     count = old.get("_count", old["_counter"])
     deal = state.get("_deal", True)
     options = CallbackOptions(old["_mailbox"], count, is_planned, old["_options"], deal)
-    return state | {"_arguments": options, "_trainer_session": None}
+    return state | {"_arguments": options, "_member": None}

@@ -43,7 +43,7 @@ class CheckpointOrigin:
         """Parse ``stored``; return None if required fields are missing. Ignores unknown ones."""
         if not isinstance(stored, Mapping):
             return None
-        names = stored.keys() & {trainer_session.name for trainer_session in fields(cls)}
+        names = stored.keys() & {field.name for field in fields(cls)}
         try:
             return cls(**{name: stored[name] for name in names})
         except TypeError:

@@ -128,7 +128,7 @@ class Loaders:
 
     def __init__(self, trainer: Any, session: Session, deal: bool | str) -> None:
         self._trainer = trainer
-        self._trainer_session = worker_of(session)
+        self._worker = worker_of(session)
         self._deal = deal
         self._loaders: list[Any] = []
         self.loader_shards: list[LoaderShard] = []
@@ -180,7 +180,7 @@ class Loaders:
         # Lightning gives a stream no epoch.
         options = ShardOptions(deal=deal, reshuffle=False, limit=limit)
         inner = loader.loader if isinstance(loader, Stream) else loader
-        loader_shard = open_shard(self._trainer_session, inner, options, accumulation=1)
+        loader_shard = open_shard(self._worker, inner, options, accumulation=1)
         if isinstance(loader, Stream) and isinstance(loader_shard, StreamShard):
             loader.loader_shard = loader_shard
         return loader_shard

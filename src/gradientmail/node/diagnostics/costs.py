@@ -65,15 +65,15 @@ class Egress:
         days = (now - self._since) / 86_400
         price = EGRESS[self._cloud]
         follower = self._commit_bytes / GB / days
-        closer = self._delta_bytes / GB / days
-        if self._rounds >= 2 * len(parts) and max(follower, closer) * price > DAILY_DOLLARS:
+        aggregator = self._delta_bytes / GB / days
+        if self._rounds >= 2 * len(parts) and max(follower, aggregator) * price > DAILY_DOLLARS:
             self._may_warn = False
             yield MailboxCaution(
                 subject="egress",
                 detail=f"at the current sync interval, this node downloads {follower:,.0f} GB a "
-                f"day, or {closer:,.0f} GB while it is the aggregator. Outside the "
+                f"day, or {aggregator:,.0f} GB while it is the aggregator. Outside the "
                 f"bucket's region, {self._cloud} charges up to ${follower * price:,.0f} or "
-                f"${closer * price:,.0f} a day for that egress in America and Europe, and "
+                f"${aggregator * price:,.0f} a day for that egress in America and Europe, and "
                 "more elsewhere",
                 advice="train in that region. A store with free egress only helps if the "
                 "machines' uploads are free too",

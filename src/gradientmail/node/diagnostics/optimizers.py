@@ -101,9 +101,9 @@ def _install_hook() -> None:
 def _after_step(optimizer: Any, *_: object) -> None:
     if sys.modules["torch"].compiler.is_compiling():
         return
-    watches = [poller for reference in _watches.copy() if (poller := reference())]
-    for poller in watches:
-        if poller.is_waiting:
-            poller.examine(optimizer, watches)
-        poller.note_gradient(optimizer)
-        poller.check_copies(optimizer)
+    watches = [watch for reference in _watches.copy() if (watch := reference())]
+    for watch in watches:
+        if watch.is_waiting:
+            watch.examine(optimizer, watches)
+        watch.note_gradient(optimizer)
+        watch.check_copies(optimizer)

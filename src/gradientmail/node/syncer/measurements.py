@@ -34,7 +34,7 @@ class Measurements:
         self._poller = poller
         self._slow_poll = settings.poll_interval
         self._byte_scale = settings.byte_scale
-        self._progress = poller.commit_log
+        self._commit_log = poller.commit_log
         self._roster = poller.roster
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
         self._syncs = deque[float](maxlen=RECENT)
@@ -81,11 +81,11 @@ class Measurements:
 
     @property
     def _recorded(self) -> Estimates:
-        return UNKNOWN if self._progress.latest is None else self._progress.latest.estimates
+        return UNKNOWN if self._commit_log.latest is None else self._commit_log.latest.estimates
 
     def estimates(self, step: float | None, quorum: float) -> Estimates:
         """The estimates for the record of the open round, given what was measured in it."""
-        history = self._progress.history
+        history = self._commit_log.history
         quorums = [history[number].quorum_seconds for number in sorted(history)]
         return Estimates(
             step=step or self._recorded.step,
@@ -97,10 +97,10 @@ class Measurements:
         """The durations of the open round. ``step`` replaces the newest record's step time."""
         run = self._run
         known = self._recorded
-        latest = self._progress.latest
+        latest = self._commit_log.latest
         step = step or known.step or 0.0
         period = latest.period if latest else None
-        gap = run.timing.expected_gap(self._progress.next_round, period, step)
+        gap = run.timing.expected_gap(self._commit_log.next_round, period, step)
         ahead = run.in_flight * gap
         overlap = run.algorithm.overlap_steps
         learners = len(self._roster.present)

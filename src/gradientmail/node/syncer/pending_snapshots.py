@@ -19,11 +19,11 @@ class PendingSnapshots:
     """
 
     def __init__(
-        self, run: Run, shared_state: SharedState, progress: CommitLog, learner: str, carry: float
+        self, run: Run, shared_state: SharedState, commit_log: CommitLog, learner: str, carry: float
     ) -> None:
         self._fragments = len(run.fragments)
         self._shared_state = shared_state
-        self._progress = progress
+        self._commit_log = commit_log
         self._learner = learner
         self.holds_snapshots = run.carry(carry) > 0
         self._sent: dict[int, Outgoing] = {}
@@ -82,4 +82,4 @@ class PendingSnapshots:
         """The fragment's commits after ``version`` and before ``record``; None if forgotten."""
         fragments = self._fragments
         skipped = range(version * fragments + record.fragment, record.round, fragments)
-        return list(map(self._progress.history.get, skipped))
+        return list(map(self._commit_log.history.get, skipped))

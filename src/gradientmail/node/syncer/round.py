@@ -96,7 +96,7 @@ async def close_round(
     yields before each ``Stage``, so that a ``Pipeline`` can work on the next rounds meanwhile.
     """
     number = claim.round
-    progress = context.poller.commit_log
+    commit_log = context.poller.commit_log
 
     # 1. Collect. Meanwhile, load the fragment's last version and its momentum.
     collector = Collector(context, number)
@@ -124,14 +124,14 @@ async def close_round(
 
     # 4. Record
     ours = record_of(context, collected, step, stored)
-    if not await parts.identity.confirm(progress.history.get(number - 1)):
+    if not await parts.identity.confirm(commit_log.history.get(number - 1)):
         return  # the run was deleted, and the mailbox holds another one
     record = await context.poller.ending.commit(ours)
     if record is None:  # a node has left with the run's result
         await context.exchange.delete(sorted(_payload_keys(ours)))
         return
-    if progress.next_round == number:
-        progress.advance(record)
+    if commit_log.next_round == number:
+        commit_log.advance(record)
     if unused := _payload_keys(ours) - _payload_keys(record):  # another aggregator was first
         context.emit(RoundSuperseded(round=number))
         await context.exchange.delete(sorted(unused))

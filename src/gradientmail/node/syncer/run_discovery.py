@@ -56,14 +56,14 @@ async def _has_rounds(exchange: Exchange) -> bool:
 
 async def download_versions(
     commit_reader: CommitReader,
-    progress: CommitLog,
+    commit_log: CommitLog,
     backend: Backend,
     memory: Memory,
     *,
     clock: Clock,
     emit: Callable[[Event], None],
 ) -> list[Version]:
-    """Fetch the newest version of every fragment that ``progress`` knows, or a newer one.
+    """Fetch the newest version of every fragment that ``commit_log`` knows, or a newer one.
 
     It reports the progress of a long download, and warns if damage may hide newer commits. If a
     payload is lost or damaged, it raises ``PayloadCorrupt`` with its key. The returned arrays
@@ -74,15 +74,15 @@ async def download_versions(
     downloads = dict[int, Download]()
 
     def report(seconds: float) -> None:
-        total = sum(_newest_ref(run, progress, fragment.index).size for fragment in run.fragments)
+        total = sum(_newest_ref(run, commit_log, fragment.index).size for fragment in run.fragments)
         received = sum(sum(download.parts.values()) for download in downloads.values())
         received = min(received, total)
         emit(Downloading(received_bytes=received, total_bytes=total, seconds=seconds))
 
     with reporting(clock, report):
-        versions = await _newest_versions(commit_reader, progress, backend, memory, downloads)
-    if damage := await exchange.damage_of(progress.next_round):
-        detail = f"round {progress.next_round - 1} is loaded, which may not be the newest"
+        versions = await _newest_versions(commit_reader, commit_log, backend, memory, downloads)
+    if damage := await exchange.damage_of(commit_log.next_round):
+        detail = f"round {commit_log.next_round - 1} is loaded, which may not be the newest"
         emit(MailboxCaution(subject="damage", detail=detail, advice=damage))
     return versions
 
@@ -112,15 +112,15 @@ def reporting(clock: Clock, report: Callable[[float], None]) -> Generator[None]:
         task.cancel()
 
 
-def _newest_ref(run: Run, progress: CommitLog, fragment: int) -> Ref:
-    record = progress.newest(fragment)
+def _newest_ref(run: Run, commit_log: CommitLog, fragment: int) -> Ref:
+    record = commit_log.newest(fragment)
     return run.manifest.init[fragment] if record is None else record.theta
 
 
-def useful_keys(run: Run, progress: CommitLog, fragment: int) -> list[str]:
+def useful_keys(run: Run, commit_log: CommitLog, fragment: int) -> list[str]:
     """The keys of parameters that would spare a joining node the download of a whole fragment."""
-    keys = [_newest_ref(run, progress, fragment).key]
-    record = progress.newest(fragment)
+    keys = [_newest_ref(run, commit_log, fragment).key]
+    record = commit_log.newest(fragment)
     if record is not None and run.storage.base(record.version, record.whole) == 0:
         keys.append(run.manifest.init[fragment].key)
     return keys
@@ -128,7 +128,7 @@ def useful_keys(run: Run, progress: CommitLog, fragment: int) -> list[str]:
 
 async def _newest_versions(
     commit_reader: CommitReader,
-    progress: CommitLog,
+    commit_log: CommitLog,
     backend: Backend,
     memory: Memory,
     downloads: dict[int, Download],
@@ -145,8 +145,8 @@ async def _newest_versions(
 
     async def fetch(fragment: Fragment) -> None:
         async with limit:
-            record = progress.newest(fragment.index)
-            ref = _newest_ref(run, progress, fragment.index)
+            record = commit_log.newest(fragment.index)
+            ref = _newest_ref(run, commit_log, fragment.index)
             download = Download()
             downloads[fragment.index] = download
             try:
@@ -162,7 +162,7 @@ async def _newest_versions(
             versions[fragment.index] = Version(number, payload, payload_arrays(backend, payload))
 
     while True:
-        before = progress.next_round
+        before = commit_log.next_round
         wanted = [fragment for fragment in run.fragments if fragment.index not in versions]
         try:
             await all_ended(map(fetch, wanted))
@@ -171,8 +171,8 @@ async def _newest_versions(
         if len(versions) == len(run.fragments):
             return [versions[fragment.index] for fragment in run.fragments]
         # A missing payload was garbage-collected if newer commits exist. Otherwise it is lost.
-        await progress.catch_up()
-        if progress.next_round == before:
+        await commit_log.catch_up()
+        if commit_log.next_round == before:
             lost = next(
                 missing[fragment.index] for fragment in wanted if fragment.index not in versions
             )

@@ -51,10 +51,10 @@ class Timekeeper:
 
     def _report_wait(self, round_number: int, waited_so_far: float) -> float:
         """Return the seconds that are in no commit, and in no snapshot for an open round."""
-        progress = self._context.poller.commit_log
-        for closed in [number for number in self._sent_waits if number < progress.next_round]:
+        commit_log = self._context.poller.commit_log
+        for closed in [number for number in self._sent_waits if number < commit_log.next_round]:
             seconds = self._sent_waits.pop(closed)
-            record = progress.history.get(closed)
+            record = commit_log.history.get(closed)
             if record is None or record.part_of(self._context.learner):
                 self._merged_wait += seconds
         self._sent_waits.pop(round_number, None)

@@ -151,8 +151,11 @@ def _learners_limits(review: RoundReview) -> list[Limit]:
 
 def _would_merger_halve(review: RoundReview) -> bool:
     """Whether a dedicated aggregator (merger) would make the period at most half as long."""
-    if is_merger(review.closer):
+    if is_merger(review.aggregator):
         return False
-    merging = "arithmetic", review.closer  # the aggregator's reported compute time includes merging
+    merging = (
+        "arithmetic",
+        review.aggregator,
+    )  # the aggregator's reported compute time includes merging
     others = [limit for limit in _learners_limits(review) if (limit.cause, limit.node) != merging]
     return max(review.choice.closing).seconds >= 2 * max(review.choice.floor, *others).seconds

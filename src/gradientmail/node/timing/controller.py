@@ -51,7 +51,7 @@ class PeriodController:
     """
 
     def __init__(
-        self, policy: TimingPolicy, closer: str, last: RoundRecord | None, *, is_billed: bool
+        self, policy: TimingPolicy, aggregator: str, last: RoundRecord | None, *, is_billed: bool
     ) -> None:
         """``last`` is the newest record before this aggregator's term.
 
@@ -59,7 +59,7 @@ class PeriodController:
         the same for its traffic.
         """
         self._policy = policy
-        self._closer = closer
+        self._aggregator = aggregator
         self._is_billed = is_billed
         self._reports: dict[str, SnapshotRecord] = {}
         self._misses = Counter[str]()
@@ -89,12 +89,12 @@ class PeriodController:
         self._note_reports(heard, live)
         active = self._without_silent(self._reports)
         steps_before = _real_steps(previous)
-        trains = not is_merger(self._closer)
+        trains = not is_merger(self._aggregator)
         choice = period.choose(
             policy.traffic,
             {learner: capacity_of(report) for learner, report in self._reports.items()},
             period.limits(
-                policy.traffic, own_capacity, self._closer, trains=trains, merges=len(active)
+                policy.traffic, own_capacity, self._aggregator, trains=trains, merges=len(active)
             ),
             shortest=self._shortest(),
             stretch=policy.stretch,
@@ -108,7 +108,7 @@ class PeriodController:
         review = RoundReview(
             round=previous.round + 1 if previous else 0,
             previous=previous,
-            closer=self._closer,
+            aggregator=self._aggregator,
             steps_before=steps_before,
             accepted=accepted,
             reports=self._reports,

@@ -313,13 +313,13 @@ def _delay(traffic: Traffic, closing: Sequence[Limit], learning: Sequence[Limit]
 
     A round passes the links and arithmetic of the aggregator, and then of the slowest other node.
     """
-    closers = {limit.node for limit in closing}
+    aggregators = {limit.node for limit in closing}
     # If the aggregator trains, its arithmetic includes that of a learner.
-    aggregator_trains = any(limit.node in closers for limit in learning)
+    aggregator_trains = any(limit.node in aggregators for limit in learning)
     causes = BY_SIZE - {"arithmetic"} if aggregator_trains else BY_SIZE
     followers = defaultdict[str, float](float)
     for limit in learning:
-        if limit.cause in causes and limit.node not in closers:
+        if limit.cause in causes and limit.node not in aggregators:
             followers[limit.node] += limit.seconds
     if traffic.keeps_delta:  # no round waits for a whole version
         commits_share = traffic.read / traffic.stored

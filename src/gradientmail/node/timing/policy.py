@@ -36,7 +36,7 @@ class RoundReview:
 
     round: int
     previous: RoundRecord | None
-    closer: str
+    aggregator: str
     steps_before: int
     """The steps that the run had really made at the previous round."""
     accepted: Mapping[str, SnapshotRecord]

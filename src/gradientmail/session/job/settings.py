@@ -35,6 +35,6 @@ def flattened(name: str, value: object) -> Settings:
     if isinstance(value, Mapping):
         if numbers := [key for key in value if isinstance(key, int)]:  # indices or milestones
             found[f"{name}.keys"] = str(sorted(numbers))
-        for key, worker in value.items():
-            found |= flattened(f"{name}.{key}", worker)
+        for key, item in value.items():
+            found |= flattened(f"{name}.{key}", item)
     return found

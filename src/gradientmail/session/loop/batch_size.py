@@ -35,10 +35,10 @@ def _lengths(value: object) -> Iterator[int]:
     if shape := getattr(value, "shape", None):
         yield shape[0]
     elif isinstance(value, Mapping):
-        for worker in value.values():
-            yield from _lengths(worker)
+        for item in value.values():
+            yield from _lengths(item)
     elif isinstance(value, (list, tuple)):
-        if value and all(isinstance(worker, str) for worker in value):
+        if value and all(isinstance(item, str) for item in value):
             yield len(value)
-        for worker in value:
-            yield from _lengths(worker)
+        for item in value:
+            yield from _lengths(item)

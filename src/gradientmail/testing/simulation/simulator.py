@@ -292,8 +292,12 @@ class Simulation:
         """Check that a long-running aggregator has deleted the heartbeats of long-dead nodes."""
         newest = len(self.recording.records) - 1
         for life in self.lives:
-            closer = life.node.node.aggregator if life.node is not None else None
-            if closer is None or closer.claim != (newest + 1, 1) or life.healthy_since is None:
+            aggregator = life.node.node.aggregator if life.node is not None else None
+            if (
+                aggregator is None
+                or aggregator.claim != (newest + 1, 1)
+                or life.healthy_since is None
+            ):
                 continue
             # Allow for the aggregator's clock rate, and for the time between its listings.
             long_ago = self._now() - 1.5 * kept_seconds(self.plan.lease_timeout)

@@ -19,14 +19,14 @@ TURNS = {
     "the closer lives and is in time": ({}, Turn.FOLLOW),
     "the timeout is just reached": ({"waited": 30.0}, Turn.FOLLOW),
     "the timeout has passed": ({"waited": 30.1}, Turn.CLAIM_FOR_SILENCE),
-    "the closer's lease is gone": ({"closer_lives": False}, Turn.CLAIM_FOR_LEASE),
+    "the closer's lease is gone": ({"aggregator_lives": False}, Turn.CLAIM_FOR_LEASE),
     "a lost lease explains a silence": (
-        {"closer_lives": False, "waited": 99.0},
+        {"aggregator_lives": False, "waited": 99.0},
         Turn.CLAIM_FOR_LEASE,
     ),
     "nobody has claimed the round": ({"is_vacant": True}, Turn.CLAIM_FOR_LEASE),
     "unread claims may name a live closer": (
-        {"has_read_claims": False, "closer_lives": False, "waited": 99.0},
+        {"has_read_claims": False, "aggregator_lives": False, "waited": 99.0},
         Turn.FOLLOW,
     ),
     "the node holds the claim": ({"holds_claim": True}, Turn.CLOSE),

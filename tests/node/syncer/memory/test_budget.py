@@ -169,7 +169,7 @@ def test_the_estimate_counts_the_pool_and_the_largest_tensors():
     schema = tuple(TensorSpec(f"w{n}", "F32", (n * 2**20,)) for n in (1, 2, 9))
     fragments = planned(schema, options := gm.DiLoCo(1, 1))
     with_one, with_two = (
-        budget.Budget.of_run(costs_of(fragments, options), n).closer(None) for n in (1, 2)
+        budget.Budget.of_run(costs_of(fragments, options), n).aggregator(None) for n in (1, 2)
     )
     assert with_two - with_one == (4 * 2 + budget.STAGING) * 2**20
 

@@ -103,7 +103,7 @@ class Election:
         snapshot, so that a pause in training does not trigger it."""
         self._fresh = True
         """Whether this node has just joined and has not read any claims yet."""
-        self._closer: str | None = None
+        self._aggregator: str | None = None
         """The learner that this node expects to close rounds; None while unknown."""
 
     async def claim_next(self, round_number: int, successor: str | None = None) -> bool:
@@ -114,7 +114,7 @@ class Election:
         own = self._learner
         if not await self._exchange.claim(round_number, 1, successor or own):
             return False
-        self._closer = successor or own
+        self._aggregator = successor or own
         if successor is None:
             self._emit(RoundClaimed(round=round_number, claim=1))
         else:
@@ -129,19 +129,19 @@ class Election:
         began = self._clock.now()
         # In two cases this node reads the claims at once, and claims the round if nobody has: it
         # has just joined, or it closed the last round and failed to claim this one.
-        fresh = self._fresh or self._closer == self._learner
+        fresh = self._fresh or self._aggregator == self._learner
         has_read_claims = fresh
         self._fresh = False
         claim = await self._exchange.last_claim(round_number) if has_read_claims else None
         while self._poller.next_round == round_number and not self._stopping.is_set():
             changed = self._poller.changed.next
-            attempt, closer = claim or (0, self._closer)
+            attempt, aggregator = claim or (0, self._aggregator)
             facts = ElectionFacts(
                 stands_by=self._poller.stands_by,
                 has_read_claims=has_read_claims,
-                holds_claim=claim is not None and closer == self._learner,
+                holds_claim=claim is not None and aggregator == self._learner,
                 is_vacant=fresh and claim is None,
-                aggregator_lives=self._poller.roster.lives(closer),
+                aggregator_lives=self._poller.roster.lives(aggregator),
                 waited=self._clock.now() - began,
                 timeout=self._timeout(),
             )
@@ -149,7 +149,7 @@ class Election:
             if turn is Turn.STAND_BY:
                 await wait_any(changed, self._stopping)
                 return None
-            self._closer = closer
+            self._aggregator = aggregator
             if turn is Turn.CLOSE:
                 self._emit(RoundClaimed(round=round_number, claim=attempt))
                 return attempt
@@ -176,7 +176,9 @@ class Election:
     def _has_doubts(self) -> bool:
         """Whether the role may have changed hands. A dedicated aggregator always expects it."""
         is_late = self._clock.now() >= self._poller.late_at
-        return is_late or is_merger(self._learner) or not self._poller.roster.lives(self._closer)
+        return (
+            is_late or is_merger(self._learner) or not self._poller.roster.lives(self._aggregator)
+        )
 
     def _timeout(self) -> float:
         return waits.takeover(self._measurements.slowest())
@@ -189,7 +191,7 @@ class Election:
         Returns the newest claim, and whether this node made it. The leases are listed again because
         the claimant may have joined after the last listing.
         """
-        previous = self._closer
+        previous = self._aggregator
         if turn is Turn.CLAIM_FOR_LEASE and previous not in (None, self._learner):
             await self._poller.refresh_leases()
             if self._poller.roster.lives(previous):
@@ -208,5 +210,5 @@ class Election:
                 round=round_number, previous=previous, reason=turn.value, after_seconds=waited
             )
             self._emit(event)
-        self._closer = self._learner
+        self._aggregator = self._learner
         return (attempt, self._learner), True

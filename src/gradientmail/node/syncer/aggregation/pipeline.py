@@ -35,7 +35,7 @@ class Pipeline:
 
     async def close(self, claim: RoundClaim) -> Commit | None:
         """Commit the claimed round; None if another node does so first, or this one stops."""
-        self._poller.seek("closer", claim.round, undisputed=claim.attempt == 1)
+        self._poller.seek("aggregator", claim.round, undisputed=claim.attempt == 1)
         self._poller.seek("next round", None)
         is_merged = await (self._ahead or self._merge(claim))
         self._ahead = None
@@ -72,7 +72,7 @@ class Pipeline:
 
     async def abandon(self) -> None:
         """Drop all rounds that have begun. The pipeline can be used again afterwards."""
-        self._poller.seek("closer", None)
+        self._poller.seek("aggregator", None)
         self._poller.seek("next round", None)
         tasks = [task for task in (self._ahead, self._prefetching) if task is not None]
         self._ahead = None

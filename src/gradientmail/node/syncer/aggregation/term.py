@@ -93,7 +93,7 @@ class AggregatorTerm:
     async def close_round(self) -> None:
         """Commit the claimed round, unless another node does so first or this one stops."""
         if self._poller.commit_log.blocked is not None:  # the poller reports that
-            self._poller.seek("closer", None)
+            self._poller.seek("aggregator", None)
             await self._poller.wait_past(self.claim.round, 0.0, self._parts.stopping)
         elif commit := await self._pipeline.close(self.claim):
             await self._go_on(commit)

@@ -36,7 +36,7 @@ from gradientmail.utils.clock import Clock, Flag, Signal, wait_or_sleep
 LISTING_SHARE = 0.1
 """The aggregator spends at most this fraction of its time looking for new learners."""
 
-type Seeker = Literal["learner", "closer", "next round"]
+type Seeker = Literal["learner", "aggregator", "next round"]
 """Who wants a round's snapshots. The aggregator collects the next round's while it commits."""
 
 
@@ -155,7 +155,7 @@ class RunPoller:
 
         An aggregator is ``undisputed`` if nobody else has claimed the round.
         """
-        if seeker == "closer":
+        if seeker == "aggregator":
             self._undisputed = round_number if undisputed else None
         if self._sought.get(seeker) != round_number:
             self._sought[seeker] = round_number
@@ -285,7 +285,7 @@ class RunPoller:
         return sorted({sought for sought in self._sought.values() if sought is not None})
 
     def _is_closing(self, round_number: int) -> bool:
-        return round_number in (self._sought.get("closer"), self._sought.get("next round"))
+        return round_number in (self._sought.get("aggregator"), self._sought.get("next round"))
 
     async def _poll(self) -> None:
         self._update_pace()
@@ -319,7 +319,7 @@ class RunPoller:
     def _update_pace(self) -> None:
         self._paced.pace = Pace(
             nodes=len(self.roster.live) + len(self.roster.merger_beats()),
-            is_aggregator=self._sought.get("closer") is not None,
+            is_aggregator=self._sought.get("aggregator") is not None,
             periods=self.next_round // self._fragments,
             round_seconds=fmean(self._commits.lengths or (0.0,)),
         )

@@ -120,10 +120,10 @@ class Budget:
             return transit + self.anchors + self.other_ranks
         return max(transit, min(DOWNLOADS * self.theta, self.anchors)) + self.other_ranks
 
-    def closer(self, files: MappedFiles | None) -> int:
+    def aggregator(self, files: MappedFiles | None) -> int:
         """Bytes of unevictable memory that this node needs while it is the aggregator."""
         if self.rounded is not None:
-            return self.rounded.closer(files)
+            return self.rounded.aggregator(files)
         others = min(sum(deltas_in_memory(self.delta, self.fp32)), 64) - 1
         if self.prefetches:  # it holds the next round's deltas too
             others += min(deltas_in_memory(self.delta, self.fp32)[0], 64)
@@ -161,11 +161,11 @@ def estimate(budget: Budget, files: MappedFiles | None, available: int | None) -
     lacking = max(budget.disk - room, 0)
     # What does not fit on the disk stays in memory, except outer state that the mailbox has.
     in_mailbox = 0 if budget.is_thin else budget.outer
-    closer = budget.closer(files) + min(lacking, budget.disk - in_mailbox)
-    kind = MemoryShort if available is not None and available < closer else MemoryPlanned
+    aggregator = budget.aggregator(files) + min(lacking, budget.disk - in_mailbox)
+    kind = MemoryShort if available is not None and available < aggregator else MemoryPlanned
     return kind(
         follower_bytes=budget.follower(files) + max(budget.anchors - room, 0),
-        closer_bytes=closer,
+        closer_bytes=aggregator,
         available_bytes=available,
         scratch=None if files is None else str(files.folder),
         scratch_bytes=budget.disk,
@@ -180,7 +180,7 @@ def default_folder(budget: Budget, available: int | None) -> Path | None:
     If the node's state would also fit in memory, the folder is used only if the state takes at most
     half of its free space. The rest remains for the user's checkpoints.
     """
-    fits = available is None or budget.closer(None) <= available
+    fits = available is None or budget.aggregator(None) <= available
     if fits and budget.anchors + budget.outer < SCRATCH_FROM:
         return None
     with suppress(OSError):
