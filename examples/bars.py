@@ -48,6 +48,29 @@ class Progress:
             raise SystemExit
 
 
+class Bar:
+    """A child process's end of its progress bar, which is ``steps`` long."""
+
+    def __init__(self, pipe: Connection, steps: int) -> None:
+        """Begin with an empty bar."""
+        self.progress = Progress()
+        self._pipe = pipe
+        self._steps = steps
+        self._began = 0.0
+
+    def show_step(self, done: float, loss: float) -> None:
+        """Report a step, after which the fraction ``done`` of the whole training is complete."""
+        progress = self.progress
+        progress.step = round(done * self._steps)
+        if not progress.made:
+            progress.first_step = max(progress.step - 1, 0)
+            self._began = time.monotonic()
+        progress.made += 1
+        progress.loss = loss
+        progress.seconds = time.monotonic() - self._began
+        progress.send(self._pipe)
+
+
 def process_context() -> ForkServerContext | SpawnContext:
     """The ``multiprocessing`` context that starts the child processes.
 

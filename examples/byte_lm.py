@@ -21,6 +21,7 @@ import sys
 import sysconfig
 import time
 import zlib
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -30,10 +31,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import gradientmail as gm
-from bars import Progress, Row, follow, stop
+from bars import Bar, Row, follow, stop
 
 CONTEXT = 64  # bytes
 BATCH = 8
+STEP_BYTES = BATCH * CONTEXT
 WARMUP = 50  # steps
 LEARNING_RATE = 2e-3
 PARTS = 16  # for callers that want the text in parts
@@ -122,63 +124,69 @@ def held_out_loss(model: ByteModel) -> float:
     return sum(model(batch).item() for batch in batches) / len(batches)
 
 
+def new_optimizer(model: ByteModel) -> torch.optim.Optimizer:
+    """The optimizer of the nodes and of the baseline."""
+    return torch.optim.AdamW(model.parameters(), LEARNING_RATE, betas=(0.9, 0.99))
+
+
 def train(
-    model: ByteModel, steps: int, progress: Progress, pipe: Connection, session: gm.Session | None
+    model: ByteModel,
+    optimizer: torch.optim.Optimizer,
+    session: gm.Session | None,
+    total: int,
+    show: Callable[[float, float], None],
 ) -> None:
-    """The training loop. The nodes follow the run; the baseline has no session."""
+    """The training loop. Nodes split its ``total`` steps; the baseline has no session."""
     text = source_text(0, parts=1)
-    generator = torch.Generator()
-    generator.manual_seed(session.seed if session else 0)
-    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99))
-    has_length = session is not None and session.progress is not None
-    began = time.monotonic()
-    done = session.progress if has_length else 0.0
-    progress.first_step = int(done * steps)
-    progress.step = progress.first_step
-    progress.send(pipe)
-    while done < 1 and not (session and session.stopping):
-        progress.made += 1
-        decay = 0.55 + 0.45 * math.cos(math.pi * done)
-        optimizer.param_groups[0]["lr"] = LEARNING_RATE * decay * min(1, progress.made / WARMUP)
-        loss = model(draw(text, BATCH, generator))
+    steps = session.steps(total, samples=STEP_BYTES) if session else range(total)
+    for own_steps, step in enumerate(steps, 1):
+        warmup = min(own_steps / WARMUP, 1)  # a node that joins late has a new optimizer too
+        decay = 0.55 + 0.45 * math.cos(math.pi * step / total)
+        optimizer.param_groups[0]["lr"] = LEARNING_RATE * warmup * decay
+        loss = model(draw(text, BATCH, torch.default_generator))  # a session reseeds it
         optimizer.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         if session:
-            session.step(samples=BATCH * CONTEXT, loss=loss)
-        done = session.progress if has_length else progress.made / steps
-        progress.step = round(done * steps)
-        progress.loss = loss.item()
-        progress.seconds = time.monotonic() - began
-        progress.send(pipe)
+            session.step(loss=loss)
+        show((step + 1) / total, loss.item())
+
+
+def steps_of_run(options: Options, session: gm.Session) -> int:
+    """The steps of all nodes together. An existing run keeps its length, whatever the flags say."""
+    if options.is_new:
+        return options.steps * options.learners
+    total_bytes = session.algorithm.total_samples
+    return total_bytes // STEP_BYTES if total_bytes else options.steps
 
 
 def learn_together(options: Options, pipe: Connection) -> None:
     """The main function of a node's process: join the run and train."""
     model = options.new_model()
-    progress = Progress()
+    optimizer = new_optimizer(model)
+    bar = Bar(pipe, options.steps)
 
     def notice(event: gm.events.Event) -> None:
-        if isinstance(event, gm.events.RoundSeen):
-            progress.round = event.round
-            progress.participants = len(event.learners)
+        if isinstance(event, gm.events.Joined):
+            bar.progress.name = event.learner
+        elif isinstance(event, gm.events.RoundSeen):
+            bar.progress.round = event.round
+            bar.progress.participants = len(event.learners)
 
-    total = options.steps * options.learners * BATCH * CONTEXT
-    run = gm.DiLoCo.auto(total_samples=total) if options.is_new else None
     settings = {"lease_every": 2.0, "lease_timeout": 8.0, "callbacks": (notice,)}
-    with gm.Session(model, options.mailbox, algorithm=run, **settings) as session:
-        progress.name = session.learner_id
-        train(model, options.steps, progress, pipe, session)
+    with gm.Session(model, options.mailbox, optimizer=optimizer, **settings) as session:
+        train(model, optimizer, session, steps_of_run(options, session), bar.show_step)
 
 
 def learn_alone(options: Options, pipe: Connection) -> None:
     """The main function of the baseline process: train alone."""
     model = options.new_model()
-    progress = Progress("alone")
-    train(model, options.steps, progress, pipe, session=None)
-    progress.held_out = held_out_loss(model)
-    progress.send(pipe)
+    bar = Bar(pipe, options.steps)
+    bar.progress.name = "alone"
+    train(model, new_optimizer(model), None, options.steps, bar.show_step)
+    bar.progress.held_out = held_out_loss(model)
+    bar.progress.send(pipe)
 
 
 def report(options: Options, learners: list[Row[Options]], alone: list[Row[Options]]) -> None:
@@ -189,12 +197,12 @@ def report(options: Options, learners: list[Row[Options]], alone: list[Row[Optio
     steps = [row.progress.made for row in learners]
     print(f"\nBits per byte of held-out text, lower is better, after {last + 1} rounds:")
     print(f"  together  {together:.3f}  nodes here: {len(steps)}, {max(steps)} steps each at most,")
-    print(f"                   {sum(steps) * BATCH * CONTEXT:,} bytes read")
+    print(f"                   {sum(steps) * STEP_BYTES:,} bytes read")
     for row in alone:
         loss_alone = row.progress.held_out
         count = row.progress.step
         print(f"  alone     {loss_alone:.3f}  {count} steps,")
-        print(f"                   {count * BATCH * CONTEXT:,} bytes read")
+        print(f"                   {count * STEP_BYTES:,} bytes read")
         if together < loss_alone:
             print(f"Training together helped: {loss_alone - together:.3f} lower.")
         else:
@@ -217,7 +225,7 @@ def parse_options() -> Options:
     )
     parser.add_argument("--learners", type=int, default=4, help="how many to start (default: 4)")
     parser.add_argument(
-        "--steps", type=int, default=720, help="length of the whole run (default: 720)"
+        "--steps", type=int, default=720, help="for each node of a new run (default: 720)"
     )
     parser.add_argument("--width", type=int, default=128, help="a multiple of 32 (default: 128)")
     parser.add_argument("--depth", type=int, default=3, help="blocks of the model (default: 3)")

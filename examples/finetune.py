@@ -176,7 +176,7 @@ def parse_options() -> argparse.Namespace:
     new_folder = f"runs/finetune-{time.strftime('%Y%m%d-%H%M%S')}"
     add = parser.add_argument
     add("mailbox", nargs="?", default=new_folder, help="folder or bucket (default: a new folder)")
-    add("--name", help="of this node. If a killed node keeps it, nobody waits for the old process")
+    add("--node", "--name", dest="name", help="this node's name; reuse it after a restart")
     add("--model", default="distilbert/distilgpt2", help="a name on the hub, or a folder")
     add("--dataset", help="a file, a folder, or a name on the hub (default: Python's source)")
     add("--columns", nargs="+", help="one of texts or chats, or the prompt's and then the answer's")

@@ -6,10 +6,12 @@ To add a second node, run this in another terminal (``--standalone`` finds a fre
 
     torchrun --standalone --nproc-per-node 2 examples/many_gpus.py runs/many --fsdp
 
-Both nodes train until the run has ``--rounds`` rounds, or until ``gradientmail stop runs/many``.
+The nodes split ``--samples`` between them, even if they have different numbers of ranks.
+``gradientmail stop runs/many`` stops them sooner.
 """
 
 import argparse
+import math
 import os
 import signal
 import sys
@@ -24,6 +26,9 @@ from torch.distributed.fsdp import fully_shard
 import gradientmail as gm
 from torch_learner import BATCH, NextByte
 from windows import draw, read_text
+
+SAMPLES = 1_000_000
+UNLIMITED = 10**12
 
 
 def start_ranks() -> torch.device:
@@ -63,23 +68,25 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     held_out = text[-len(text) // 10 :]
     model = spread(NextByte(), device, fsdp=options.fsdp)
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
+    ranks = dist.get_world_size()
+    step_samples = BATCH * ranks
+    samples = options.samples or (UNLIMITED if options.rounds else SAMPLES)
+    signals = (signal.SIGTERM,)  # as torchrun ends its workers
     with gm.Session(
-        model,
-        options.mailbox,
-        optimizer=optimizer,
-        group=dist.group.WORLD,
-        stop_on=(signal.SIGTERM,),  # as torchrun ends its workers
+        model, options.mailbox, optimizer=optimizer, group=dist.group.WORLD, stop_on=signals
     ) as session:
+        steps = session.steps(math.ceil(samples / step_samples), samples=step_samples)
         random = Random(session.seed + dist.get_rank())
-        ranks = dist.get_world_size()
         first = session.rounds_seen + 1
         say(f"{session.learner_id} trains on {ranks} ranks ({device.type}), from round {first} on")
-        while session.rounds_seen + 1 < options.rounds and not session.stopping:
+        for _ in steps:
+            if options.rounds is not None and session.rounds_seen + 1 >= options.rounds:
+                break
             loss = model(torch.tensor(draw(training, BATCH, random), device=device))
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-            session.step(samples=BATCH, loss=loss)
+            session.step(loss=loss)
     with torch.no_grad():
         loss = model(torch.tensor(draw(held_out, 4096, Random(0)), device=device))
     say(f"round {session.rounds_seen}: {loss.item():.3f} bits per byte of held-out text")
@@ -90,9 +97,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("mailbox", help="the folder or bucket of the run")
     parser.add_argument("--fsdp", action="store_true", help="shard the model; default: DDP")
-    parser.add_argument(
-        "--rounds", type=int, default=1000, help="train until the run has this many rounds"
-    )
+    parser.add_argument("--samples", type=int, help=f"of all nodes together (default: {SAMPLES})")
+    parser.add_argument("--rounds", type=int, help="train until the run has this many rounds")
     options = parser.parse_args()
     if not dist.is_torchelastic_launched():
         parser.error(f"start it with: torchrun --nproc-per-node 2 {' '.join(sys.argv)}")

@@ -307,7 +307,7 @@ def parse_options() -> argparse.Namespace:
     add("--learning-rate", type=float, help="the highest one (default: 6e-4)")
     add("--save-every", type=int, default=500, help="steps between checkpoints and evaluations")
     add("--out", type=Path, default="out", help="gets checkpoint.pt and model.pt (default: out)")
-    add("--name", help="of this node. If a killed node keeps it, nobody waits for the old process")
+    add("--node", "--name", dest="name", help="this node's name; reuse it after a restart")
     given = parser.parse_args()
     parser.set_defaults(**TINY if given.tiny else GPT2)
     if given.token_files:

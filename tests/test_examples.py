@@ -98,17 +98,25 @@ def test_training_together_is_compared_with_training_alone(
         assert (session.algorithm.total_samples, session.progress) == (98_304, 1)
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "made"),
+    [(gm.DiLoCo.auto(), 3), (gm.DiLoCo.auto(total_samples=6 * 512), 6)],
+    ids=["without a length", "with a length"],
+)
 @pytest.mark.full_size
-def test_a_learner_goes_by_its_own_steps_in_a_run_without_a_length(monkeypatch):
+def test_a_learner_goes_by_its_own_steps_only_in_a_run_without_a_length(
+    algorithm, made, tmp_path, monkeypatch
+):
     monkeypatch.syspath_prepend(str(EXAMPLES))
+    import bars
     import byte_lm
 
-    model = byte_lm.ByteModel(32, 1)
-    progress = byte_lm.Progress()
-    monkeypatch.setattr(byte_lm.Progress, "send", lambda *_: None)
-    with byte_lm.gm.Session(model, byte_lm.gm.MemoryMailbox(), callbacks=()) as session:
-        byte_lm.train(model, 3, progress, None, session)
-    assert (progress.made, progress.step) == (3, 3)
+    sent = []
+    monkeypatch.setattr(bars.Progress, "send", lambda progress, _: sent.append(progress))
+    monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
+    gm.Session(byte_lm.ByteModel(32, 1), tmp_path, algorithm=algorithm, callbacks=()).close()
+    byte_lm.learn_together(byte_lm.Options(str(tmp_path), 4, 3, 32, 1, is_new=False), None)
+    assert (sent[-1].made, sent[-1].step) == (made, 3)
 
 
 def test_the_time_left_is_that_of_the_slowest_learner(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -207,7 +215,14 @@ def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, mo
     tokens = f"--tokens={10**9}"
 
     def node(name):
-        own = "--name", name, "--out", name, "--save-every=20", "--batch-size=4"
+        own = (
+            {"a": "--node", "b": "--name"}[name],
+            name,
+            "--out",
+            name,
+            "--save-every=20",
+            "--batch-size=4",
+        )
         return script(EXAMPLES / "pretrain.py", run, "--tiny", tokens, *own)
 
     def wait_for_a_round_of(*names):
