@@ -55,6 +55,7 @@ FLEETS = {
     "cluster": Fleet(8, 124e6, 2, 10_000, 10_000, 2000),
     "rented-long": replace(RENTED, steps=8000),
     "unequal": Fleet(6, 124e6, 1, 100, 200, 2000, links=(1, 5, 0.2), speeds=(1, 0.5)),
+    "one-slow": replace(ADAPTERS, nodes=2, over_ssh=True, speeds=(1, 1 / 3)),
     "preempted": Fleet(8, 350e6, 1, 500, 500, 2000, preempted_every=2000),
     "rented-merge": replace(RENTED, has_merger=True),
     "crowd-merge": replace(CROWD, has_merger=True),

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 
 import gradientmail as gm
+from gradientmail.algorithm.diloco import with_warmups
 from gradientmail.commands import COMMANDS
 from gradientmail.commands.runs.bill import Workload
 from gradientmail.commands.runs.links import choices
@@ -25,6 +26,13 @@ from gradientmail.exchange import catalog, cursors, records
 
 DOCS = Path(__file__).parents[2] / "docs"
 MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
+AUTOMATIC = frozenset(
+    {"sync_every", "fragments", "in_flight", "delta_dtype", "commit_dtype", "full_every"}
+    | {"cut_tensors", "total_samples", "fine_tuning", "merge", "rate_factor", "automatic"}
+)
+"""The options of ``DiLoCo`` whose values a default session chooses for each new run."""
+LEFTOVER = re.compile(r"^No longer |\bolder name\b")
+"""Describes a flag or an event that exists only for old programs and runs. The manual omits it."""
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -45,7 +53,7 @@ def ticked(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def options(kind: type, defaults: dict[str, object]) -> str:
+def options(kind: type, defaults: dict[str, str]) -> str:
     """The entries ``name: text`` and ``name, name: text`` of a docstring, one for each argument."""
     entry = r"^( *)([a-z_]+(?:, [a-z_]+)*): (.*(?:\n\1 +\S.*)*)"
     found = re.findall(entry, inspect.getdoc(kind), re.MULTILINE)
@@ -53,28 +61,49 @@ def options(kind: type, defaults: dict[str, object]) -> str:
     if texts.keys() != defaults.keys():
         raise ValueError(f"{kind.__name__}'s docstring must explain {texts.keys() ^ defaults}")
     rows = (
-        (ticked(names), ticked(filter(None, (shown(defaults[x]) for x in names))), plain(text))
+        (ticked(names), ", ".join(defaults[x] for x in names), plain(text))
         for names, text in ((names.split(", "), text) for _, names, text in found)
     )
     return table(("name", "default", "meaning"), rows)
 
 
 def shown(default: object) -> str:
+    """A default value as Markdown; empty for a required argument."""
     if default is inspect.Parameter.empty:
         return ""
     if dataclasses.is_dataclass(default):
-        return f"{type(default).__name__}()"
-    return re.sub(r"<function (\w+) .*?>", r"\1", repr(default)).replace("'", '"')
+        return f"`{type(default).__name__}()`"
+    return re.sub(r"<function (\w+) .*?>", r"\1", f"`{default!r}`").replace("'", '"')
+
+
+def values_of(algorithm: gm.DiLoCo) -> dict[str, str]:
+    """The options of a new run that is created with ``algorithm``, as Markdown."""
+    filled = with_warmups(algorithm)
+    return {x.name: shown(getattr(filled, x.name)) for x in dataclasses.fields(filled)}
+
+
+def session_defaults() -> dict[str, str]:
+    """The options of a run that a session without ``algorithm`` creates."""
+    return values_of(gm.DiLoCo.auto()) | dict.fromkeys(AUTOMATIC, "automatic")
 
 
 def diloco() -> str:
-    usual = gm.DiLoCo()
-    return options(gm.DiLoCo, {x.name: getattr(usual, x.name) for x in dataclasses.fields(usual)})
+    return options(gm.DiLoCo, session_defaults())
+
+
+def plain_diloco() -> str:
+    """The defaults of ``DiLoCo()`` that differ from a session's."""
+    usual = session_defaults()
+    names = defaultdict(list)
+    for name, value in values_of(gm.DiLoCo()).items():
+        if value != usual[name]:
+            names[value].append(name)
+    return table(("name", "default"), ((ticked(same), value) for value, same in names.items()))
 
 
 def session() -> str:
     arguments = inspect.signature(gm.Session).parameters
-    return options(gm.Session, {name: parameter.default for name, parameter in arguments.items()})
+    return options(gm.Session, {name: shown(x.default) for name, x in arguments.items()})
 
 
 def subclasses(module: ModuleType, base: type) -> list[type]:
@@ -86,7 +115,7 @@ def events() -> str:
     """A table for each level, the highest first."""
     by_level = defaultdict(list)
     for kind in subclasses(gm.events, gm.events.Event):
-        if not summary(kind).startswith("No longer "):
+        if not LEFTOVER.search(summary(kind)):
             by_level[kind.level].append((f"`{kind.__name__}`", summary(kind)))
     return "\n\n".join(
         f"### Level `{logging.getLevelName(level)}`\n\n{table(('event', 'meaning'), rows)}"
@@ -117,7 +146,7 @@ def command(module: ModuleType) -> str:
     for action in parser._actions[1:]:  # the first is --help
         if not action.option_strings:
             usage.append(f"[{action.dest}]" if action.nargs in ("?", "*") else action.dest)
-        if action.dest != "url":
+        if action.dest != "url" and not LEFTOVER.search(action.help):
             rows.append(argument(action))
     about = textwrap.fill(parser.description.partition(" Exit status")[0], 100)
     flags = [table(("argument", "meaning"), rows)] if rows else []
@@ -185,6 +214,7 @@ def ssh_periods() -> str:
 
 PARTS: dict[str, Callable[[], str]] = {
     "diloco": diloco,
+    "plain_diloco": plain_diloco,
     "session": session,
     "events": events,
     "errors": errors,

@@ -7,6 +7,7 @@ import numpy as np
 from tests.docs.pages import snippets
 
 import gradientmail as gm
+from gradientmail.mailbox.description import description_of
 
 STORE, CONTRACT = snippets("docs/storage.md")["Writing a mailbox"]
 shown: dict[str, Any] = {"__name__": __name__}
@@ -26,3 +27,7 @@ def test_a_run_trains_over_the_store_of_the_page(tmp_path: Path) -> None:
     fresh = {"w": np.zeros(4, np.float32)}
     assert gm.align(fresh, mailbox=mailbox) == session.rounds_seen
     assert (fresh["w"] == model["w"]).all()
+
+
+def test_the_store_of_the_page_says_that_its_traffic_is_free(tmp_path: Path) -> None:
+    assert description_of(shown["SqliteMailbox"](str(tmp_path / "run.db"))).is_private()

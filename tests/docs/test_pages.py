@@ -4,9 +4,12 @@ import re
 import tomllib
 
 import pytest
+import torch
 from tests.docs import reference
 from tests.docs.pages import PAGES, ROOT
-from tests.docs.tables import MARKED, PARTS, refreshed
+from tests.docs.tables import MARKED, PARTS, refreshed, shown
+
+import gradientmail as gm
 
 ALL = [*PAGES, *ROOT.glob("*.md"), *ROOT.glob("benchmarks/*.md"), *ROOT.glob("tests/**/*.md")]
 each_page = pytest.mark.parametrize("page", ALL, ids=lambda path: str(path.relative_to(ROOT)))
@@ -17,6 +20,23 @@ def test_the_generated_parts_are_current():
     stale = [name for name, text in texts.items() if refreshed(text) != text]
     assert not stale, "run: uv run tests/docs/tables.py"
     assert {name for text in texts.values() for _, name in MARKED.findall(text)} == PARTS.keys()
+
+
+@pytest.mark.parametrize("width", [4, 2100], ids=["small", "quantized"])
+def test_a_default_session_gets_the_defaults_of_the_options_page(width):
+    page = (ROOT / "docs/options.md").read_text("utf-8")
+    table, automatic = page.split("### A plain")[0].split("### Automatic options")
+    model = torch.nn.Sequential(torch.nn.Linear(width, width), torch.nn.Linear(width, 1))
+    with gm.Session(model, gm.MemoryMailbox(), callbacks=()) as session:
+        options = session.algorithm
+    rows = re.findall(r"^\| (`.*?) \| (.*?) \|", table, re.MULTILINE)
+    assert len(rows) > 20
+    for names, defaults in rows:
+        if defaults == "automatic":
+            assert names in automatic or names == "`automatic`"
+        else:
+            values = (getattr(options, name) for name in re.findall(r"\w+", names))
+            assert ", ".join(map(shown, values)) == defaults, names
 
 
 def test_the_api_is_current():

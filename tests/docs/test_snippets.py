@@ -14,6 +14,7 @@ from tests.docs.pages import PAGES, ROOT, SETUP, snippets
 from torch import nn
 
 import gradientmail as gm
+from gradientmail.commands import main
 
 ELSEWHERE = {
     "data.md",
@@ -32,7 +33,7 @@ SECTIONS = [
     for page in PAGES
     if page.name not in ELSEWHERE
     for heading in snippets(f"docs/{page.name}")
-    if heading != "Setup"
+    if heading not in ("Setup", "Logging to wandb and TensorBoard")  # see tests/integrations
 ]
 LOOP = "training-loop.md"
 
@@ -124,6 +125,26 @@ def test_the_diff_against_a_plain_loop_trains(page, names):
     assert same(names["model"], newest_commit(names))
 
 
+def test_only_one_section_has_a_pytorch_loop_without_an_optimizer():
+    sections = [
+        (page.name, heading)
+        for page in PAGES
+        if page.name not in ("frameworks.md", "events.md")
+        for heading, blocks in snippets(f"docs/{page.name}").items()
+        for arguments in re.findall(r"gm\.Session\((.*?)\)", "".join(blocks), re.DOTALL)
+        if "optimizer=" not in arguments and "…" not in arguments
+    ]
+    assert sections == [(LOOP, "Counting steps yourself")]
+
+
+def test_status_shows_the_validation_loss_of_the_final_model(names, capsys):
+    run("watching.md", "Tracking the validation loss", names)
+    main(["status", names["mailbox"]])
+    shown = re.search(r"^held_out_loss (\S+) \(the commit", capsys.readouterr().out, re.MULTILINE)
+    expected = names["evaluate"](newest_commit(names))["held_out_loss"].item()
+    assert float(shown[1]) == pytest.approx(expected, rel=1e-3)
+
+
 def test_the_moving_average_of_a_node_that_joins_begins_at_the_commit(names):
     run(LOOP, "Moving averages", names)
     nn.init.zeros_(names["model"][0].weight)
@@ -142,7 +163,9 @@ def test_sigterm_ends_the_loop_and_leaves_no_lease(names):
     losses = []
     plain_step = names["train_step"]
     names["train_step"] = train_step
-    run("restarts.md", "Handling preemption", names)
+    with pytest.raises(SystemExit) as ended:
+        run("restarts.md", "Handling preemption", names)
+    assert ended.value.code == 143
     assert len(losses) == 21
     assert list(Path("runs/example").glob("leases/*/*.json")) == []
 

@@ -283,6 +283,7 @@ def test_the_recipe_for_a_large_corpus_reads_each_file_once():
         if len(read) == 20 and not left:
             left.append(names["session"].close())
             raise ZeroDivisionError
+        names["optimizer"].step()
         read.extend(rows.tolist())
 
     page = (kit.ROOT / "docs/data.md").read_text("utf-8")
@@ -291,6 +292,7 @@ def test_the_recipe_for_a_large_corpus_reads_each_file_once():
     recipe = re.search(r"## Sharding a large corpus.*?```python\n(.*?)```", page, re.DOTALL)[1]
     recipe = recipe.replace('"text"', '"row"')
     names = {"model": net(), "mailbox": RUN, "stream": files(), "train_step": train_step}
+    names["optimizer"] = torch.optim.SGD(names["model"].parameters())
     with pytest.raises(ZeroDivisionError):
         exec(recipe, names)
     exec(recipe, names)

@@ -64,7 +64,8 @@ def test_wrong_destinations_are_refused_at_once():
 
 
 def test_the_page_explains_every_metric():
-    table = (kit.ROOT / "docs/trainers.md").read_text("utf-8").split("## Logging")[1]
+    table = (kit.ROOT / "docs/watching.md").read_text("utf-8").split("\n## Logging")[1]
+    table = table.split("\n## ")[0]
     names = {name.removeprefix(PREFIX) for event in one_of_each() for name in metrics_of(event)}
     assert len(names) > 5
     assert [name for name in names if f"`{name}`" not in table] == []

@@ -11,6 +11,7 @@ import pytest
 from accelerate.state import AcceleratorState
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
+from tests.docs.pages import SETUP, snippets
 from tests.integrations import kit
 from tests.integrations.kit import commit, language_model, rows, same, weights
 from tests.integrations.modules import Module
@@ -23,7 +24,7 @@ SECTIONS = [part.split("\n")[0] for part in PAGE.split("\n## ") if "```python" i
 
 
 @pytest.mark.parametrize("heading", SECTIONS)
-def test_the_snippet_trains(heading, monkeypatch, wandb):
+def test_the_snippet_trains(heading, monkeypatch):
     AcceleratorState._reset_state(reset_partial_state=True)
     monkeypatch.setitem(inspect.unwrap(gm.Session.__init__).__kwdefaults__, "poll_interval", 0.01)
     module = Module()
@@ -39,7 +40,7 @@ def test_the_snippet_trains(heading, monkeypatch, wandb):
         "texts": Dataset.from_list([{"text": "a b c"}] * 32),
         "tokenizer": kit.tokenizer(),
     }
-    exec(kit.snippet(heading).replace("100_000", "100"), names)
+    exec(kit.snippet(heading), names)
 
     plain = Module() if heading == "Lightning" else language_model()
     if "PEFT" in heading:
@@ -47,9 +48,17 @@ def test_the_snippet_trains(heading, monkeypatch, wandb):
     ended = weights(names["trainer"].model if "trainer" in names else module.model)
     assert not same(ended, weights(plain))
     assert same(ended, commit(plain))
-    if heading.startswith("Logging"):
-        assert kit.curves("logs")["gradientmail/loss"][0] > 0
-        assert '"event": "Closed"' in Path("logs/events.jsonl").read_text()
+
+
+def test_the_snippet_for_logging_trains_and_logs(wandb):
+    (code,) = snippets("docs/watching.md")["Logging to wandb and TensorBoard"]
+    exec(SETUP + code, names := {})
+    exec(SETUP, plain := {})
+    ended = weights(names["model"])
+    assert not same(ended, weights(plain["model"]))
+    assert same(ended, commit(plain["model"]))
+    assert kit.curves("logs")["gradientmail/loss"][0] > 0
+    assert '"event": "Closed"' in Path("logs/events.jsonl").read_text()
 
 
 def test_the_declared_minimum_is_the_tested_one():

@@ -11,19 +11,22 @@ from tests.docs.pages import SETUP, snippets
 from tests.forked import Forked, script
 
 
-def example(each_step: str, settings: str = "", total_samples: int | None = 960) -> str:
-    """The page's lines, with a line before each step, and other settings of the session."""
+def example(each_step: str, settings: str = "", epochs: int = 6) -> str:
+    """The page's lines in epochs of ten steps, with a line before each step, and more settings."""
     (lines,) = snippets("docs/restarts.md")["Resuming from a checkpoint"]
-    step = "        loss = train_step(model, optimizer, inputs, targets)\n"
+    step = "        train_step(model, optimizer, inputs, targets)\n"
     name = 'learner_id="node-1"'
-    assert lines.count(step) == lines.count(name) == 1
-    before = f"""
+    assert lines.count(step) == lines.count(name) == lines.count("epochs(10)") == 1
+    before = """
         import logging, signal, time
         logging.basicConfig(level=logging.INFO)
-        run = gm.DiLoCo(20, 2, overlap_steps=0, flush_on_close=True, total_samples={total_samples})
+        loader = DataLoader(torch.utils.data.Subset(train_set, range(160)), 16, shuffle=True)
+        run = gm.DiLoCo(20, 2, overlap_steps=0, flush_on_close=True)
     """
     lines = lines.replace(step, f"        {each_step}\n{step}")
-    return SETUP + textwrap.dedent(before) + lines.replace(name, f"{name}, {settings}")
+    lines = lines.replace("epochs(10)", f"epochs({epochs})")
+    lines = lines.replace(name, f"{name}, algorithm=run, {settings}")
+    return SETUP + textwrap.dedent(before) + lines
 
 
 def started(folder: Path, code: str) -> Forked:
@@ -36,8 +39,9 @@ def started(folder: Path, code: str) -> Forked:
 
 def test_the_example_goes_on_after_a_kill_with_its_steps(tmp_path: Path) -> None:
     """Twice killed, it goes on at once under its own name."""
-    for at in (13, 23):
-        with started(tmp_path, example(f"step == {at} and signal.raise_signal(9)")) as process:
+    for at in (12, 32):
+        kill = f"session.global_step == {at} and signal.raise_signal(9)"
+        with started(tmp_path, example(kill)) as process:
             assert process.wait() == -signal.SIGKILL
     saved = torch.load(tmp_path / "checkpoint.pt", weights_only=True)
     assert saved["session"]["local_step"] == 30
@@ -54,7 +58,7 @@ def test_the_example_goes_on_after_a_kill_with_its_steps(tmp_path: Path) -> None
 def test_of_two_live_processes_with_one_id_the_newer_goes_on(tmp_path: Path) -> None:
     """The older one's next step says so, and it writes nothing more."""
     settings = "poll_interval=0.05, lease_every=0.2, lease_timeout=60.0"
-    code = example("time.sleep(0.02)", settings, total_samples=None)
+    code = example("time.sleep(0.02)", settings, epochs=100_000)
     code = code.replace('"runs/example"', repr(str(tmp_path / "run")))
     with started(tmp_path / "older", code) as older:
         older.until(lambda: "joined" in older.stderr)

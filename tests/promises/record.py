@@ -42,6 +42,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "gradientmail.integrations.pytorch_lightning": ("GradientMailCallback",),
     "gradientmail.integrations.transformers": ("GradientMailCallback",),
     "gradientmail.mailbox.base": ("Caution", "Cautious", "check_key", "check_size"),
+    "gradientmail.mailbox.description": ("StoreDescription",),
     "gradientmail.patterns.barrier": ("Barrier",),
     "gradientmail.patterns.shared_queue": ("shared_queue",),
     "gradientmail.testing.backend_contract": ("BackendContract",),

@@ -57,14 +57,15 @@ for _choice in (Rda, Spectral, Sum, WeightedMean, ByBytes, Strided):
 class DiLoCo:
     """The algorithm's options, shared by all nodes of a run. A bad value raises ``ValueError``.
 
-    Defaults adapt to the given options, so that ``in_flight <= fragments <= sync_every``.
+    A session uses ``DiLoCo.auto()`` by default, which fits many options to the model and the
+    network. A plain ``DiLoCo`` has ``sync_every=100``, ``fragments=8`` and ``in_flight=2``. These
+    adapt to the given options, so that ``in_flight <= fragments <= sync_every``.
 
     sync_every: the sync interval, or period (H): the number of local steps in which every fragment
-        is exchanged once; 100 by default.
+        is exchanged once.
     fragments: the maximum number of parts (P) that the parameters are split into. Each round syncs
-        one; 8 by default.
-    in_flight: the maximum number of rounds that a node may have published and not yet received; 2
-        by default, or 1 with one fragment.
+        one.
+    in_flight: the maximum number of rounds that a node may have published and not yet received.
     overlap_steps: the number of steps that a node trains after a snapshot before it blocks to wait
         for the commit. With None it never waits.
     mixing: the fraction of its local parameters that a node keeps when it loads a commit, in [0,
