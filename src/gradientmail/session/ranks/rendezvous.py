@@ -87,7 +87,7 @@ def _learner_id(store: dist.Store, ranks: list[int]) -> str:
     """The name that these ranks had before ``torchrun`` restarted them, or a new one."""
     while dist.is_torchelastic_launched() and isinstance(store, dist.PrefixStore):
         store = store.underlying_store  # each attempt may have a prefix of its own
-    key = f"gradientmail/node/learner/{socket.gethostname()}/{ranks}"
+    key = f"gradientmail/learner/{socket.gethostname()}/{ranks}"
     return store.compare_set(key, "", default_learner_id()).decode()
 
 
