@@ -366,9 +366,9 @@ class TrainCall:
         self._saved_at = trainer.state.global_step
         self._checkpoints.before_saving(self.trainer_session)
         result = method(*args, **kwargs)
-        if trainer.control.should_training_stop and not self.trainer_session.stop_signal:
-            # If the session is still open, ``enable_jit_checkpoint`` is saving after SIGTERM.
-            # There is no time to wait for rounds.
+        is_open = self.trainer_session.session is not None
+        if is_open and trainer.control.should_training_stop and not self.trainer_session.stop_signal:
+            # ``enable_jit_checkpoint`` is saving after SIGTERM, with no time to wait for rounds.
             self.trainer_session.abandon()
         return result
 
