@@ -30,6 +30,10 @@ class Node:
         self.options = {"algorithm": algorithm, "learner_id": name, "count": "samples"}
         self.options["callbacks"] = [self.events.append]
 
+    @property
+    def cautions(self):
+        return [event.subject for event in kit.of_kind(self.events, gm.events.JobCaution)]
+
     def watch(self, model, optimizer):
         def see(_, __, batch):
             if len(self.rates) == self.dies_at:
@@ -76,7 +80,7 @@ in_both_trainers = pytest.mark.parametrize("script", [transformers, lightning])
 
 
 @pytest.mark.parametrize("script", [transformers, lightning, lightning_with_workers])
-def test_a_replacement_goes_on_at_the_rate_of_the_run_on_other_batches(script, caplog):
+def test_a_replacement_goes_on_at_the_rate_of_the_run_on_other_batches(script):
     with pytest.raises(ZeroDivisionError):
         script(first := Node(20, dies_at=6))
     second = script(Node(20, "b"))
@@ -87,7 +91,7 @@ def test_a_replacement_goes_on_at_the_rate_of_the_run_on_other_batches(script, c
     assert same(weights(late.model), weights(second.model))
     assert same(weights(late.model), commit(language_model()))
     assert not kit.of_kind(second.events, gm.events.SameBatches)
-    assert "schedule" not in caplog.text
+    assert "schedule" not in second.cautions + late.cautions
 
 
 @in_both_trainers
@@ -97,19 +101,19 @@ def test_the_schedule_waits_for_a_run_that_is_longer_than_the_trainer(script):
 
 
 @in_both_trainers
-def test_without_a_length_a_second_start_is_warned_of_its_rate_and_its_batches(script, caplog):
+def test_without_a_length_a_second_start_is_warned_of_its_rate_and_its_batches(script):
     first = script(Node(None))
     second = script(Node(None, "b"))
     assert (first.batches, first.rates) == (second.batches, list(range(20, 0, -1)))
     assert [event.other for event in kit.of_kind(second.events, gm.events.SameBatches)] == ["a"]
-    assert caplog.text.count("restarts from the beginning") == 1
+    assert (first.cautions, second.cautions) == ([], ["schedule"])
 
 
-def test_a_constant_rate_on_other_batches_draws_no_warning(caplog):
+def test_a_constant_rate_on_other_batches_draws_no_warning():
     transformers(Node(None), max_steps=5)
     second = transformers(Node(None, "b"), max_steps=5, lr_scheduler_type="constant", seed=1)
     assert not kit.of_kind(second.events, gm.events.SameBatches)
-    assert "restarts from the beginning" not in caplog.text
+    assert second.cautions == []
 
 
 def test_a_schedule_by_epochs_follows_the_run_inside_an_epoch():
@@ -264,11 +268,10 @@ def test_the_progress_of_the_run_can_be_read_in_any_hook():
 
 
 @pytest.mark.parametrize(("total", "told"), [(24, "epoch 4 of 5"), (30, None)])
-def test_a_node_whose_data_is_not_dealt_is_told_if_the_run_ends_before_its_last_epoch(
-    total, told, caplog
-):
+def test_a_node_whose_data_is_not_dealt_is_told_if_the_run_ends_before_its_last_epoch(total, told):
+    node = Node(total)
     for _ in range(2):  # the second finds the run finished
-        callback = test_lightning.GradientMailCallback(RUN, deal=False, **Node(total).options)
+        callback = test_lightning.GradientMailCallback(RUN, deal=False, **node.options)
         test_lightning.fitted(callback, max_epochs=5)
-    found = [told in line for line in caplog.messages if "current_epoch" in line]
+    found = [told in line for line in map(str, node.events) if "current_epoch" in line]
     assert found == [True] * bool(told)

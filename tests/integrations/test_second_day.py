@@ -173,7 +173,7 @@ def stopping(train, script, patience=1, folder="out", **arguments):
 
 
 @in_both_trainers
-def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train, caplog):
+def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train):
     first = stopping(train, node())
     assert progress() < 0.7
     assert main(["status", RUN]) == 0
@@ -185,8 +185,8 @@ def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train, capl
         assert torch.equal(second.weight, first.weight)
         assert second.checkpoints == []
         assert not kit.of_kind(events, gm.events.NothingShared)
+        assert sum("raise the patience" in str(event) for event in events) == 1
     assert kit.participants() == contributions
-    assert caplog.text.count("raise the patience") == 2
 
 
 @in_both_trainers

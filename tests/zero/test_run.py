@@ -13,7 +13,7 @@ from tests.zero.kit import BUCKETS, masters, weights
 from tests.zero.test_trainers import BATCHES, ZERO, lightning_strategy
 
 import gradientmail as gm
-from gradientmail.events.reporting import STORY, logger
+from gradientmail.events.reporting import STORY
 from gradientmail.integrations.launch import VARIABLE
 from gradientmail.integrations.launch.folder import LaunchFolder
 
@@ -93,10 +93,10 @@ def launches(train):
         patch.dict(os.environ, {VARIABLE: str(folder.path)}),
         patch("gradientmail.events.spelling._in_use", {}),
         patch("gradientmail.events.reporting._terminal.level", None),
-        patch.object(logger, "warning") as warning,
+        patch("gradientmail.events.reporting.write_line") as write_line,
     ):
         engine, plain = train()
-    told = [call for call in warning.call_args_list if "round_robin_gradients" in call.args]
+    told = [call for call in write_line.call_args_list if "round_robin_gradients" in call.args[0]]
     assert len(told) == (dist.get_rank() == 0)
     assert gm.align(plain.bfloat16(), "run") >= 0
     assert torch.equal(masters(engine).bfloat16(), weights(plain))

@@ -1,6 +1,5 @@
 """Reads the options that a run has stored, and checks a joining node's options against them."""
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -9,9 +8,9 @@ from gradientmail.algorithm import option_codec
 from gradientmail.algorithm.diloco import DiLoCo, with_warmups
 from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum
 from gradientmail.algorithm.rules import OuterRules, rules_of
+from gradientmail.events import JobCaution
+from gradientmail.events.process import announce_in_process
 from gradientmail.utils.schema import Schema
-
-logger = logging.getLogger("gradientmail")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,9 +44,9 @@ class ResolvedOptions:
             and passed.merge in _former_merges(run.merge, schema, has_frozen=has_frozen)
             and not replace(passed, merge=run.merge).differences(run)
         ):
-            logger.warning(
-                "this node passes merge=%r, but uses the run's %r instead", passed.merge, run.merge
-            )
+            detail = f"this node passes merge={passed.merge!r}, but uses the run's {run.merge!r}"
+            advice = "Leave the option out"
+            announce_in_process(JobCaution(subject="merge", detail=detail, advice=advice))
             return []
         return passed.differences(run)
 

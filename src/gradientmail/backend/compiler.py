@@ -21,6 +21,8 @@ from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
+from gradientmail.events import FeatureOff
+from gradientmail.events.process import announce_in_process
 from gradientmail.utils import exiting
 
 logger = logging.getLogger("gradientmail")
@@ -69,7 +71,7 @@ class Compiler:
             else:
                 self._compile_and_load()
         except Exception as error:  # NumPy gives the same results
-            logger.warning(_without_kernels(error))
+            announce_in_process(_without_kernels(error))
 
     def _compile_and_load(self) -> None:
         spec = find_spec(KERNELS)
@@ -103,14 +105,16 @@ def arithmetic_line() -> str:
     try:
         numba = import_module("numba")
     except Exception as error:  # numba refuses a NumPy that is too new, for one
-        return _without_kernels(error)
+        return str(_without_kernels(error))
     return f"A large model's arithmetic runs in fused kernels, from numba {numba.__version__}."
 
 
-def _without_kernels(error: Exception) -> str:
-    return (
-        f"A large model's arithmetic runs without fused kernels ({error}), and takes over twice "
-        "as long. To install them: pip install 'gradientmail[fast]'"
+def _without_kernels(error: Exception) -> FeatureOff:
+    return FeatureOff(
+        subject="kernels",
+        detail=f"A large model's arithmetic runs without fused kernels ({error}), and takes over "
+        "twice as long",
+        advice="To install them: pip install 'gradientmail[fast]'",
     )
 
 

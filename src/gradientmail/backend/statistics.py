@@ -3,6 +3,7 @@
 from collections.abc import Collection
 
 from gradientmail.backend.base import Parameters
+from gradientmail.events import CheckpointCaution
 from gradientmail.events.base import shown_names
 
 
@@ -16,11 +17,12 @@ def is_running_statistic(name: str) -> bool:
     return name.rpartition(".")[2] in ("running_mean", "running_var")
 
 
-def missing_statistics(buffers: Collection[str], lack: str) -> str:
+def missing_statistics(buffers: Collection[str], lack: str) -> CheckpointCaution:
     """The warning that ``buffers`` are missing. ``lack`` begins it, as in "align cannot load"."""
-    return (
-        f"{lack} the buffers {shown_names(sorted(buffers))}, which are local to each node. A "
-        "model predicts badly without its running statistics: copy them from a node's model, or "
-        "pass some batches through it in training mode. To store them in a run, use "
-        'buffers="average"'
+    return CheckpointCaution(
+        subject="statistics",
+        detail=f"{lack} the buffers {shown_names(sorted(buffers))}, which are local to each node",
+        advice="A model predicts badly without its running statistics: copy them from a node's "
+        "model, or pass some batches through it in training mode. To store them in a run, use "
+        'buffers="average"',
     )

@@ -119,7 +119,7 @@ def _without_like(manifest: Manifest, out: Path, folder: Path) -> Like:
     replaced = target.weight_files(out, "model") if out == folder else [out]
     target.check_nothing_is_lost(manifest, replaced)
     statistics = of_kind(manifest.untrained, STATISTIC)
-    warnings = [missing_statistics(statistics, "the export lacks")] if statistics else []
+    warnings = [str(missing_statistics(statistics, "the export lacks"))] if statistics else []
     if has_lora(spec.name for spec in manifest.model_schema):
         warnings.append(f"the export is a bare adapter, which PEFT cannot load. {ADAPTER_FOLDER}")
     elif frozen := shown_names(untrained_of(manifest)):

@@ -1,7 +1,8 @@
 """The events of a session, one frozen dataclass for each kind.
 
-A callback gets every event in order, on the session's background thread. There are two exceptions.
-The last events, such as ``GaveUp`` and ``Closed``, come on the thread that closes the session.
+A callback gets every event in order, on the session's background thread. There are exceptions.
+Events before joining and after leaving, such as ``Closed``, come on the training thread. Those of
+the whole process, such as ``FeatureOff``, come on the thread that notices them.
 ``ParametersNotFinite`` comes inside ``step``, so that a callback can reset the optimizer in time.
 
 A callback should return soon. If it raises, the error is logged and the session continues.
@@ -9,6 +10,13 @@ A callback should return soon. If it raises, the error is logged and the session
 """
 
 from gradientmail.events.base import Callback, Event
+from gradientmail.events.cautions import (
+    CheckpointCaution,
+    FeatureOff,
+    JobCaution,
+    LoopCaution,
+    RankCaution,
+)
 from gradientmail.events.data import DataDiffers
 from gradientmail.events.lifecycle import (
     Aligned,
@@ -45,8 +53,6 @@ from gradientmail.events.lifecycle import (
 )
 from gradientmail.events.loops import (
     AverageNotUpdated,
-    JobCaution,
-    LoopCaution,
     NodeStoppedEarly,
     OptimizerKeepsWeights,
     StoppedEarly,
@@ -110,6 +116,7 @@ __all__ = [
     "BuffersQuantized",
     "BuffersStayLocal",
     "Callback",
+    "CheckpointCaution",
     "CheckpointOutdated",
     "Closed",
     "Closing",
@@ -123,6 +130,7 @@ __all__ = [
     "Downloading",
     "EndNotStored",
     "Event",
+    "FeatureOff",
     "GaveUp",
     "HandedOver",
     "HungUp",
@@ -152,6 +160,7 @@ __all__ = [
     "ParametersOutOfRange",
     "ParametersStandStill",
     "ParametersStayLocal",
+    "RankCaution",
     "RanksDiffer",
     "RateScaled",
     "RoundClaimed",

@@ -35,32 +35,6 @@ class OptimizerKeepsWeights(Event):
         )
 
 
-@event_class(WARNING)
-class LoopCaution(Event):
-    """The script's loop has a habit that goes wrong on several nodes, or has just gone wrong."""
-
-    subject: str
-    """The topic: ``counter``, ``scheduler``, ``short epochs``, ``missed epochs``, …."""
-    detail: str
-    advice: str
-
-    def __str__(self) -> str:
-        return f"{self.detail}. {self.advice}"
-
-
-@event_class(WARNING)
-class JobCaution(Event):
-    """The length, unit or position that this node plans is not the run's."""
-
-    subject: str
-    """The topic: ``length``, ``unit``, ``position`` or ``early stop``."""
-    detail: str
-    advice: str
-
-    def __str__(self) -> str:
-        return f"{self.detail}. {self.advice}"
-
-
 @event_class(INFO)
 class StoppedEarly(Event):
     """The script has left its loop before the end, as early stopping does."""

@@ -29,7 +29,7 @@ except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
 from gradientmail.backend.keras import refuse_replicas
-from gradientmail.events.reporting import logger
+from gradientmail.events import JobCaution
 from gradientmail.integrations.common import planned_session
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.data.contents import digest
@@ -232,10 +232,14 @@ class GradientMailCallback(keras.callbacks.Callback):
         optimizer = self._optimizer()
         has_schedule = optimizer and not isinstance(optimizer.learning_rate, keras.Variable)
         if has_schedule and session.progress is not None:
-            logger.warning(
-                "the optimizer's schedule follows this node's steps, not the run's total_samples. "
-                "Give the optimizer a constant learning rate, and pass the schedule to "
-                "GradientMailCallback as learning_rate="
+            session.job.node.emit(
+                JobCaution(
+                    subject="schedule",
+                    detail="the optimizer's schedule follows this node's steps, not the run's "
+                    "total_samples",
+                    advice="Give the optimizer a constant learning rate, and pass the schedule to "
+                    "GradientMailCallback as learning_rate=",
+                )
             )
         if session.stopping:
             fit.final_weights = self.model.get_weights()
@@ -433,12 +437,15 @@ class GradientMailCallback(keras.callbacks.Callback):
         fit.commit_checksum = self._checksum()
         job = session.job
         if job.worker.run_state.is_finished and job.has_end(fit.steps) and not epoch.is_last:
-            logger.warning(
-                "the run ended in this node's epoch %d of %d, because fit counts only this node's "
-                "batches. So do validation_freq and LearningRateScheduler; for a schedule that "
-                "follows the run, pass learning_rate= to GradientMailCallback",
-                epoch.number + 1,
-                self.params["epochs"],
+            job.worker.emit(
+                JobCaution(
+                    subject="epochs",
+                    detail=f"the run ended in this node's epoch {epoch.number + 1} of "
+                    f"{self.params['epochs']}, because fit counts only this node's batches. So do "
+                    "validation_freq and LearningRateScheduler",
+                    advice="For a schedule that follows the run, pass learning_rate= to "
+                    "GradientMailCallback",
+                )
             )
 
     def _leave(self, *, publish: bool) -> None:

@@ -8,7 +8,7 @@ from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.statistics import local_statistics, missing_statistics
 from gradientmail.events import BuffersStayLocal, MailboxCaution, log_events
-from gradientmail.events.reporting import logger, shown_address
+from gradientmail.events.reporting import shown_address
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import BLOBS
 from gradientmail.exchange.nearby import other_runs
@@ -143,7 +143,7 @@ def _load(
         for event in model_warnings(parameters, run, buffers):
             names = local_statistics(parameters) if isinstance(event, BuffersStayLocal) else ()
             if names:
-                logger.warning(missing_statistics(names, "align cannot load"))
+                log_events(missing_statistics(names, "align cannot load"))
             else:
                 log_events(event)
         parameters = taking_slices(parameters, backend, run.specs)

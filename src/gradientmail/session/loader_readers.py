@@ -5,7 +5,7 @@ from contextlib import closing
 from dataclasses import replace
 from weakref import WeakKeyDictionary
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import LoopCaution
 from gradientmail.session.data.assignments import Assignments, StepCounter
 from gradientmail.session.data.contents import example_hashes
 from gradientmail.session.data.generators import shift_global_seeds
@@ -14,6 +14,14 @@ from gradientmail.session.data.loaders import shard_for, until_stopping
 from gradientmail.session.data.pairs import Pairing
 from gradientmail.session.data.reader import Reader
 from gradientmail.session.worker import Worker
+
+EMPTY_EPOCH = LoopCaution(
+    subject="empty epoch",
+    detail="session.batches yields nothing, because an earlier call already read to the end of the "
+    "run. In a loop over epochs, that means the first epoch consumed the whole run",
+    advice="To keep your epochs, pass optimizer= to the session, and use session.shard(loader) in "
+    "a loop over session.epochs(N)",
+)
 
 _neighbors = WeakKeyDictionary[Worker, list[Assignments]]()
 
@@ -33,6 +41,7 @@ def open_shard(
         samples_seen=run_state.samples_seen,
         steps=StepCounter(worker.count_steps, worker.thread_id),
         has_run_ended=lambda: _has_run_ended(worker),
+        emit=worker.emit,
         neighbors=_neighbors.setdefault(worker, []),
         is_trainer=accumulation is not None,
         accumulation=accumulation or 1,
@@ -87,7 +96,7 @@ class LoaderReaders:
         def read() -> Iterator[T]:
             self._waiting.pop(key, None)
             if is_stopping():
-                self._warn_of_empty_epoch()
+                self._warn_of_empty_epoch(member)
                 return
             beside = replace(options, waiting=tuple(self._waiting.values()))
             with closing(open_shard(worker(), loader, beside)) as loader_shard:
@@ -98,12 +107,7 @@ class LoaderReaders:
 
         return read()
 
-    def _warn_of_empty_epoch(self) -> None:
+    def _warn_of_empty_epoch(self, member: Callable[[], Worker]) -> None:
         if self._has_read_to_end and not self._has_warned:
             self._has_warned = True
-            logger.warning(
-                "session.batches yields nothing, because an earlier call already read to the end "
-                "of the run. In a loop over epochs, that means the first epoch consumed the whole "
-                "run. To keep your epochs, pass optimizer= to the session, and use "
-                "session.shard(loader) in a loop over session.epochs(N)"
-            )
+            member().emit(EMPTY_EPOCH)

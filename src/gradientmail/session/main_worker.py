@@ -142,7 +142,7 @@ class MainWorker(Worker):
         if leader is None:
             backend = backend_for(arguments.model)
             self.parameters = bound(backend, arguments.model, arguments.buffers)
-            suggest_group(arguments.model)
+            suggest_group(arguments.model, emit)
         else:
             backend, self.parameters = leader.bind()
         if arguments.buffers is None:

@@ -15,6 +15,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.base import Backend
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Callback, RateScaled, log_events
+from gradientmail.events.process import subscribe, unsubscribe
 from gradientmail.events.reporting import checked
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import MAX_ROUND
@@ -284,6 +285,7 @@ class Session:
     def _join(self, arguments: SessionArguments, group: object, signals: frozenset[int]) -> None:
         self._deferred = None
         try:
+            subscribe(self, request.callbacks)
             if self._plan is not None:
                 algorithm, counting = self._plan.for_new_run(arguments.algorithm)
                 arguments = replace(arguments, algorithm=algorithm, counting=counting)
@@ -759,6 +761,7 @@ class Session:
         """Leave at once, unless the worker has left already."""
         self._refuse_from_now(state)
         open_sessions.closed(self._entry)
+        unsubscribe(self)
         if self._exit_hook is not None:
             self._exit_hook.cancel()
         self._entry = None

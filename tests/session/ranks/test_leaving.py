@@ -18,7 +18,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from tests.session.ranks.launch import CONTEXT, launched, on_ranks, until
-from tests.session.ranks.models import QUICK, Training, leases, lockstep, log, net, piece, records
+from tests.session.ranks.models import QUICK, Training, leases, lockstep, net, piece, records
 from tests.session.test_departures import recorded
 from tests.sizes import full_size
 from torch import nn
@@ -32,9 +32,9 @@ from gradientmail.integrations.common.trainer_session import TrainerPlan, Traine
 from gradientmail.session.ranks import link, rendezvous
 
 
-def joined(folder, algorithm=None):
+def joined(folder, algorithm=None, **options):
     algorithm = algorithm or lockstep()
-    return gm.Session(net(), folder, algorithm=algorithm, group=dist.group.WORLD, **QUICK)
+    return gm.Session(net(), folder, algorithm=algorithm, group=dist.group.WORLD, **QUICK | options)
 
 
 def step_on(session):
@@ -174,8 +174,8 @@ def test_a_call_on_one_rank_alone_is_named(tmp_path):
 
 
 def stays_away(folder, absent):
-    session = joined(folder)
-    logged = log()
+    heard = []
+    session = joined(folder, callbacks=[heard.append])
     if dist.get_rank() == absent:
         session._worker._rank.link.broken.wait()
     else:
@@ -186,7 +186,7 @@ def stays_away(folder, absent):
     with pytest.raises(gm.SessionClosed, match=r"waited 4 s.*to call step.*same number of batches"):
         step_on(session)
     until(lambda: not leases(folder))
-    return [record.getMessage() for record in logged]
+    return [str(event) for event in heard if isinstance(event, gm.events.RankCaution)]
 
 
 @pytest.mark.parametrize("absent", [0, *full_size(1)])

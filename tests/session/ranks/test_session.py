@@ -369,12 +369,14 @@ def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
 
 
 def without_a_group(folder):
-    logged = log()
+    heard = []
+    options = QUICK | {"callbacks": [heard.append]}
     model = Training("ddp").model
     if dist.get_rank() == 0:
-        gm.Session(model, folder, **QUICK).close()
-    with gm.Session(net(), folder, **QUICK) as session:
-        return session.learner_id, [record.getMessage() for record in logged]
+        gm.Session(model, folder, **options).close()
+    with gm.Session(net(), folder, **options) as session:
+        hints = [str(event) for event in heard if isinstance(event, gm.events.RankCaution)]
+        return session.learner_id, hints
 
 
 def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path):

@@ -23,7 +23,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import FeatureOff
+from gradientmail.events.process import announce_in_process
 from gradientmail.utils.buffers import BufferPool
 
 
@@ -149,9 +150,13 @@ class _PinnedAllocator:
                     return empty(pin_memory=True)
             except RuntimeError as error:
                 self._can_pin = False
-                logger.warning(
-                    "cannot pin more host memory (%s). Training continues with pageable memory, "
-                    "so step blocks while a snapshot is copied from the GPU",
-                    str(error).partition("\n")[0],
+                reason = str(error).partition("\n")[0]
+                announce_in_process(
+                    FeatureOff(
+                        subject="pinned memory",
+                        detail=f"cannot pin more host memory ({reason})",
+                        advice="Training continues with pageable memory, so step blocks while a "
+                        "snapshot is copied from the GPU",
+                    )
                 )
         return empty()

@@ -1,6 +1,6 @@
 """Warns if nodes read the same batches, or if a trainer's schedule lags behind the run."""
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import JobCaution
 from gradientmail.session.data.contents import digest
 from gradientmail.session.data.loader_shard import LoaderShard
 from gradientmail.session.loader_readers import note_batch
@@ -46,10 +46,13 @@ class Advice:
         is_run_ahead = self._samples_per_node > ADVANCED * planned_samples > 0
         if rate != self._first_rate and is_run_ahead and not self._has_warned:
             self._has_warned = True
-            logger.warning(
-                "this trainer's learning-rate schedule restarts from the beginning in a run that "
-                "has already trained on %d samples, which can harm the model. Resume from a "
-                "checkpoint, or start a new run whose schedule follows its progress: pass "
-                'total_samples="trainer" to GradientMailCallback',
-                self._session.samples_seen,
+            self._member.emit(
+                JobCaution(
+                    subject="schedule",
+                    detail="this trainer's learning-rate schedule restarts from the beginning in a "
+                    f"run that has already trained on {self._session.samples_seen} samples, which "
+                    "can harm the model",
+                    advice="Resume from a checkpoint, or start a new run whose schedule follows "
+                    'its progress: pass total_samples="trainer" to GradientMailCallback',
+                )
             )

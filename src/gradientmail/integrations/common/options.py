@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.events import log_events
-from gradientmail.events.reporting import checked
+from gradientmail.events import Event, log_events
+from gradientmail.events.reporting import EventEmitter, checked
 from gradientmail.integrations.common.counting import Count, counter_for
 from gradientmail.integrations.common.planned_session import TotalSamples, with_total
 from gradientmail.mailbox.base import Mailbox
@@ -62,6 +62,10 @@ class CallbackOptions:
         callbacks = checked(session.get("callbacks", (log_events,)))
         keywords = with_total({**session, "callbacks": callbacks}, total_samples)
         return cls(mailbox, count, is_planned, keywords, checked_deal(deal), resume)
+
+    def emit(self, event: Event) -> None:
+        """Send an event to the user's callbacks, on this thread. It needs no open session."""
+        EventEmitter(self.session["callbacks"])(event)
 
     @property
     def name(self) -> str:

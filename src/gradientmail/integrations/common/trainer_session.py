@@ -17,9 +17,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from gradientmail.events import Event, NothingShared, RunUnfinished
+from gradientmail.events import CheckpointCaution, Event, JobCaution, NothingShared, RunUnfinished
 from gradientmail.events.metrics import ROUND, metrics_of
-from gradientmail.events.reporting import EventEmitter, inform, logger
+from gradientmail.events.reporting import EventEmitter, inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
@@ -94,6 +94,7 @@ class TrainerSession:
         self._options = as_fine_tuning(arguments.session) if is_fine_tuning else arguments.session
         self._plan = plan
         self._ranks = ranks
+        self._is_first = rank == 0
         self._readers = ranks // sharing
         """The number of ranks that get different batches."""
         self._is_reader = rank % sharing == 0
@@ -180,6 +181,13 @@ class TrainerSession:
             options.setdefault("group", dist.group.WORLD)
         return options
 
+    def emit(self, event: Event) -> None:
+        """Send an event to the user's callbacks, also after leaving. Only the first rank does."""
+        if self.session is not None:
+            worker_of(self.session).emit(event)
+        elif self._is_first:
+            self.arguments.emit(event)
+
     def find_run(self) -> str | None:
         """Return the run's id. Only the first rank may call it."""
         store = None if self.session is None else worker_of(self.session).store
@@ -235,11 +243,9 @@ class TrainerSession:
             if self.session is not None:
                 self.session.load_state_dict(state)
         except ValueError as error:
-            logger.warning(
-                "training continues from the run's parameters, without the checkpoint's session "
-                "state (%s)",
-                error,
-            )
+            detail = f"the checkpoint's session state cannot be used ({error})"
+            advice = "Training continues from the run's parameters"
+            self.emit(CheckpointCaution(subject="session state", detail=detail, advice=advice))
 
     def restore_interrupted(self, *, has_choice: bool) -> bool:
         """Restore the unpublished steps of a ``fit`` that Ctrl-C interrupted; False if none.
@@ -286,7 +292,7 @@ class TrainerSession:
         counted = self._samples
         self._samples = 0
         session = self.session
-        if session is None or self._skips_step(session):
+        if session is None or self._skips_step():
             return
         # Count a step even if its batches had no labels. It still moves the parameters, and all
         # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
@@ -301,19 +307,22 @@ class TrainerSession:
             warn_if_short(session.job, self._step_samples, self._unit_of(counted))
         self.stop_signal = self.stop_signal or session.stop_signal
 
-    def _skips_step(self, session: Session) -> bool:
+    def _skips_step(self) -> bool:
         """Whether to discard the step, because early stopping has already ended this job.
 
         A loader's data is known only from its first batch on.
         """
         if self._data in self._stopped_data and not self.repeats_early_stop:
             self.repeats_early_stop = True
-            if worker_of(session).is_main:  # the first rank speaks for all
-                logger.warning(
-                    "early stopping has already ended this job, so this node only loads the run's "
-                    "model. To train further, raise the patience; %s",
-                    as_user_writes("resume=False also continues, with a new optimizer"),
+            self.emit(
+                JobCaution(
+                    subject="early stop",
+                    detail="early stopping has already ended this job, so this node only loads the "
+                    "run's model",
+                    advice="To train further, raise the patience; "
+                    + as_user_writes("resume=False also continues, with a new optimizer"),
                 )
+            )
         return self.repeats_early_stop
 
     def _update_position(self, session: Session) -> None:
@@ -466,13 +475,14 @@ def _parameter_names(modules: Mapping[str, object]) -> dict[int, str]:
 
 
 def tell_of_rest(session: Session) -> None:
-    """Warn on the first rank if the trainer has ended before the run."""
-    if session.progress is not None and not session.stopping and worker_of(session).is_main:
-        logger.warning(
-            "this trainer has reached its own limit of steps or epochs at %d%% of the run, so its "
-            "model is not the run's result. To continue, start it again",
-            100 * session.progress,
+    """Warn if the trainer has ended before the run."""
+    if session.progress is not None and not session.stopping:
+        detail = (
+            "this trainer has reached its own limit of steps or epochs at "
+            f"{int(100 * session.progress)}% of the run, so its model is not the run's result"
         )
+        advice = "To continue, start it again"
+        worker_of(session).emit(JobCaution(subject="own limit", detail=detail, advice=advice))
 
 
 def _leave_at_exit(trainer_session: weakref.ref[TrainerSession]) -> None:

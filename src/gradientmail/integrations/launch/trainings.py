@@ -8,7 +8,9 @@ from collections.abc import Callable
 
 from gradientmail import backend as backends
 from gradientmail.errors import GradientMailError
-from gradientmail.events.reporting import logger, print_from
+from gradientmail.events import JobCaution
+from gradientmail.events.process import announce_in_process
+from gradientmail.events.reporting import print_from
 from gradientmail.events.spelling import use_flags
 from gradientmail.integrations.launch.folder import LaunchFolder
 from gradientmail.mailbox.redacting import KEY_VARIABLE
@@ -69,9 +71,13 @@ def begin(stop_on: list[int] | None = None) -> None:
 def begin_with_own_callback() -> None:
     """Record that a trainer joins by a callback that its script has added."""
     use_terminal()
-    logger.warning(
-        "the trainer has its own GradientMailCallback, so the mailbox and the options of "
-        "gradientmail run have no effect"
+    announce_in_process(
+        JobCaution(
+            subject="own callback",
+            detail="the trainer has its own GradientMailCallback, so the mailbox and the options "
+            "of gradientmail run have no effect",
+            advice="Remove the callback, or start the script without gradientmail run",
+        )
     )
     LaunchFolder.inherited().mark("joined")
 

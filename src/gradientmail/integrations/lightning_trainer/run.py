@@ -8,7 +8,7 @@ from functools import partial
 from numbers import Integral
 from typing import Any
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import JobCaution
 from gradientmail.integrations.common.trainer_session import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.session.job.description import Settings
@@ -54,12 +54,14 @@ def tell_of_epochs(trainer: Any, job: JobProgress) -> None:
     own_epochs = trainer.current_epoch + 1
     planned_epochs = planned(trainer, "epoch")
     if own_epochs < planned_epochs:
-        logger.warning(
-            "the run ended in this node's epoch %d of %d. If the data is not sharded or has no "
-            "length, current_epoch counts only this node's epochs; use callback.progress for the "
-            "run's progress",
-            own_epochs,
-            math.ceil(planned_epochs),
+        job.node.emit(
+            JobCaution(
+                subject="epochs",
+                detail=f"the run ended in this node's epoch {own_epochs} of "
+                f"{math.ceil(planned_epochs)}. If the data is not sharded or has no length, "
+                "current_epoch counts only this node's epochs",
+                advice="Use callback.progress for the run's progress",
+            )
         )
 
 

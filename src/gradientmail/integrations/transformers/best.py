@@ -7,7 +7,8 @@ from typing import Any
 import torch.distributed as dist
 
 from gradientmail.errors import GradientMailError
-from gradientmail.events.reporting import inform, logger
+from gradientmail.events import CheckpointCaution
+from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.exchange.records import Best
 from gradientmail.integrations.common.trainer_session import TrainerSession
@@ -27,7 +28,7 @@ def load_best(
     """Replace the trainer's best model with a better one from the same stage, if there is one."""
     if checkpoints.is_later_stage:
         return
-    _load_best_in_folder(trainer, checkpoints)
+    _load_best_in_folder(trainer, checkpoints, trainer_session)
     best = ask(partial(_earlier_best, trainer_session))
     if best is None:
         return
@@ -42,17 +43,16 @@ def load_best(
         and trainer_session.arguments.resume
         and ask(lambda: has_best(vars(trainer.state)))
     )
-    if (
-        not (can_try and _try_state(trainer, trainer_session, best))
-        and trainer.is_world_process_zero()
-    ):
-        logger.warning(
-            "load_best_model_at_end chose among this node's checkpoints. The run had %s %.4g at "
-            "round %d; to get that model, use gradientmail export URL OUT --best",
-            best.name,
-            best.value,
-            best.measured,
+    if not (can_try and _try_state(trainer, trainer_session, best)):
+        detail = (
+            "load_best_model_at_end chose among this node's checkpoints. The run had "
+            f"{best.name} {best.value:.4g} at round {best.measured}"
         )
+        _warn(member, detail, "To get that model, use gradientmail export URL OUT --best")
+
+
+def _warn(member: TrainerSession, detail: str, advice: str) -> None:
+    member.emit(CheckpointCaution(subject="best model", detail=detail, advice=advice))
 
 
 def _beats_own(trainer: Any, value: float) -> bool:
@@ -60,14 +60,18 @@ def _beats_own(trainer: Any, value: float) -> bool:
     return value > own if trainer.args.greater_is_better else value < own
 
 
-def _load_best_in_folder(trainer: Any, checkpoints: TransformersCheckpoints) -> None:
+def _load_best_in_folder(
+    trainer: Any, checkpoints: TransformersCheckpoints, member: TrainerSession
+) -> None:
     """Load the best checkpoint of all nodes in a shared folder, since all save to one place."""
     for best in ask(partial(_better_ones, trainer, checkpoints)):
         vars(trainer.state).update(best)
         try:
             internals.load_best_model(trainer)
         except Exception:  # it may raise anything if its node deletes the checkpoint meanwhile
-            logger.warning("%s cannot be loaded", best["best_model_checkpoint"])
+            _warn(
+                member, f"{best['best_model_checkpoint']} cannot be loaded", "Trying the next best"
+            )
         else:
             return
 
@@ -115,7 +119,8 @@ def _try_state(trainer: Any, trainer_session: TrainerSession, best: Best) -> boo
         )
         value = _evaluate_quietly(trainer)[best.name]
     except Exception as error:  # the script's evaluation may raise anything
-        logger.warning("the run's best state cannot be loaded and evaluated (%s)", error)
+        detail = f"the run's best state cannot be loaded and evaluated ({error})"
+        _warn(member, detail, "The trainer keeps its best checkpoint")
         internals.load_best_model(trainer)
         return False
     if not _beats_own(trainer, value):

@@ -17,7 +17,7 @@ from accelerate.utils import gather_object
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import get_last_checkpoint
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import Callback, CheckpointCaution
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.origin import CheckpointOrigin
@@ -106,7 +106,9 @@ class TransformersCheckpoints:
 
         self._has_choice = bool(loaded or requested)
         is_wanted = not self._has_choice or self._is_of_another_node(requested or self._resumed)
-        self._is_automatic = is_wanted and arguments.resume and internals.can_resume(trainer)
+        self._is_automatic = (
+            is_wanted and arguments.resume and internals.can_resume(trainer, arguments.emit)
+        )
         if saved := (self._own_newest() if self._is_automatic else None) or requested:
             self._load(saved, is_requested=self._has_choice)
         if self._resumed is not None:
@@ -173,7 +175,7 @@ class TransformersCheckpoints:
         if self.is_loaded_here and not trainer_session.is_current(origin):
             return  # newer commits have replaced its steps
         is_first = self._trainer.is_world_process_zero()
-        state = _session_state(path / STATE_FILE) if is_first else None
+        state = _session_state(path / STATE_FILE, member.emit) if is_first else None
         if ask(lambda: state is not None):
             state = dict(state or {})
             if self.is_loaded_here:  # unsharded data restarts, so give it a different order
@@ -242,13 +244,13 @@ def _write_origin(checkpoint: Path, origin: CheckpointOrigin) -> None:
     (checkpoint / ORIGIN_FILE).write_text(json.dumps(asdict(origin)))
 
 
-def _session_state(path: Path) -> dict[str, Any] | None:
+def _session_state(path: Path, emit: Callback) -> dict[str, Any] | None:
     try:
         return intact(map_safely(path))
     except FileNotFoundError:
         return None
     except Exception as error:  # a damaged file may raise anything; only uncommitted steps are lost
-        logger.warning(
-            "%s cannot be read (%s); training continues from the run's weights", path, error
-        )
+        detail = f"{path} cannot be read ({error})"
+        advice = "Training continues from the run's weights"
+        emit(CheckpointCaution(subject="session state", detail=detail, advice=advice))
         return None

@@ -11,7 +11,7 @@ from typing import Any
 
 import transformers
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import Callback, FeatureOff
 from gradientmail.utils.private_names import find_missing, require
 
 TESTED = "4.51 to 5.27"
@@ -43,21 +43,21 @@ def check(trainer: Any) -> None:
     require(trainer, [GET_BATCH_SAMPLES, SAVE_CHECKPOINT], "transformers", TESTED)
 
 
-def can_resume(trainer: Any) -> bool:
+def can_resume(trainer: Any, emit: Callback) -> bool:
     """Whether ``reset_log_baselines`` works. If not, warn."""
     version = tuple(map(int, transformers.__version__.split(".")[:2]))
     names = [name for name, (_, since) in LOG_BASELINES.items() if version >= since]
-    return _has(trainer, names, "automatic resuming")
+    return _has(trainer, names, "automatic resuming", emit)
 
 
-def can_load_best(trainer: Any) -> bool:
+def can_load_best(trainer: Any, emit: Callback) -> bool:
     """Whether ``load_best_model`` works. If not, warn."""
-    return _has(trainer, [LOAD_BEST_MODEL], "loading the best model of other nodes")
+    return _has(trainer, [LOAD_BEST_MODEL], "loading the best model of other nodes", emit)
 
 
-def _has(trainer: Any, names: list[str], feature: str) -> bool:
+def _has(trainer: Any, names: list[str], feature: str, emit: Callback) -> bool:
     if missing := find_missing(trainer, names, "transformers", TESTED):
-        logger.warning("%s is turned off: %s", feature, missing)
+        emit(FeatureOff(subject=feature, detail=f"{feature} is turned off", advice=missing))
     return not missing
 
 

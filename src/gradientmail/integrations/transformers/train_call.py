@@ -81,7 +81,9 @@ class TrainCall:
         self._saved_at = state.global_step or -1
         """The step of the newest checkpoint."""
         self._is_fresh = state.global_step == 0
-        self._loads_best = args.load_best_model_at_end and internals.can_load_best(trainer)
+        self._loads_best = args.load_best_model_at_end and internals.can_load_best(
+            trainer, arguments.emit
+        )
 
         self.trainer_session = TrainerSession(
             arguments,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import Callback, LoopCaution
 from gradientmail.session.data.grant_queue import GrantQueue, PositionRange
 from gradientmail.session.data.pairs import Pairing, has_drifted, is_mixture
 from gradientmail.session.data.recognizer import FoundCursor
@@ -44,8 +44,8 @@ class Rival:
     assignments: "Assignments"
     error: str
     has_one_length: bool
-    is_fatal: bool
-    """False if the error is only logged, since the loaders are probably unrelated."""
+    warn: Callback | None
+    """Gets the error as a warning if the loaders are probably unrelated; None raises it."""
     was_level: bool = False
     """Whether both were drawn equally often in their first step."""
 
@@ -207,9 +207,10 @@ class Bookmark:
             if rival.assignments.age == 0 and not rival.has_one_length:
                 rival.was_level = is_level  # a mixture may draw more in this step
             elif is_level and (rival.has_one_length or rival.was_level):
-                if rival.is_fatal:
+                if rival.warn is None:
                     raise ValueError(rival.error)
-                logger.warning("%s. You can ignore this if the loaders are unrelated", rival.error)
+                advice = "You can ignore this if the loaders are unrelated"
+                rival.warn(LoopCaution(subject="paired loaders", detail=rival.error, advice=advice))
                 rival.was_level = False
 
     def close(self) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gradientmail.errors import SessionClosed
+from gradientmail.events import Callback
 from gradientmail.node.run import other_job
 from gradientmail.session.data.assignments import (
     Assignment,
@@ -53,6 +54,7 @@ class Reader:
     samples_seen: int
     steps: StepCounter
     has_run_ended: Callable[[], bool]
+    emit: Callback
     neighbors: list[Assignments]
     """The assignments that the session's loops have opened."""
     is_trainer: bool = False
@@ -94,8 +96,8 @@ class Reader:
             other = candidates.pop()
             if error := obstacle(other.pairing, pairing):
                 has_one_length = have_one_length(other.pairing, pairing)
-                is_fatal = not seem_unrelated(other.pairing, pairing)
-                self._rivals.append(Rival(other, error, has_one_length, is_fatal))
+                warn = self.emit if seem_unrelated(other.pairing, pairing) else None
+                self._rivals.append(Rival(other, error, has_one_length, warn))
                 continue
             other.asked += 1
             self.number = self.number or other.asked

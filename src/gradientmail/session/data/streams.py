@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from gradientmail.events.reporting import logger
+from gradientmail.events import LoopCaution
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.exchange.catalog import DataDescription
 from gradientmail.exchange.fields import canonical
@@ -236,11 +236,12 @@ class StreamShard(LoaderShard):
     def _tell_if_slow(self, seconds: float, left: int) -> None:
         if seconds >= self._slow_seconds:
             self._slow_seconds = 2 * seconds
-            logger.warning(
-                "this node has spent %.0f s skipping batches of its stream that were already "
-                "assigned, and has %d more to skip. For a large corpus, shard its files with "
-                "shared_queue instead. If the stream draws random examples, pass %s",
-                seconds,
-                left,
-                as_user_writes("deal=False"),
+            self._reader.emit(
+                LoopCaution(
+                    subject="slow stream",
+                    detail=f"this node has spent {seconds:.0f} s skipping batches of its stream "
+                    f"that were already assigned, and has {left} more to skip",
+                    advice="For a large corpus, shard its files with shared_queue instead. If the "
+                    f"stream draws random examples, pass {as_user_writes('deal=False')}",
+                )
             )

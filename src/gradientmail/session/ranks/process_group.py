@@ -3,18 +3,16 @@
 This module imports PyTorch only in a program that uses process groups.
 """
 
-import logging
 import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from gradientmail.events import Callback
+from gradientmail.events import Callback, RankCaution
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.follower import Follower
     from gradientmail.session.ranks.leader import Leader
 
-logger = logging.getLogger("gradientmail")
 
 _PIPELINES = (
     "Pipeline stages cannot be one node: shard the whole model with fully_shard (FSDP2) or tensor "
@@ -100,16 +98,20 @@ def _meshes(model: Any) -> list[Any]:
     return meshes
 
 
-def suggest_group(model: Any) -> None:
-    """For a session without ``group``, log a warning if the model holds a DDP over other ranks."""
+def suggest_group(model: Any, emit: Callback) -> None:
+    """For a session without ``group``, warn if the model holds a DDP over other ranks."""
     nn = sys.modules.get("torch.nn")
     if nn is None or not _distributed() or not isinstance(model, nn.Module):
         return
     ddp = nn.parallel.DistributedDataParallel
     wrappers = (module for module in model.modules() if isinstance(module, ddp))
     if any(wrapper.process_group.size() > 1 for wrapper in wrappers):
-        logger.warning(
-            "DistributedDataParallel replicates the model over several ranks, and this session "
-            "writes commits into this rank's copy only. To make the ranks one node, make the "
-            "Session on every rank, with group=torch.distributed.group.WORLD"
+        emit(
+            RankCaution(
+                subject="group",
+                detail="DistributedDataParallel replicates the model over several ranks, and this "
+                "session writes commits into this rank's copy only",
+                advice="To make the ranks one node, make the Session on every rank, with "
+                "group=torch.distributed.group.WORLD",
+            )
         )

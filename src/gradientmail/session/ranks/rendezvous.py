@@ -6,7 +6,6 @@ prefix for the session's keys, and replies by storing that prefix under each suc
 outside the node take no part.
 """
 
-import logging
 import socket
 import time
 from collections.abc import Iterator
@@ -17,10 +16,10 @@ from uuid import uuid4
 
 import torch.distributed as dist
 
+from gradientmail.events import RankCaution
+from gradientmail.events.process import announce_in_process
 from gradientmail.exchange.layout import default_learner_id
 from gradientmail.utils.open_sessions import process_tag
-
-logger = logging.getLogger("gradientmail")
 
 HINT_SECONDS = 30.0
 """A rank that has waited this many seconds for another logs what it waits for."""
@@ -129,19 +128,17 @@ def _greet(store: dist.Store, leader: int, timeout: float) -> str:
 def turns(seconds: float, timeout: float, awaited: str) -> Iterator[None]:
     """Drive a polling loop. The caller must wait ``seconds`` in each turn of the loop.
 
-    After ``HINT_SECONDS`` it logs a warning, and after ``timeout`` it raises ``TimeoutError``. Both
+    After ``HINT_SECONDS`` it warns, and after ``timeout`` it raises ``TimeoutError``. Both
     messages include ``awaited``. It counts turns and reads no clock, so that a job does not time
     out when all its processes are suspended and resumed.
     """
     for turn in range(max(round(timeout / seconds), 1)):
         if turn == round(HINT_SECONDS / seconds):
-            logger.warning(
-                "this rank has waited %g s for %s. That is normal while a rank loads, evaluates or "
-                "saves. %s",
-                HINT_SECONDS,
-                awaited,
-                TOGETHER,
+            detail = (
+                f"this rank has waited {HINT_SECONDS:g} s for {awaited}. That is normal while a "
+                "rank loads, evaluates or saves"
             )
+            announce_in_process(RankCaution(subject="wait", detail=detail, advice=TOGETHER))
         yield
     raise TimeoutError(
         f"waited {timeout:g} s, the group's timeout, for {awaited}. If a rank needs that long for "
