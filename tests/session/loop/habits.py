@@ -165,7 +165,7 @@ class Update(NamedTuple):
     """Those of them that were the last of a pass."""
 
 
-class Handover(Exception):  # noqa: N818
+class Handover(Exception):
     """Ends the first process."""
 
 

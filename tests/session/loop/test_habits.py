@@ -12,8 +12,7 @@ from dataclasses import replace
 
 import pytest
 import torch
-from hypothesis import given, settings
-from tests.session.loop.habits import Habits, Handover, Process, all_habits
+from tests.session.loop.habits import Habits, Handover, Process
 
 import gradientmail as gm
 from gradientmail.session.loop.loop_clock import PROBES

@@ -12,6 +12,8 @@ from torch.optim import lr_scheduler
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
+from gradientmail.exchange import layout
+from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.diagnostics import progress
 
 
@@ -80,6 +82,29 @@ def test_both_logs_and_status_name_a_difference(first, second, difference, tmp_p
         ("b", "a", (name, on_b, on_a)),
     ]
     assert f"{name} is {on_a} on a and {on_b} on b" in shown["notices"][0]
+
+
+class NotesRequests(WrappedMailbox):
+    """Keeps the requests for the nodes' settings and departures."""
+
+    def __init__(self):
+        super().__init__(gm.MemoryMailbox())
+        self.operations = []
+
+    async def around(self, call, act):
+        if call.key.startswith((layout.SETTINGS, layout.DEPARTURES)):
+            self.operations.append(call.operation)
+        return await act()
+
+
+def test_settings_and_departures_cost_requests_per_node_and_none_per_round():
+    scripts = script_with(epochs=12), script_with(epochs=12, rate=0.001)
+    together(train, *scripts, store=(store := NotesRequests()))
+    assert len(of_kind(scripts[0], events.SettingsDiffer)) == 1
+    assert len(of_kind(scripts[0], events.RoundSeen)) > 30
+    # A node stores its settings, reads the other's, lists the departures and stores its own.
+    # The node that leaves last may also list and read the other's.
+    assert 8 <= len(store.operations) <= 12
 
 
 def test_numbers_that_scale_with_the_batch_size_do_not_warn(tmp_path):
