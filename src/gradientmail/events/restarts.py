@@ -61,9 +61,8 @@ class RunUnfinished(Event):
     def __str__(self) -> str:
         return (
             f"the last node is leaving at {self.progress:.0%} of the run's total_samples, so the "
-            "learning-rate schedule is unfinished. To continue, start the node again: loop over "
-            "session.batches(loader), which lasts until the run ends, or give the trainer more "
-            "steps or epochs"
+            "learning-rate schedule is unfinished. To continue, start the node again. If it has "
+            "reached its own limit of steps or epochs, raise that first"
         )
 
 
