@@ -12,19 +12,22 @@ GradientMail's S3 server (SeaweedFS: `weed` on the path). For "one machine", all
 communicating, so that the same number of cores is busy. A host's speed drifts, so the methods are
 interleaved, and the table has the median and the range of each method's newest --repeats runs.
 
-All methods train the transformer of examples/byte_lm.py for the same time, with that example's peak
-learning rate and its batch size on each node. links/methods.py has their settings. The clock starts
-when all nodes have joined. The loss is that of the first node's local model, saved during training
-and evaluated afterwards. The learning rate decays to 0 over the wall time, since at a constant rate
-mere averaging would look like progress. So a method reaches one machine's final loss before its own
-learning rate has fully decayed.
+All methods train the transformer of examples/byte_lm.py for the same number of steps per node, with
+that example's peak learning rate and its batch size on each node. links/methods.py has their
+settings; GradientMail has the README's loop and no options. The clock starts when all nodes have
+joined, and includes closing. The loss is that of the first node's local model, saved during
+training and evaluated afterwards. The learning rate decays to 0 over the steps, since at a constant
+rate mere averaging would look like progress. So a method reaches one machine's final loss before
+its own learning rate has fully decayed.
 
 By default steps run at full speed, so all background work slows the training. With --pace 0.2 they
 use about half a core, which models a GPU whose host has spare time for syncing. With --width 512
---depth 2 --mbit 100, the model is large enough for 4-bit deltas and slices.
+--depth 2 --mbit 100, the model is large enough for 4-bit deltas and slices; --steps 240
+then takes as long as the default.
 
 --rivals names the Python of an environment with the same Python and torch versions, and with numpy,
-safetensors, torchft==0.2.0, opentelemetry-sdk==1.39.1 and hivemind==1.1.12.
+safetensors, torchft-nightly==2026.10.26 (or torchft==0.2.0), opentelemetry-sdk==1.39.1 and
+hivemind==1.1.12. torchft cannot be imported with opentelemetry-sdk 1.46.
 """
 
 import argparse
@@ -63,7 +66,7 @@ HELD_OUT = 512
 """Windows of held-out text in an evaluation."""
 TIMEOUT_SECONDS = 300.0
 """How long a case may take beyond its training."""
-LONGEST_STEP_SECONDS = 30.0
+LONGEST_STEP_SECONDS = 5.0
 """The time allowed for each of ``--steps``."""
 JOINING_MBIT = 10_000
 """With ``--traffic``, the links are this quick until all nodes have joined."""
@@ -159,20 +162,20 @@ def show_logs(folder: Path) -> None:
 def train(method: str, folder: Path, args: argparse.Namespace) -> None:
     """Run the nodes of one method. They leave their models and results in the folder."""
     python = args.rivals.absolute() if method in RIVALS else sys.executable
-    marks = [args.length * (mark + 1) / args.marks for mark in range(args.marks)]
-    longest = args.steps * LONGEST_STEP_SECONDS if args.steps else args.seconds
     cores = sorted(os.sched_getaffinity(0))
     with network(args.nodes) as net, contextlib.ExitStack() as running:
         port = running.enter_context(store(net)) if method == "gradientmail" else None
         net.shape(args.mbit, args.down or args.mbit)
         for rank in range(net.nodes):
-            job = Job(method, rank, net.nodes, args.width, args.depth, args.unit, marks, args.pace)
+            job = Job(
+                method, rank, net.nodes, args.width, args.depth, args.steps, args.marks, args.pace
+            )
             command = ["taskset", "-c", str(cores[rank % len(cores)]), str(python)]
             command += [str(ROOT / "benchmarks/links/node.py"), json.dumps(asdict(job))]
             running.callback(net.stop, rank)
             net.start(rank, command, node_environment(folder, port), folder / f"node-{rank}.log")
         files = [folder / f"result-{rank}" for rank in range(net.nodes)]
-        wait_for(files, net, longest + TIMEOUT_SECONDS)
+        wait_for(files, net, args.steps * LONGEST_STEP_SECONDS + TIMEOUT_SECONDS)
     if args.verbose:
         show_logs(folder)
 
@@ -197,7 +200,7 @@ def evaluate(method: str, folder: Path, args: argparse.Namespace) -> Result:
     return Result(
         method=method,
         setup=f"{args.nodes} nodes over {mbit} Mbit/s, a transformer of {size}",
-        length=f"{args.length} {args.unit}",
+        length=f"{args.steps} steps",
         parameters=parameters,
         steps_per_second=round(sum(end["steps"] for end in ends) / seconds, 4),
         used_mbit=round(sum(node["bytes"] for node in nodes) * 8e-6 / seconds / 2, 3),
@@ -310,8 +313,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--down", type=positive, help="Mbit/s to each node (default: as --mbit)")
     parser.add_argument("--traffic", action="store_true", help="steps paced by the clock")
     parser.add_argument("--parameters", type=positive, default=60_000_000, help="with --traffic")
-    parser.add_argument("--seconds", type=positive, default=100, help="of a case (default: 100)")
-    parser.add_argument("--steps", type=positive, help="the length of a case, instead of seconds")
+    parser.add_argument("--steps", type=positive, default=800, help="of each node (default: 800)")
     parser.add_argument("--pace", type=float, default=0.0, help="the least seconds of a step")
     parser.add_argument("--marks", type=positive, default=10, help="evaluations in a case")
     parser.add_argument("--width", type=int, choices=(32, 64, 128, 256, 512, 1024), default=128)
@@ -321,7 +323,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--picture", type=Path, metavar="SVG", help="default: beside the results")
     parser.add_argument("--verbose", action="store_true", help="show the output of the nodes")
     if parser.parse_args().short:
-        parser.set_defaults(repeats=1, seconds=4, marks=2, width=32, depth=1)
+        parser.set_defaults(repeats=1, steps=100, marks=2, width=32, depth=1)
         parser.set_defaults(results=Path("runs/link-short.jsonl"))
     if parser.parse_args().traffic:
         parser.set_defaults(nodes=4, down=100)
@@ -333,8 +335,6 @@ def parse_options() -> argparse.Namespace:
     for method in args.methods:
         if method in RIVALS and not args.rivals:
             parser.error(f"{method} needs --rivals PYTHON")
-    args.unit = "steps" if args.steps else "seconds"
-    args.length = args.steps or args.seconds
     return args
 
 

@@ -3,17 +3,18 @@
 All nodes begin with the same parameters, so DDP and torchft are spared their first broadcast.
 """
 
-import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 from torch import distributed, nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from links.network import address, publish, wait_for
+from links.network import address, publish, use_address_as_host_name, wait_for
 
 BUCKET = "link"
 TORCHFT_SECONDS = 4
@@ -24,7 +25,7 @@ HIVEMIND_SECONDS = 10
 
 @dataclass
 class Loop:
-    """A node's training loop. A method may replace its model, its optimizer and ``after_step``."""
+    """A node's training loop. A method may replace its model, optimizer, loader and epochs."""
 
     rank: int
     nodes: int
@@ -32,7 +33,9 @@ class Loop:
     step_seconds: float
     model: nn.Module
     optimizer: torch.optim.Optimizer
-    after_step: Callable[[], object] = lambda: None
+    scheduler: LRScheduler
+    loader: DataLoader[torch.Tensor]
+    epochs: Iterable[int] = range(1)
     kept: object = None
     """Servers that must live as long as the loop."""
 
@@ -42,9 +45,11 @@ def alone(_loop: Loop) -> None:
 
 
 def gradientmail(loop: Loop) -> None:
-    """Open a session with no options."""
-    session = gm.Session(loop.model, f"s3://{BUCKET}/run")
-    loop.after_step = functools.partial(session.step, samples=loop.batch)
+    """Make the README's changes to the loop, with no options."""
+    mailbox = f"s3://{BUCKET}/run"
+    session = gm.Session(loop.model, mailbox, optimizer=loop.optimizer, scheduler=loop.scheduler)
+    loop.loader = session.shard(loop.loader)
+    loop.epochs = session.epochs(1)
 
 
 def plain_ddp(loop: Loop) -> None:
@@ -86,6 +91,7 @@ def torchft(loop: Loop) -> None:
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
 
+    use_address_as_host_name(loop.rank)  # its nightly build connects to the other nodes by name
     here = address(loop.rank)
     lighthouse = f"{address(0)}:29510"
     server = None if loop.rank else LighthouseServer(bind=lighthouse, min_replicas=loop.nodes)
@@ -166,5 +172,7 @@ METHODS: dict[str, Callable[[Loop], None]] = {
     "ddp": ddp,
     "plain-ddp": plain_ddp,
 }
+SHARDING = ("gradientmail",)
+"""The methods that split one loader between the nodes. Otherwise each node has its own."""
 RIVALS = ("torchft", "hivemind")
 """The methods that need an environment with the package of their name."""

@@ -6,6 +6,7 @@ No namespace has a route to the host or beyond it.
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Generator, Mapping, Sequence
@@ -25,6 +26,12 @@ class NoNetworkError(Exception):
 def address(rank: int) -> str:
     """The IP address of a node."""
     return f"10.77.0.{rank + 1}"
+
+
+def use_address_as_host_name(rank: int) -> None:
+    """Give this process a host name of its own, by which the other nodes can reach it."""
+    os.unshare(os.CLONE_NEWUTS)
+    socket.sethostname(address(rank))
 
 
 @dataclass

@@ -1,10 +1,9 @@
-"""One node of ``link.py``: the same training loop under each method. It trains until it is killed.
+"""One node of ``link.py``: the same training loop under each method. It runs until it is killed.
 
 Nodes and benchmark coordinate through files in the current folder, which costs the link nothing.
 """
 
 import importlib
-import itertools
 import json
 import os
 import sys
@@ -14,8 +13,10 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import DataLoader
 
-from links.methods import METHODS, RIVALS, Loop
+from links.methods import METHODS, RIVALS, SHARDING, Loop
 from links.network import DEVICE, publish, wait_for
 
 sys.path.append(str(Path(__file__).parents[2] / "examples"))
@@ -23,6 +24,8 @@ from byte_lm import BATCH, LEARNING_RATE, WARMUP, ByteModel, draw, source_text
 
 UNPACED_SECONDS = 0.1
 """A step of the default model takes about this long on one core."""
+BENCHMARK = os.getppid()
+"""The id of the process that has started this node."""
 
 
 @dataclass(frozen=True)
@@ -34,10 +37,10 @@ class Job:
     nodes: int
     width: int
     depth: int
-    unit: str
-    """The unit of ``marks``: "seconds" or "steps"."""
-    marks: list[float]
-    """When the node saves its model. The learning rate reaches 0 at the last."""
+    steps: int
+    """The steps of each node. If the nodes split one loader, this is their mean."""
+    marks: int
+    """How often the node saves its model, at equal distances in the job."""
     pace: float
     """A forward and a backward pass together take at least this many seconds."""
 
@@ -54,56 +57,69 @@ def meet(job: Job, stage: str) -> float:
     return max(float(wait_for(f"{stage}-{rank}")) for rank in range(job.nodes))
 
 
+def make_loop(job: Job, model: ByteModel) -> Loop:
+    """The script without any method: one epoch, in which the learning rate decays to 0."""
+    is_shared = job.method in SHARDING
+    total = job.steps * job.nodes if is_shared else job.steps
+    generator = torch.Generator().manual_seed(0 if is_shared else job.rank)
+    windows = draw(source_text(0, parts=1), total * BATCH, generator)
+    loader = DataLoader(windows, batch_size=BATCH, shuffle=True)
+    optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, (0.9, 0.99), fused=True)
+    warmup = WARMUP * total / job.steps
+    scheduler = LambdaLR(optimizer, lambda step: min(1, (step + 1) / warmup) * (1 - step / total))
+    step_seconds = max(job.pace, UNPACED_SECONDS)
+    return Loop(job.rank, job.nodes, BATCH, step_seconds, model, optimizer, scheduler, loader)
+
+
 def train(job: Job) -> None:
-    """Join, wait for the others, and train."""
-    parent = os.getppid()
+    """Join, wait for the others, train, and publish the result."""
     torch.manual_seed(0)
     model = ByteModel(job.width, job.depth)
-    text = source_text(0, parts=1)
-    generator = torch.Generator().manual_seed(job.rank)
-    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.99), fused=True)
-    loop = Loop(job.rank, job.nodes, BATCH, max(job.pace, UNPACED_SECONDS), model, optimizer)
+    loop = make_loop(job, model)
+    total = len(loop.loader)
     if job.method in RIVALS:
         importlib.import_module(job.method)  # so that the import does not count as joining
     began = meet(job, "started")
     METHODS[job.method](loop)
-    joined = meet(job, "joined")
-    traffic_before = traffic()
     marks = []
-    progress = 0.0
+    steps = 0
     forward_seconds = 0.0
-    before_step = time.monotonic()
+    before_step = 0.0
 
     def keep_pace(_gradient: torch.Tensor) -> None:
         time.sleep(max(before_step + job.pace - time.monotonic(), 0))
 
-    model.embed.weight.register_hook(keep_pace)  # the last gradient, before DDP sends them all
-    for step in itertools.count(1):
-        before_step = time.monotonic()
-        optimizer.param_groups[0]["lr"] = LEARNING_RATE * min(1, step / WARMUP) * (1 - progress)
-        optimizer.zero_grad()
-        before_forward = time.thread_time()
-        loss = loop.model(draw(text, BATCH, generator))
-        forward_seconds += time.thread_time() - before_forward
-        loss.backward()
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        loop.optimizer.step()
-        loop.after_step()
-        now = {"seconds": round(time.monotonic() - joined, 3), "steps": step}
-        progress = min(1, now[job.unit] / job.marks[-1])
-        if len(marks) < len(job.marks) and now[job.unit] >= job.marks[len(marks)]:
+    def save_until(count: int) -> None:
+        while len(marks) < count:
             torch.save(model.state_dict(), f"model-{job.rank}-{len(marks)}.pt")
-            marks.append(now)
-            if len(marks) == len(job.marks):
-                result = {
-                    "marks": marks,
-                    "bytes": traffic() - traffic_before,
-                    "join": joined - began,
-                    "forward": forward_seconds / step,
-                }
-                publish(f"result-{job.rank}", json.dumps(result))
-        if os.getppid() != parent:  # the benchmark was killed
-            return
+            marks.append({"seconds": round(time.monotonic() - joined, 3), "steps": steps})
+
+    model.embed.weight.register_hook(keep_pace)  # the last gradient, before DDP sends them all
+    for _ in loop.epochs:  # a session joins here
+        joined = meet(job, "joined")
+        traffic_before = traffic()
+        for batch in loop.loader:
+            before_step = time.monotonic()
+            model.zero_grad()
+            before_forward = time.thread_time()
+            loss = loop.model(batch)
+            forward_seconds += time.thread_time() - before_forward
+            loss.backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            loop.optimizer.step()
+            loop.scheduler.step()
+            steps += 1
+            save_until(min(job.marks * loop.scheduler.last_epoch // total, job.marks - 1))
+        save_until(job.marks)  # after a session has closed
+        result = {
+            "marks": marks,
+            "bytes": traffic() - traffic_before,
+            "join": joined - began,
+            "forward": forward_seconds / steps,
+        }
+        publish(f"result-{job.rank}", json.dumps(result))
+    while os.getppid() == BENCHMARK:  # the other nodes may still need this one's servers
+        time.sleep(0.2)
 
 
 if __name__ == "__main__":

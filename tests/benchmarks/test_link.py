@@ -18,7 +18,7 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 def test_the_short_form_trains_over_shaped_links(tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     results = tmp_path / "link.jsonl"
-    options = ["--short", "--steps", "100", "--methods", "gradientmail", "plain-ddp"]
+    options = ["--short", "--methods", "gradientmail", "plain-ddp"]
     with script(BENCHMARKS / "link.py", *options, "--results", results) as process:
         try:
             status = process.wait(900)
@@ -29,7 +29,9 @@ def test_the_short_form_trains_over_shaped_links(tmp_path, monkeypatch):
             pytest.skip(process.stderr)
         assert status == 0
     ours, ddp = map(json.loads, results.read_text().splitlines())
-    assert ours["steps"] == ddp["steps"] == [50, 100]
+    assert ddp["steps"] == [50, 100]
+    assert ours["steps"][0] < ours["steps"][1] < 200  # the nodes split the loader
+    assert ours["distance"] == 0  # both end with the final model
     assert ours["losses"][-1] < 7.5  # an untrained model has 8
     assert ddp["losses"][-1] < 5
     sent, all_reduced = (result["used_mbit"] / result["steps_per_second"] for result in (ours, ddp))
