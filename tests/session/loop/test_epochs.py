@@ -130,6 +130,20 @@ def test_a_script_that_comes_to_a_finished_run_saves_its_result():
         assert torch.equal(values(script.model), result)
 
 
+@pytest.mark.parametrize("counts_epochs", [True, False])
+def test_an_evaluation_in_training_mode_does_not_let_a_finished_run_train_on(counts_epochs):
+    store = run_at(48, 48)
+    script = Script()
+    with script.session(store) as session:
+        loader = session.shard(script.loader, epochs=4 if counts_epochs else None)
+        for _ in range(4) if counts_epochs else session.epochs(4):
+            assert len(list(loader)) == 12
+            script.epoch(loader)
+        saved = values(script.model)
+    assert script.rates == [0] * (4 if counts_epochs else 1)
+    assert torch.equal(saved, commit(store))
+
+
 def test_a_cell_that_is_run_again_shards_the_original_loader():
     store = gm.MemoryMailbox()
     script = Script()

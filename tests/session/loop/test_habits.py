@@ -303,3 +303,13 @@ def check_together(habits, *, is_late=False):
 def check_late(habits):
     """Nodes join one that has begun alone, unless it would be done before it hears of them."""
     check_together(habits, is_late=(1 - habits.handover) * habits.steps > 5)
+
+
+@pytest.mark.parametrize("check", [check_alone, check_in_turn, check_together, check_late])
+def test_a_script_of_any_habits_does_what_the_plain_one_does(check, sized):
+    @settings(max_examples=sized(40, 400))
+    @given(all_habits())
+    def holds(habits):
+        check(habits)
+
+    holds()

@@ -147,7 +147,7 @@ class EpochLoop:
         current.is_complete = True
         has_rest = clock.count.open and clock.pattern.rest is Rest.STEPPED
         may_step = has_rest or self._has_second_pass
-        is_done = current.is_last and (current.has_trained or current.is_missed) and not may_step
+        is_done = current.is_last and current.has_trained and not may_step
         counter.end_pass()
         if is_done:
             counter.finish(clock)
