@@ -41,7 +41,7 @@ from fleet.alone import TASKS
 from fleet.simulation import Fleet, Simulation
 
 import gradientmail as gm
-from gradientmail.algorithm.auto import for_size
+from gradientmail.algorithm.auto import for_job, for_size
 
 RENTED = Fleet(8, 1e9, 1, 500, 500, 2000)
 CROWD = Fleet(32, 124e6, 1, 200, 200, 1000)
@@ -67,6 +67,9 @@ FLEETS = {
 def options_of(text: str, fleet: Fleet) -> gm.DiLoCo:
     """The options that a run of the fleet's size gets, if its creator passes these."""
     given = eval(text if text.startswith("DiLoCo") else f"DiLoCo.auto({text})", dict(vars(gm)))
+    if given.automatic is not None:  # as for a loop whose session has the optimizer and the length
+        given = replace(given, total_samples=given.total_samples or fleet.total_samples)
+        given = for_job(given, is_fine_tuning=False, shares_steps=True, optimizer="ordinary")
     return for_size(given, nbytes=4 * fleet.parameters, tensors=200)
 
 
@@ -114,8 +117,8 @@ def main() -> None:
         parser.error("a merger is simulated only beside a bucket")
     listen = partial(show_event, args.events)
     for row, ((name, fleet), text) in enumerate(product(fleets.items(), args.options)):
-        case = replace(fleet, task=args.task), options_of(text, fleet)
-        runs = [Simulation(*case, seed, listen).run() for seed in args.seed]
+        case = replace(fleet, task=args.task)
+        runs = [Simulation(case, options_of(text, case), seed, listen).run() for seed in args.seed]
         figures = {key: fmean(run[key] for run in runs) for key in runs[0]}
         if args.json:
             print(json.dumps({"fleet": name, "options": text, **figures}), flush=True)

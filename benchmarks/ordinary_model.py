@@ -95,19 +95,20 @@ class Trainer:
         self._mean = np.zeros_like(self._vector)
         self._square = np.zeros_like(self._vector)
 
-    def step(self, rate: float) -> None:
-        """Train on one batch."""
+    def step(self, rate: float, momentum_power: float = 1.0) -> None:
+        """Train on one batch, with β₁ raised to ``momentum_power``."""
         rows = windows()[self._random.integers(HELD_OUT, len(windows()), self._batch)]
         found = gradients(self.model, rows)
         gradient = np.concatenate([found[name].ravel() for name in self.model])
         # The tiny term keeps the moments of unused parameters from becoming subnormal and slow.
         gradient = gradient / max(float(np.linalg.norm(gradient)), 1.0) + 1e-15
         self._steps += 1
-        self._mean += 0.1 * (gradient - self._mean)
+        beta = 0.9**momentum_power
+        self._mean += (1 - beta) * (gradient - self._mean)
         self._square += 0.001 * (gradient * gradient - self._square)
         spread = np.sqrt(self._square / (1 - 0.999**self._steps)) + 1e-8
         self._vector *= 1 - 0.01 * rate
-        self._vector -= rate / (1 - 0.9**self._steps) * self._mean / spread
+        self._vector -= rate / (1 - beta**self._steps) * self._mean / spread
 
     def held_out_loss(self) -> float:
         """That of ``model``."""

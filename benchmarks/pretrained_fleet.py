@@ -11,7 +11,7 @@ from pretrained_trainer import Trainer, shuffled_rows
 
 import gradientmail as gm
 from gradientmail.node.syncer.settings import Settings
-from gradientmail.session.loop.rates import scale_rates
+from gradientmail.session.loop.rates import kind_of, scale_rates
 from gradientmail.testing.simulation.store import Connection, SimulatedStore
 from gradientmail.testing.simulation.world import SimulatedNode, Training
 
@@ -68,12 +68,16 @@ class SharedJob:
             samples=task.batch,
             average_buffers=any("running_mean" in name for name in trainer.model.state_dict()),
             scales_rate=fleet.scales_rate,
+            optimizer=kind_of([trainer.optimizer]) if fleet.scales_rate else None,
         )
         link = self._store.view(Connection(latency_seconds=0.03))
         node = SimulatedNode(link, Settings(f"node-{index}"), self._algorithm, training, seed=index)
         if fleet.scales_rate:
             scale_rates(
-                trainer.optimizer, lambda: node.learner.run_state().rate_factor, ExitStack()
+                trainer.optimizer,
+                lambda: node.learner.run_state().rate_factor,
+                ExitStack(),
+                lambda: node.learner.run_state().momentum_power,
             )
         await node.join()
         for number in self._steps:

@@ -67,7 +67,16 @@ class Fleet:
     @property
     def machines(self) -> int:
         """The number of machines of full speed that compute as much as the fleet."""
-        return round(sum(self.speeds[index % len(self.speeds)] for index in range(self.nodes)))
+        return round(self._total_speed)
+
+    @property
+    def total_samples(self) -> int:
+        """The length of the job that the nodes share."""
+        return round(self._total_speed * self.steps) * TASKS[self.task].batch
+
+    @property
+    def _total_speed(self) -> float:
+        return sum(self.speeds[index % len(self.speeds)] for index in range(self.nodes))
 
 
 class NodeProcess(NamedTuple):
@@ -277,7 +286,8 @@ class Simulation:
 
         def train_step(_model: object, step: int) -> Any:
             place = done() + step / speed
-            return trainer.step(rate(place, fleet.steps, task.fleet_rate))
+            power = node.learner.snapshots.rate_factor.momentum_power
+            return trainer.step(rate(place, fleet.steps, task.fleet_rate), power)
 
         fleet = self.fleet
         task = self._task

@@ -121,20 +121,21 @@ class Trainer:
         }
         self._adam = torch.optim.AdamW(adam_parameters, betas=(0.9, 0.99), fused=True)
 
-    def step(self, rate: float) -> None:
-        """Train on one batch."""
+    def step(self, rate: float, momentum_power: float = 1.0) -> None:
+        """Train on one batch, with each momentum raised to ``momentum_power``."""
         self._net.zero_grad()
         training, _ = texts()
         loss = self._net(windows(training, self._batch, self._random))
         loss.backward()
         nn.utils.clip_grad_norm_(self._net.parameters(), 1.0)
-        self._adam.param_groups[0]["lr"] = rate
+        self._adam.param_groups[0].update(lr=rate, betas=(0.9**momentum_power, 0.99))
         self._adam.step()
+        beta = 0.95**momentum_power
         for shape, matrices in self._stacks.items():
             gradients = torch.stack([matrix.grad for matrix in matrices])
             momentum = self._momenta[shape]
-            momentum.lerp_(gradients, 0.05)
-            ahead = gradients.lerp(momentum, 0.95)
+            momentum.lerp_(gradients, 1 - beta)
+            ahead = gradients.lerp(momentum, beta)
             moves = orthogonalized(ahead.mT).mT if shape[0] > shape[1] else orthogonalized(ahead)
             step_size = rate * 0.2 * math.sqrt(max(shape))  # makes a move as long as AdamW's
             for matrix, move in zip(matrices, moves, strict=True):

@@ -63,6 +63,23 @@ def with_teacher():
     return torch.nn.ModuleList([network(), torch.nn.Linear(300, 300).requires_grad_(False)])
 
 
+def beside_frozen(weights, *layers):
+    return torch.nn.ModuleList([torch.nn.Embedding(weights, 1).requires_grad_(False), *layers])
+
+
+def convolutions_with_teacher():
+    kernels = (torch.nn.Conv2d(inputs, 16, 3) for inputs in (1, 16, 16))
+    return beside_frozen(200_000, *kernels, torch.nn.Linear(16, 16))
+
+
+def projector():
+    return beside_frozen(200_000, torch.nn.Linear(32, 48), torch.nn.Linear(48, 48))
+
+
+def convolutional_adapters():
+    return beside_frozen(10_000, torch.nn.Conv2d(48, 8, 3), torch.nn.Conv2d(8, 48, 1))
+
+
 def with_table_of_sines():
     model = network()
     model.table = torch.nn.Parameter((torch.arange(48)[:, None] / 1.2 ** torch.arange(48)).sin())
@@ -84,6 +101,9 @@ MODELS = {
     "adapters of a high rank": (lambda: adapted(rank=24), True),
     "adapters with an embedding and a head": (with_embedding_and_head, True),
     "with a teacher": (with_teacher, False),
+    "convolutions with a teacher": (convolutions_with_teacher, False),
+    "a projector on a frozen body": (projector, True),
+    "convolutional adapters": (convolutional_adapters, True),
     "new": (network, False),
     "orthogonal": (lambda: network(torch.nn.init.orthogonal_), False),
     "positive": (lambda: network(torch.nn.init.uniform_), False),

@@ -20,7 +20,7 @@ from tests.integrations.test_run import launch  # noqa: F401
 
 import gradientmail as gm
 from gradientmail.integrations.transformers import GradientMailCallback
-from gradientmail.session.loop.rates import scale_rates
+from gradientmail.session.loop.rates import kind_of, scale_rates
 
 DOUBLED = replace(EVERY_STEP, rate_factor=2, outer_momentum=0, outer_lr=1, guard=False)
 
@@ -65,8 +65,33 @@ def test_only_the_trainers_own_length_is_a_shared_job(train, total, expected):
     assert moved(alone) == pytest.approx(moved(train(Script())), rel=1e-3)
 
 
+@in_both_trainers
+def test_a_new_model_gets_a_measured_gain_and_the_runs_momentum(train, monkeypatch):
+    class Noting(torch.optim.Optimizer):
+        def __init__(self, params, lr=0.01, **_):
+            super().__init__(params, {"lr": lr, "betas": (0.9, 0.999)})
+
+        def step(self, closure=None):
+            if closure:
+                closure()
+            seen.add(self.param_groups[0]["betas"][0])
+
+    class WithBetas(Script):
+        def configure_optimizers(self):
+            return Noting(self.parameters())
+
+    seen = set()
+    monkeypatch.setattr(hf.Trainer, "get_optimizer_cls_and_kwargs", lambda *_: (Noting, {}))
+    monkeypatch.setattr("gradientmail.algorithm.rate_factor.effective_nodes", lambda _: 4)
+    train(WithBetas(total_samples="trainer", algorithm=replace(EVERY_STEP, fine_tuning=False)))
+    with gm.Session(Script(), "runs/example") as session:
+        assert session.algorithm.rate_factor == "measured"
+    assert seen == {0.9, 0.9**4}
+
+
 @pytest.mark.parametrize(
-    ("word", "expected"), [("1", 1), ("none", 1), ("1.5", 1.5), ("sqrt", "sqrt")]
+    ("word", "expected"),
+    [("1", 1), ("none", 1), ("1.5", 1.5), ("sqrt", "sqrt"), ("measured", "measured")],
 )
 def test_the_command_has_a_flag_for_the_rate_factor(word, expected, launch):  # noqa: F811
     assert launch("--rate-factor", word).read_arguments()["algorithm"].rate_factor == expected
@@ -138,6 +163,7 @@ def test_a_wrapper_without_hooks_trains_at_its_own_rate():
         scale_rates(wrapper, lambda: 2, undo)
         wrapper.step()
     assert weight.item() == -0.5
+    assert kind_of([wrapper]) is None
 
 
 @pytest.mark.parametrize("nesterov", [False, True])

@@ -3,13 +3,13 @@
 import math
 from collections.abc import Container
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 from gradientmail.algorithm.cutting import needs_cut
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.algorithm.merge_rules import Rda, Spectral, Sum
 from gradientmail.algorithm.partition import ByBytes
-from gradientmail.algorithm.rate_factor import SQRT
+from gradientmail.algorithm.rate_factor import MEASURED, SQRT
 from gradientmail.utils.schema import Schema
 
 ROUNDED_FROM = 16 * 2**20
@@ -24,7 +24,13 @@ MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
 commits less late, but each round takes its polls."""
 OUTER_OPTIONS = frozenset({"outer_lr", "outer_momentum", "momentum_warmup", "mixing", "weights"})
-"""A user who sets one of these has tuned it for an average, so the run does not choose ``Sum``."""
+"""A user who sets one of these has tuned it for an average, so the run chooses neither ``Sum`` nor
+a measured gain."""
+SGD_FINE_TUNING: dict[str, Any] = {"outer_momentum": 0.5, "momentum_warmup": 10}
+"""With the usual outer momentum, a long job would move much further than on one machine."""
+
+type OptimizerKind = Literal["high_rate_sgd", "ordinary"]
+"""Whether an optimizer may diverge if its learning rate is raised. Adam's steps stay bounded."""
 
 
 def for_schema(options: DiLoCo, schema: Schema, buffers: Container[str] = ()) -> DiLoCo:
@@ -80,21 +86,37 @@ def for_size(options: DiLoCo, *, nbytes: float, tensors: int) -> DiLoCo:
     )
 
 
-def for_job(options: DiLoCo, *, is_fine_tuning: bool, shares_steps: bool) -> DiLoCo:
+def for_job(
+    options: DiLoCo,
+    *,
+    is_fine_tuning: bool,
+    shares_steps: bool,
+    optimizer: OptimizerKind | None = None,
+) -> DiLoCo:
     """Return the options of a new run, fitted to its kind of job. ``for_schema`` follows.
 
     A fine-tuning job's learning rate is usually far below the best one, so its result depends on
     how far the weights move. Nodes that share its steps must move as far as one machine, and no
-    further. A new model's rate is near the best, and gains from momentum and a flat spectrum.
+    further. A new model's rate may be near the best, and so may a high rate of SGD, which diverges
+    a little above that. Such a run measures how much further it can move. That needs a shorter
+    momentum, and so the ``optimizer``, which is None if the session cannot adjust it.
     """
     options = replace(options, fine_tuning=None)  # the run stores only what follows from it
     automatic = options.automatic
-    if automatic is None or not is_fine_tuning:
+    if automatic is None:
         return options
     is_shared = shares_steps and options.total_samples is not None
+    chooses_merge = "merge" in automatic and options.merge == Spectral()
+    is_untuned = is_shared and chooses_merge and OUTER_OPTIONS.issubset(automatic)
+    if is_untuned and optimizer and options.rate_factor in (None, MEASURED):
+        if not is_fine_tuning:
+            return replace(options, rate_factor=MEASURED)
+        if optimizer == "high_rate_sgd":
+            return replace(options, rate_factor=MEASURED, **SGD_FINE_TUNING)
+    if not is_fine_tuning:
+        return options
     if is_shared and options.rate_factor is None:
         options = replace(options, rate_factor=SQRT)
-    if "merge" not in automatic or options.merge != Spectral():
+    if not chooses_merge:
         return options
-    is_untuned = options.rate_factor == SQRT and OUTER_OPTIONS.issubset(automatic)
-    return replace(options, merge=Sum() if is_shared and is_untuned else Rda())
+    return replace(options, merge=Sum() if is_untuned and options.rate_factor == SQRT else Rda())

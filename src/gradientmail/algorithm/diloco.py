@@ -18,7 +18,7 @@ from gradientmail.algorithm import option_codec
 from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum, WeightedMean
 from gradientmail.algorithm.option_codec import DEFAULT_WARMUPS, USUAL_PERIOD
 from gradientmail.algorithm.partition import ByBytes, Strided
-from gradientmail.algorithm.rate_factor import SQRT
+from gradientmail.algorithm.rate_factor import MEASURED, SQRT
 from gradientmail.utils.pickles import set_fields
 
 OUTER_LR = 0.7
@@ -105,9 +105,11 @@ class DiLoCo:
         Default: only with ``DiLoCo.auto`` and ``ByBytes``, for at least 16 MiB of parameters. A
         node that joins follows the run.
     rate_factor: a learning-rate multiplier that compensates for splitting the steps among nodes: a
-        number (1 disables it), or "sqrt" for the square root of the number of contributing nodes,
-        up to 3. Default: "sqrt" if ``DiLoCo.auto`` starts a fine-tuning job with ``total_samples``
-        (in a callback: "trainer"), else none. A node that joins follows the run.
+        number (1 disables it); "sqrt" for the square root of the number of contributing nodes, up
+        to 3; or "measured", which scales only the outer learning rate, by as much of that as the
+        deltas allow. All three also shorten the optimizer's momentum. Default: chosen by
+        ``DiLoCo.auto`` for a run with ``total_samples`` (in a callback: "trainer"), else none. A
+        node that joins follows the run.
     fine_tuning: whether a new run of ``DiLoCo.auto`` fine-tunes a pretrained model, which decides
         the defaults of ``merge`` and ``rate_factor``. Default: detected from the initial weights.
         It has no effect on an existing run.
@@ -313,7 +315,7 @@ _CHECKS: dict[str, checks.OptionCheck] = {
     "adaptive": checks.flag,
     "automatic": checks.option_names,
     "cut_tensors": checks.optional_flag,
-    "rate_factor": checks.positive_or(SQRT, None),
+    "rate_factor": checks.positive_or(SQRT, MEASURED, None),
     "fine_tuning": checks.optional_flag,
     "best_metric": checks.optional_name,
     "best_mode": checks.one_of("min", "max"),

@@ -1,8 +1,9 @@
 """Tells a fine-tuning from the training of a new model, by the weights that a run starts from.
 
-A run is a *fine-tuning* if it trains adapters beside a frozen base, or if its matrices have been
-trained before. The rows of a new matrix are drawn independently, and training correlates them.
-For independent rows of ``n`` elements, ``n·cos²`` has a mean of 1 and a variance of at most 2.
+A run is a *fine-tuning* if it trains adapters or a head beside a frozen base, or if its matrices
+have been trained before. The rows of a new matrix are drawn independently, and training correlates
+them. For independent rows of ``n`` elements, ``n·cos²`` has a mean of 1, and its variance is at
+most 2.
 """
 
 import itertools
@@ -23,9 +24,13 @@ UNFROZEN = 4
 """Adapters may be trained with this many large matrices of the base, such as its embedding and its
 head. If those are pretrained, they do not count as added weights."""
 NARROW = 5
-"""An adapter's matrix is at least this many times as long as wide, or begins as zero."""
-ADAPTERS = 1 / 3
-"""Over this share of the matrices must be such. A new model beside a frozen teacher has few."""
+"""An adapter's matrix has this many times as many inputs as outputs, or the reverse."""
+ADAPTERS = 2 / 3
+"""Over this share of the matrices must be narrow. One that begins as zero also stands for its
+partner. A new model beside a frozen teacher has fewer."""
+HEAD_MATRICES = 4
+HEAD_FROZEN = 20
+"""A head or projector has few matrices and no kernels, and its base is this many times as large."""
 MATRICES = 24
 ROWS = 48
 COLUMNS = 512
@@ -49,6 +54,8 @@ def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen:
         added = sum(spec.count for spec in arrays) - of_base
         if frozen > FROZEN * added and _are_adapters(backend, arrays):
             return True
+        if frozen > HEAD_FROZEN * added and _is_head(matrices):
+            return True
     sample = Random(0).sample(matrices, min(len(matrices), MATRICES))
     verdicts = [verdict for verdict in map(is_trained, sample) if verdict is not None]
     return sum(verdicts) > TRAINED * len(verdicts)
@@ -65,13 +72,18 @@ def _is_trained(
 
 def _are_adapters(backend: Backend, arrays: Mapping[TensorSpec, Array]) -> bool:
     """Whether these are no model of their own. Vectors alone never are."""
-    verdicts = dict[TensorSpec, bool]()
+    votes = dict[TensorSpec, int]()
     for spec, array in arrays.items():
         whole = whole_of(spec)
-        short, long = sorted(matrix_shape(whole.shape))
-        if short > 1:
-            verdicts[whole] = long >= NARROW * short or backend.sum_of_squares(array) == 0
-    return not verdicts or sum(verdicts.values()) > ADAPTERS * len(verdicts)
+        if min(matrix_shape(whole.shape)) > 1:
+            short, long = sorted(whole.shape)[-2:]  # of a kernel, these are usually the channels
+            votes[whole] = 2 if backend.sum_of_squares(array) == 0 else int(long >= NARROW * short)
+    return not votes or sum(votes.values()) > ADAPTERS * len(votes)
+
+
+def _is_head(matrices: Sequence[TensorSpec]) -> bool:
+    has_kernel = any(sum(size > 1 for size in matrix.shape) > 2 for matrix in matrices)
+    return len(matrices) <= HEAD_MATRICES and not has_kernel
 
 
 def _rows(

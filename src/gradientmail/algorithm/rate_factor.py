@@ -4,6 +4,9 @@ N nodes make an N-th of the job's steps, each with N times the batch. With Adam,
 then keeps one machine's course, if its momentum spans an N-th of the steps (arXiv 2205.10287).
 A round with contributions of ``sᵢ`` samples counts as ``N = (Σ sᵢ)² / Σ sᵢ²`` nodes, so that a slow
 node counts as less than one. ``summing.py`` has the merge that goes with this factor.
+
+If the learning rate may be tuned already, the nodes only shorten their momentum, and the outer step
+gets the factor of ``gain.py``.
 """
 
 import math
@@ -14,10 +17,16 @@ from typing import Final, NamedTuple
 
 SQRT: Final = "sqrt"
 """The value of the option ``rate_factor`` with which the factor follows the nodes."""
+MEASURED: Final = "measured"
+"""The value of that option with which the run measures a factor for its outer steps."""
 LARGEST = 3.0
 """The factor stops here, at nine nodes. A longer step has not been measured."""
 CHANGE = 0.25
 """In a run that does not merge by ``Sum``, the factor changes by at most this much in a step."""
+NODE_COUNTS = (1, 2, 3, 4, 6, 9)
+"""N is rounded to one of these, since a compiled optimizer recompiles for each new setting."""
+SHORTFALL = 1.15
+"""N is rounded up, unless it exceeds one of those counts by less than this factor."""
 
 
 def effective_nodes(samples: Sequence[int]) -> float:
@@ -26,9 +35,9 @@ def effective_nodes(samples: Sequence[int]) -> float:
     return sum(samples) ** 2 / squares if squares else 1.0
 
 
-def shortened(beta: float, factor: float) -> float:
-    """The momentum that goes with this factor: ``β^N``, which spans as many samples as before."""
-    return beta ** (max(factor, 1.0) ** 2)
+def rounded_nodes(nodes: float) -> int:
+    """Round a number of nodes to one of ``NODE_COUNTS``."""
+    return next((count for count in NODE_COUNTS if nodes <= SHORTFALL * count), NODE_COUNTS[-1])
 
 
 class _Course(NamedTuple):
@@ -44,18 +53,25 @@ class _Course(NamedTuple):
 class RateFactor:
     """One node's learning-rate multiplier at each step, and its mean since each fragment's commit.
 
-    It is either a constant, or the square root of the number of contributing nodes.
+    It is either a constant, or follows the number of contributing nodes. So does the power to
+    which the node raises its optimizer's momentum.
     """
 
     def __init__(self, option: float | str | None, fragments: int, *, ramps: bool) -> None:
-        """``option`` is the run's ``rate_factor``. Unless it ``ramps``, the factor jumps."""
+        """``option`` is the run's ``rate_factor``.
+
+        Unless it ``ramps``, the factor jumps between a few values, and the outer step makes up for
+        the rounding.
+        """
         self._ramps = ramps
-        self._follows_nodes = option == SQRT
+        self._option = option
         self._rounds = deque[float](maxlen=fragments)
         fixed = option if isinstance(option, float) else 1.0
         self._course = _Course(step=0, start=fixed, target=fixed)
         self._written = [self._course] * fragments
         """By fragment, the course that began with its last commit."""
+        self.momentum_power = max(fixed, 1.0) ** 2
+        """A momentum β becomes ``β^N``, which spans as many of the run's samples as before."""
         self.is_applied = False
         """Whether the training loop uses the factor."""
 
@@ -66,9 +82,12 @@ class RateFactor:
 
     def note_round(self, fragment: int, samples: Sequence[int], step: int) -> None:
         """Count a commit that arrives at ``step``, with the ``samples`` of each merged delta."""
-        if self._follows_nodes:
-            self._rounds.append(effective_nodes(samples))
-            target = min(math.sqrt(self.nodes), LARGEST)
+        if self._option not in (SQRT, MEASURED):
+            return
+        self._rounds.append(effective_nodes(samples))
+        self.momentum_power = rounded_nodes(self.nodes)
+        if self._option == SQRT:
+            target = min(math.sqrt(self.nodes if self._ramps else self.momentum_power), LARGEST)
             start = self.at(step) if self._ramps else target
             self._course = _Course(step, start, target, self._total(step))
             self._written[fragment] = self._course

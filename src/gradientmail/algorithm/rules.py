@@ -10,11 +10,15 @@ from dataclasses import dataclass, replace
 from gradientmail.algorithm.diloco import OUTER_LR, DiLoCo
 from gradientmail.algorithm.merge_rules import Sum
 from gradientmail.algorithm.option_codec import Generation
+from gradientmail.algorithm.rate_factor import MEASURED
 
 CARRY = 0.5
 """The default ``carry``."""
 MOMENTUM_CAP = 0.8
 """The momentum of one learner counts with at most this multiple of the norm of its delta."""
+LATE_MOMENTUM_CAP = 0.5
+"""With a measured gain, the cap falls to this after the warmup. Those nodes have a shorter momentum
+of their own, and so noisier deltas."""
 LATE_DELTAS = 0.6
 """Learners keep all late steps only while these add up to at most this share of a delta."""
 STEPS_TO_FOLLOW = 48
@@ -51,6 +55,10 @@ class OuterRules:
     sums: bool = False
     """Whether the run merges by ``Sum``. Snapshots then report their ``rate_factor``, which decides
     β, and learners carry all their unmerged steps."""
+    measures_gain: bool = False
+    """Whether η is multiplied by the gain of ``gain.py``."""
+    follows_lone_node: bool = False
+    """Whether commits are the node's own weights, until a round has several contributions."""
 
     def earliness(self, commits: int) -> float:
         """How early a fragment with ``k`` commits is: ``e = max(0, 1 − 3k / warmup)``."""
@@ -69,18 +77,31 @@ class OuterRules:
         linear = options.momentum_after(commits)
         return linear / (linear + (1 - options.outer_momentum)) if self.grows_horizon else linear
 
+    def momentum_cap(self, commits: int) -> float:
+        """The cap of ``momentum``. With a measured gain, it falls as ``1 / k`` after the warmup."""
+        if not self.measures_gain or commits <= self.warmup:
+            return MOMENTUM_CAP
+        return max(MOMENTUM_CAP * self.warmup / commits, LATE_MOMENTUM_CAP)
+
     def carry(
-        self, wanted: float, commits: int, *, late: float, learners: int, is_short: bool
+        self,
+        wanted: float,
+        commits: int,
+        *,
+        late: float,
+        learners: int,
+        is_short: bool,
+        alone: bool = False,
     ) -> float:
         """The share of its unmerged steps that a learner keeps: ``c + (1 − c)·earliness``.
 
-        ``c`` is 0.5, or 0 in a short round. With ``Sum`` it is 1, so that every step counts once.
-        If the user has ``wanted`` another share, that holds.
+        ``c`` is 0.5, or 0 in a short round. With ``Sum``, or while the run's node is ``alone``, it
+        is 1, so that every step counts once. If the user has ``wanted`` another share, that holds.
 
         ``late`` is the share of the learner's steps on the fragment that the commit lacks. If many
         learners keep many such steps, the model gets worse, so the result is then ``c``.
         """
-        if self.sums:
+        if self.sums or alone:
             return 1.0 if wanted == CARRY else wanted
         if self.warmup and wanted != CARRY:
             return wanted
@@ -93,7 +114,7 @@ def rules_of(options: DiLoCo, generation: Generation) -> OuterRules:
     """Return the rules of a run with these options."""
     rules = _rules_of_generation(options, generation)
     if not isinstance(options.merge, Sum):
-        return rules
+        return replace(rules, measures_gain=options.rate_factor == MEASURED)
     lr = 1.0 if options.outer_lr == OUTER_LR else options.outer_lr
     return replace(rules, first_lr=lr, lr=lr, ends_with_mean=False, sums=True)
 
@@ -104,6 +125,7 @@ def _rules_of_generation(options: DiLoCo, generation: Generation) -> OuterRules:
             first_lr=options.outer_lr, lr=options.outer_lr, keep_every=options.keep_every or 0
         )
     is_auto = generation is Generation.AUTO
+    has_usual_steps = options.outer_lr == OUTER_LR and not options.mixing
     return OuterRules(
         first_lr=1.0 if options.outer_lr == OUTER_LR else options.outer_lr,
         lr=options.outer_lr,
@@ -113,6 +135,7 @@ def _rules_of_generation(options: DiLoCo, generation: Generation) -> OuterRules:
         pair=1.4 if is_auto else 2,
         grows_horizon=is_auto,
         ends_with_mean=is_auto,
+        follows_lone_node=is_auto and has_usual_steps and bool(options.momentum_warmup),
         guard=options.guard,
         awaits_slow_links=options.overlap_steps is None,  # else all learners would wait too
     )
@@ -131,11 +154,13 @@ def takes_mean(samples: int, steps: int, *, done: int, total: int | None) -> boo
     return left < samples
 
 
-def momentum(beta: float, *, old: float, deltas: float, learners: float) -> float:
-    """``β · min(1, 0.8·√learners · deltas / old)``: the momentum follows the deltas.
+def momentum(
+    beta: float, *, old: float, deltas: float, learners: float, cap: float = MOMENTUM_CAP
+) -> float:
+    """``β · min(1, cap·√learners · deltas / old)``: the momentum follows the deltas.
 
     ``old`` is the norm of the momentum, and ``deltas`` the mean norm of the round's deltas. More
     learners make a less noisy delta, which bears a longer momentum.
     """
-    longest = MOMENTUM_CAP * math.sqrt(learners) * deltas
+    longest = cap * math.sqrt(learners) * deltas
     return beta * longest / old if old > longest else beta

@@ -97,8 +97,9 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "--rate-factor",
         type=_rate_factor,
         metavar="FACTOR",
-        help="learning-rate multiplier for a new run: a number (1 disables scaling), or sqrt for "
-        "the square root of the number of contributing nodes (default: sqrt when fine-tuning)",
+        help="how a new run makes up for splitting the steps: a learning-rate multiplier (1 "
+        "changes nothing), sqrt for the square root of the number of contributing nodes, or "
+        "measured (default: usually sqrt when fine-tuning, otherwise measured)",
     )
     dealing = parser.add_mutually_exclusive_group()
     dealing.add_argument(

@@ -92,9 +92,21 @@ class RateScaled(Event):
             )
         return as_user_writes(
             "the nodes split this job's training steps. To make up for that, this node multiplies "
-            "its learning rate by the square root of the number of nodes, up to 3. If you already "
-            "raised the learning rate, undo that, or start a new run with "
-            "DiLoCo.auto(rate_factor=1)"
+            "its learning rate by the square root of the number of nodes, up to 3, and shortens "
+            "its momentum. If you already raised the learning rate, undo that, or start a new run "
+            "with DiLoCo.auto(rate_factor=1)"
+        )
+
+
+@event_class(INFO)
+class MomentumShortened(Event):
+    """This node has started to apply ``Session.momentum_power``, in a run with a measured gain."""
+
+    def __str__(self) -> str:
+        return as_user_writes(
+            "the nodes split this job's training steps. To make up for that, this node shortens "
+            "its optimizer's momentum, and the run lengthens its outer steps while they fall "
+            "short. To turn both off, start a new run with DiLoCo.auto(rate_factor=1)"
         )
 
 

@@ -633,6 +633,12 @@ class RoundRecord(_Record):
     tally: Annotated[Tally | None, or_default(annotated(Tally), None)] = None
     best: _Best = None
     """The state that the run keeps as its best, from this round on."""
+    gain: Annotated[float, _positive] = 1.0
+    """The factor for η in this outer step: see ``algorithm.gain``."""
+    next_gain: Annotated[float, _positive] = 1.0
+    """The fragment's gain after this round's measurement."""
+    alone: Annotated[bool, boolean] = False
+    """Whether no round so far had several contributions, so that η is 1 and β is 0."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""

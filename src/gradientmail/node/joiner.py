@@ -308,7 +308,12 @@ class Joiner:
         kind = wanted.fine_tuning
         if kind is None and wanted.automatic is not None:
             kind = is_fine_tuning(self._backend, arrays, parameters.frozen_weights())
-        fitted = for_job(wanted, is_fine_tuning=bool(kind), shares_steps=counting.shares_steps)
+        fitted = for_job(
+            wanted,
+            is_fine_tuning=bool(kind),
+            shares_steps=counting.shares_steps,
+            optimizer=counting.optimizer,
+        )
         algorithm = options_for(parameters, fitted)
         untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
         untrained |= parameters.fingerprints()

@@ -158,7 +158,9 @@ class Run:
         is_short = self.schedule.is_short(record.round, steps)
         learners = len(record.participants)
         commits = record.version - 1
-        return self.rules.carry(wanted, commits, late=late, learners=learners, is_short=is_short)
+        return self.rules.carry(
+            wanted, commits, late=late, learners=learners, is_short=is_short, alone=record.alone
+        )
 
     def encoded(self, delta: Payload) -> Encoded:
         """The tensors of a snapshot."""
@@ -202,10 +204,13 @@ class Run:
         """The norm of a delta's trained tensors."""
         return math.sqrt(math.fsum(squares[spec.name] for spec in self.trained(fragment)))
 
-    def outer_step(self, commits: int, momentum: float | None = None) -> OuterStep:
-        """The step of the trained tensors after ``commits`` commits, with a record's momentum."""
+    def outer_step(
+        self, commits: int, momentum: float | None = None, *, gain: float = 1.0, alone: bool = False
+    ) -> OuterStep:
+        """The step of the trained tensors after ``commits`` commits, with a record's values."""
         beta = self.rules.beta(self.algorithm, commits) if momentum is None else momentum
-        return OuterStep(self.rules.outer_lr(commits), beta, self.algorithm.commit_dtype)
+        lr = 1.0 if alone else gain * self.rules.outer_lr(commits)
+        return OuterStep(lr, beta, self.algorithm.commit_dtype)
 
     def momentum(
         self,
@@ -215,18 +220,21 @@ class Run:
         parts: Sequence[Participant],
         *,
         rms: bool,
+        alone: bool = False,
     ) -> float | None:
         """The β for a round's record, given the fragment's state before it."""
+        if alone:
+            return 0.0
         merged = [part for part in parts if part.scale]
+        commits = self.schedule.version(round_) - 1
         if self.rules.sums:
-            commits = self.schedule.version(round_) - 1
             # A first commit has no momentum to oscillate with, and no node has its factor yet.
             warmed_up = self.rules.beta(self.algorithm, commits) if commits else 1.0
             beta = summing.momentum_for(merged, warmed_up=warmed_up)
             return min(beta, self.algorithm.outer_momentum)
         if not self.rules.caps_momentum:
             return None
-        beta = self.rules.beta(self.algorithm, self.schedule.version(round_) - 1)
+        beta = self.rules.beta(self.algorithm, commits)
         length = 0.0
         if beta and old.outer:
             fragment = self.fragments[self.schedule.fragment(round_)]
@@ -239,7 +247,8 @@ class Run:
         lengths = [part.scale * (part.length or 0.0) for part in merged]
         deltas = root_mean_square(shares, lengths) if rms else math.sumprod(shares, lengths)
         learners = self.rules.pair if len(merged) == 2 else len(merged)
-        return rules.momentum(beta, old=length, deltas=deltas, learners=learners)
+        cap = self.rules.momentum_cap(commits)
+        return rules.momentum(beta, old=length, deltas=deltas, learners=learners, cap=cap)
 
     def older_versions(self, newest: int) -> Sequence[int]:
         """The versions before ``newest − 1`` that a fragment keeps."""

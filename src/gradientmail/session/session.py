@@ -11,10 +11,12 @@ from pathlib import Path
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
+from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.algorithm.rate_factor import MEASURED
 from gradientmail.backend.base import Backend
 from gradientmail.errors import SessionClosed
-from gradientmail.events import Callback, RateScaled, log_events
+from gradientmail.events import Callback, MomentumShortened, RateScaled, log_events
 from gradientmail.events.process import subscribe, unsubscribe
 from gradientmail.events.reporting import checked
 from gradientmail.exchange.evaluations import Evaluation
@@ -79,7 +81,7 @@ class Session:
             updated in place; JAX and MLX get new arrays.
         mailbox: the store that holds the run, or an address that ``open_mailbox`` accepts.
         optimizer: a PyTorch optimizer, or a list of them. The session counts their steps, and
-            applies ``rate_factor`` to all parameter groups.
+            applies ``rate_factor`` and ``momentum_power`` to all parameter groups.
         scheduler: a learning-rate scheduler, or a list of them. Keep calling its ``step``, after
             each optimizer step or once per epoch. The session adds what the other nodes have done.
         ema: an exponential moving average of the model: a module, a list of tensors in the order
@@ -143,6 +145,7 @@ class Session:
     """The plan of a run that this session creates."""
     _names: Mapping[int, str] = MappingProxyType({})
     _holds_commit = False
+    _optimizer_kind: OptimizerKind | None = None
     _has_told_of_rate = False
     _entry: OpenSession | None = None
     _loop: "TrainingLoop | None" = None
@@ -229,6 +232,7 @@ class Session:
             may_have_run=self._may_have_run,
             has_block=lambda: self._has_block,
             rate_factor=lambda: self.rate_factor,
+            momentum_power=lambda: self.momentum_power,
             open_shard=lambda loader, options: loader_readers.open_shard(
                 self._worker, loader, options
             ),
@@ -245,6 +249,7 @@ class Session:
             ema=ema,
             ema_decay=ema_decay,
         )
+        self._optimizer_kind = self._loop.optimizer_kind
         self._step = self._loop.report
         self._deferred = arguments, group, signals
 
@@ -285,10 +290,12 @@ class Session:
     def _join(self, arguments: SessionArguments, group: object, signals: frozenset[int]) -> None:
         self._deferred = None
         try:
-            subscribe(self, request.callbacks)
+            subscribe(self, arguments.callbacks)
+            algorithm, counting = arguments.algorithm, arguments.counting
             if self._plan is not None:
-                algorithm, counting = self._plan.for_new_run(arguments.algorithm)
-                arguments = replace(arguments, algorithm=algorithm, counting=counting)
+                algorithm, counting = self._plan.for_new_run(algorithm)
+            counting = replace(counting, optimizer=self._optimizer_kind)
+            arguments = replace(arguments, algorithm=algorithm, counting=counting)
             self._worker = _worker_for(arguments, group)
             self._join_result = self._worker.join()
             self._state = self._state.changed_to(SessionState.OPEN)
@@ -593,10 +600,9 @@ class Session:
     def rate_factor(self) -> float:
         """The learning-rate multiplier that compensates for splitting the steps among nodes.
 
-        It is 1 unless the run has the option ``rate_factor``, as a fine-tuning job with
-        ``total_samples`` has by default. Also set Adam's β₁ to ``β₁ ** factor**2``, or a high
-        learning rate overshoots. A session with an ``optimizer`` does both, as do the trainers'
-        callbacks.
+        It is 1 unless the run's option ``rate_factor`` is a number or "sqrt", the default for a
+        fine-tuning job with ``total_samples``. Also apply ``momentum_power``, or a high learning
+        rate overshoots. A session with an ``optimizer`` does both, as do the trainers' callbacks.
 
         A loop that reads this value must apply it. If a loop never reads it, the merge of a
         fine-tuning job makes up for the missing factor.
@@ -608,6 +614,20 @@ class Session:
             option = self.algorithm.rate_factor
             self._worker.emit(RateScaled(factor=option if isinstance(option, float) else None))
         return factor
+
+    @property
+    def momentum_power(self) -> float:
+        """The power to which to raise the optimizer's momentum, such as Adam's β₁.
+
+        It is 1 unless the run has the option ``rate_factor``. With "sqrt" or "measured", it is the
+        number of nodes, rounded to 1, 2, 3, 4, 6 or 9. With a number, it is that number's square.
+        A session with an ``optimizer`` applies it, as do the trainers' callbacks.
+        """
+        power = self._member.run_state.momentum_power
+        if power != 1 and not self._has_told_of_rate and self.algorithm.rate_factor == MEASURED:
+            self._has_told_of_rate = True
+            self._member.emit(MomentumShortened())
+        return power
 
     @property
     def stopping(self) -> bool:

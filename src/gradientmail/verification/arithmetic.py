@@ -26,6 +26,7 @@ from gradientmail.algorithm.precision import (
     largest,
     update_specs,
 )
+from gradientmail.algorithm.rate_factor import LARGEST as LARGEST_GAIN
 from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import Participant, RoundRecord
@@ -61,7 +62,8 @@ class Arithmetic:
         self._run = run
         self._backend = backend
         options = run.algorithm
-        self._longest_step = max(1.0, (1 + options.outer_momentum) * run.outer_step(0).lr)
+        first_step = run.outer_step(0, gain=LARGEST_GAIN if run.rules.measures_gain else 1.0)
+        self._longest_step = max(1.0, (1 + options.outer_momentum) * first_step.lr)
         """The longest outer step, as a multiple of the round's merged pseudo-gradient."""
 
     # Recomputing the whole step, if the pseudo-gradients still exist
@@ -128,7 +130,7 @@ class Arithmetic:
             step(self._backend, [spec], change, memory)
             return self._mismatch(spec, before, after, expected, MERGE_TOLERANCE)
 
-        for step, spec in self._steps(fragment, old.version, record.momentum):
+        for step, spec in self._steps(fragment, old.version, record):
             if spec.count == 1 and isinstance(self._run.algorithm.merge, Rda):
                 continue  # version 0.1.0 merged these differently; ``trace_faults`` checks them
             mismatch = recompute(step, spec)
@@ -144,9 +146,11 @@ class Arithmetic:
         return buffer, arrays_over(self._backend, buffer, layout)
 
     def _steps(
-        self, fragment: Fragment, commits: int, momentum: float | None
+        self, fragment: Fragment, commits: int, record: RoundRecord
     ) -> list[tuple[OuterStep, TensorSpec]]:
-        trained = self._run.outer_step(commits, momentum)
+        trained = self._run.outer_step(
+            commits, record.momentum, gain=record.gain, alone=record.alone
+        )
         return [(step_of(trained, spec, self._run.averaged), spec) for spec in fragment.specs]
 
     # Old and new state, compared without the pseudo-gradients
@@ -165,12 +169,14 @@ class Arithmetic:
         fragment = run.fragments[run.schedule.fragment(record.round)]
         before = old.arrays(backend)
         after = new.arrays(backend)
-        beta = run.momentum(backend, record.round, before, record.participants, rms=record.rms)
+        beta = run.momentum(
+            backend, record.round, before, record.participants, rms=record.rms, alone=record.alone
+        )
         if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGE_TOLERANCE):
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
         if all(self._has_same_momentum(before, after, spec) for spec in fragment.specs):
             return  # a final round, or one whose pseudo-gradients were zero
-        for outer, spec in self._steps(fragment, old.version, record.momentum):
+        for outer, spec in self._steps(fragment, old.version, record):
             new_momentum = after.momentum(spec.name)
             old_momentum = before.momentum(spec.name)
             results = (new_momentum, after.master(spec.name))

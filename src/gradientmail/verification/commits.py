@@ -1,8 +1,9 @@
 """Checks one commit at a time: its payloads, its pseudo-gradients (deltas), and its arithmetic."""
 
 from collections import Counter
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 
+from gradientmail.algorithm.gain import largest_gain
 from gradientmail.backend.base import Backend
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange.exchange import Exchange
@@ -15,6 +16,16 @@ from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.verification.arithmetic import COSINE_TOLERANCE, Arithmetic, Merged
 from gradientmail.verification.reading import payloads_in, read_snapshot
 from gradientmail.verification.report import Violation
+
+
+def _choice_faults(run: Run, record: RoundRecord) -> Iterator[str]:
+    """Describe a kind of outer step that the run's rules do not allow in this round."""
+    if record.alone and not (run.rules.follows_lone_node and len(record.participants) == 1):
+        yield "it is recorded as the step of a lone node, which it cannot be"
+    samples = [part.tokens for part in record.participants if part.scale]
+    largest = largest_gain(samples) if run.rules.measures_gain and not record.mean else 1.0
+    if not 1 <= record.gain <= largest:
+        yield f"the recorded gain is {record.gain!r}, but it must be from 1 to {largest!r}"
 
 
 class CommitChecker:
@@ -89,6 +100,8 @@ class CommitChecker:
         pseudo-gradient must exist; otherwise they may have been garbage-collected.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
+        for text in _choice_faults(self._run, record):
+            self._on_violation(Violation("commits", record.key, text))
         theta = None
         outer = None
         update = None

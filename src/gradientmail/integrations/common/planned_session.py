@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Literal
 
+from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.node.arguments import check_algorithm
 from gradientmail.session.job.checks import check_job
@@ -33,14 +34,17 @@ class PlannedSession(Session):
         plan: JobPlan,
         *,
         names: Mapping[int, str] | None = None,
+        optimizer_kind: OptimizerKind | None = None,
         describe: "Callable[[PlannedSession], Job] | None" = None,
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
 
-        ``names`` is as in ``SessionArguments``. ``describe`` is called once the model holds the
-        run's weights, so that a finished run can refuse a different job.
+        ``names`` is as in ``SessionArguments``. A callback that applies ``momentum_power`` passes
+        the ``optimizer_kind``. ``describe`` is called once the model holds the run's weights, so
+        that a finished run can refuse a different job.
         """
         self._names = names or {}
+        self._optimizer_kind = optimizer_kind
         self._plan = plan
         super().__init__(model, mailbox, **options)
         try:

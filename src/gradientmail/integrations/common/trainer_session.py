@@ -5,7 +5,7 @@ import signal
 import sys
 import threading
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -36,7 +36,7 @@ from gradientmail.session.job.early_stops import data_of_early_stops, record_ear
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
-from gradientmail.session.loop.rates import scale_rates
+from gradientmail.session.loop.rates import kind_of, scale_rates
 from gradientmail.session.session import Session, worker_of
 from gradientmail.utils import child_processes, stop_signals
 
@@ -77,6 +77,7 @@ class TrainerSession:
         *,
         ranks: int,
         sharing: int = 1,
+        optimizers: Iterable[Any] = (),
         beside: Mapping[str, object] | None = None,
         job: Job | None = None,
         script_weights: WeightSample | None = None,
@@ -86,6 +87,7 @@ class TrainerSession:
 
         Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
         among ``beside`` give names to parameters that are trained, but are not in ``model``.
+        The caller must pass each of the ``optimizers`` to ``scale_rates`` too.
         ``script_weights`` are those that ``job`` describes, if the model no longer holds them.
         ``is_fine_tuning`` says that the trainer's method is fine-tuning, whatever the weights.
         """
@@ -148,6 +150,7 @@ class TrainerSession:
             self._session_options(rank),
             job_plan,
             names=_parameter_names(beside or {}),
+            optimizer_kind=kind_of(optimizers),
             describe=partial(_after_joining, job, model, before) if job else None,
         )
         self.session: PlannedSession | None = session
@@ -226,7 +229,9 @@ class TrainerSession:
         """If the run has a ``rate_factor``, apply it to ``optimizer`` until ``undo`` closes."""
         session = self.session
         if session is not None and session.algorithm.rate_factor is not None:
-            scale_rates(optimizer, lambda: session.rate_factor, undo)
+            scale_rates(
+                optimizer, lambda: session.rate_factor, undo, lambda: session.momentum_power
+            )
 
     def _end_predecessor(self) -> None:
         """End a session that an interrupted trainer left open with this mailbox and node name.

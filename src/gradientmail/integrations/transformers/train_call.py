@@ -91,6 +91,7 @@ class TrainCall:
             self._plan,
             ranks=args.world_size,
             sharing=_sharing(trainer),
+            optimizers=[trainer.optimizer],
             beside=vars(trainer),
             job=checkpoints.job,
             is_fine_tuning=_is_post_training(args),
@@ -369,7 +370,11 @@ class TrainCall:
         self._checkpoints.before_saving(self.trainer_session)
         result = method(*args, **kwargs)
         is_open = self.trainer_session.session is not None
-        if is_open and trainer.control.should_training_stop and not self.trainer_session.stop_signal:
+        if (
+            is_open
+            and trainer.control.should_training_stop
+            and not self.trainer_session.stop_signal
+        ):
             # ``enable_jit_checkpoint`` is saving after SIGTERM, with no time to wait for rounds.
             self.trainer_session.abandon()
         return result

@@ -87,6 +87,8 @@ class Aligner:
         if not carry_share:
             self._parameters.apply(arrival.staged, mixing=0.0)
             return 0.0
+        if arrival.record.alone and origin.steps and carry_share == 1:
+            return 1.0  # the commit is a rounded copy of this model, whose next delta has the rest
         carried = self._parameters.carry_over(arrival.staged, origin.staged, carry_share)
         return carry_share if carried else 0.0  # else the backend wrote the plain commit
 

@@ -44,6 +44,7 @@ class RunState(NamedTuple):
     progress: float | None = None
     seed: int = 0
     rate_factor: float = 1.0
+    momentum_power: float = 1.0
     loops: tuple[LoopReport, ...] = ()
 
     @property
@@ -224,6 +225,7 @@ class Learner:
             seed=self.seed,
             rate_factor=self.snapshots.rate_factor.at(self.counts.step),
             loops=shared_state.loops,
+            momentum_power=self.snapshots.rate_factor.momentum_power,
         )
 
     def steps_to_count(self) -> float:

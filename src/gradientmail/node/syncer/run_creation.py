@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge_rules import Spectral
 from gradientmail.backend.fingerprints import fitting
@@ -53,7 +54,7 @@ CHECKED_BYTES = 2**20
 
 @dataclass(frozen=True, slots=True)
 class Counting:
-    """How a new run counts its samples: in which unit, from where, and what its total means."""
+    """How a new run counts its samples, and the kind of optimizer that its job trains with."""
 
     unit: Unit | None = None
     done: int = 0
@@ -62,6 +63,8 @@ class Counting:
     """Whether ``total_samples`` is one machine's job, whose steps the nodes share."""
     is_estimate: bool = False
     """Whether ``total_samples`` is only this node's estimate, which an existing run overrides."""
+    optimizer: OptimizerKind | None = None
+    """The kind of the optimizer, if the session can adjust it."""
 
 
 @dataclass(frozen=True, slots=True)

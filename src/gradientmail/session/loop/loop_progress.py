@@ -115,6 +115,11 @@ class LoopProgress:
         """The factor for the next step's learning rate, which changes only with a step."""
         return self._run_state.rate_factor
 
+    @property
+    def momentum_power(self) -> float:
+        """The power for the next step's momentum, which changes only with a step."""
+        return self._run_state.momentum_power
+
     def add(self, iterations: int) -> None:
         """Count iterations of this node. A negative number subtracts them."""
         self._iterations += iterations

@@ -16,7 +16,7 @@ from gradientmail.session.loop.replays import ReplayDetector
 
 
 class OptimizerHooks:
-    """Records which optimizers have stepped, and scales their learning rates.
+    """Records which optimizers have stepped, and scales their learning rates and momenta.
 
     A step of any other optimizer that trains the model is recorded too. Otherwise a script that
     replaces its optimizer, or steps the one inside it, would lose all that it trains.
@@ -30,6 +30,7 @@ class OptimizerHooks:
         before_step: Callable[[object, bool], None],
         after_step: Callable[[object], None],
         factor: Callable[[], float],
+        power: Callable[[], float],
         warn: Callable[[LoopCaution], None],
     ) -> None:
         """Register the hooks. ``before_step`` also gets whether the optimizer is in ``stepped``.
@@ -53,10 +54,11 @@ class OptimizerHooks:
         self._warn = warn
         self._before_step = before_step
         self._after_step = after_step
+        self._factor = torch.compiler.disable(factor)
+        self._power = torch.compiler.disable(power)
         with ExitStack() as undo:
             for optimizer in map(innermost, optimizers):
                 self._register(optimizer, undo)
-                scale_rates(optimizer, torch.compiler.disable(factor), undo)
             self._undo = undo.pop_all()
         _hook_all_optimizers()
 
@@ -66,8 +68,9 @@ class OptimizerHooks:
             raise ValueError("optimizer= lists the same optimizer twice")
         if earlier is not None:  # a notebook's cell is run again
             earlier.remove()
-        try:
+        try:  # in this order, both of these hooks see the script's own settings
             undo.callback(optimizer.register_step_pre_hook(self._before).remove)
+            scale_rates(optimizer, self._factor, undo, self._power)
             undo.callback(optimizer.register_step_post_hook(self._after).remove)
         except AttributeError:
             raise TypeError(

@@ -1,20 +1,30 @@
-"""Applies ``rate_factor`` to a PyTorch optimizer: a higher learning rate, and less momentum.
+"""Applies a session's ``rate_factor`` and ``momentum_power`` to a PyTorch optimizer.
 
 The values change only while the optimizer updates the weights. Schedulers, logs and checkpoints
 therefore see the script's own values, and the factor does not compound in a scheduler that
 multiplies the previous learning rate.
 """
 
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
-from gradientmail.algorithm.rate_factor import shortened
+from gradientmail.algorithm.auto import OptimizerKind
 
 type Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+type Group = dict[str, Any]
+
+SGD_KEY = "dampening"
+RMSPROP_KEY = "centered"
+MUON_KEY = "ns_steps"
+"""Each of these settings belongs to one algorithm of ``torch.optim``, also inside a wrapper."""
+HIGH_SGD_RATE = 0.15
+"""The limit for ``lr / (1 − momentum)``. In benchmarks, ``Sum`` holds at 0.1 and fails at 0.2."""
+LARGEST_SGD_POWER = 3
+"""With a shorter momentum, SGD applies more of each gradient at once, and so is less stable."""
 
 
 def innermost(optimizer: Any) -> Any:
@@ -24,36 +34,90 @@ def innermost(optimizer: Any) -> Any:
     return optimizer
 
 
-def scale_rates(optimizer: Any, factor: Callable[[], float], undo: ExitStack) -> None:
-    """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes."""
+def kind_of(optimizers: Iterable[Any]) -> OptimizerKind | None:
+    """Return the kind of a script's optimizers; None if one has a momentum that cannot change."""
+    inner = [innermost(optimizer) for optimizer in optimizers]
+    if not inner or not all(map(_has_hooks, inner)) or any(map(_has_modes, inner)):
+        return None
+    groups = [group for optimizer in inner for group in optimizer.param_groups]
+    if any(map(_has_unknown_momentum, groups)):
+        return None
+    return "high_rate_sgd" if any(map(_is_high_rate_sgd, groups)) else "ordinary"
+
+
+def scale_rates(
+    optimizer: Any,
+    factor: Callable[[], float],
+    undo: ExitStack,
+    power: Callable[[], float] | None = None,
+) -> None:
+    """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes.
+
+    The momentum is raised to the present ``power``, which by default is the factor's square.
+    """
     optimizer = innermost(optimizer)  # the wrappers call no hooks
-    scaling = _Scaling(optimizer, factor)
+    scaling = _Scaling(optimizer, factor, power or (lambda: max(factor(), 1.0) ** 2))
     undo.callback(scaling.restore)  # a step may have raised
-    with suppress(AttributeError):  # a wrapper that skips ``Optimizer.__init__`` has no hooks
+    if _has_hooks(optimizer):
         undo.callback(optimizer.register_step_post_hook(scaling.after_step).remove)
         undo.callback(optimizer.register_step_pre_hook(scaling.before_step).remove)
 
 
-def _shortened_sgd(group: dict[str, Any], factor: float) -> dict[str, Any]:
-    """Return SGD settings with less momentum, whose step is ``factor`` times the usual one.
+def _has_hooks(optimizer: Any) -> bool:
+    """Whether it takes step hooks. A wrapper that skips ``Optimizer.__init__`` does not."""
+    try:
+        optimizer.register_step_post_hook(lambda *_: None).remove()
+    except AttributeError:
+        return False
+    return True
 
-    SGD's momentum buffer is a sum of gradients, not a mean. Lowering the dampening preserves its
-    magnitude.
-    """
-    usual = group["momentum"]
-    short = shortened(usual, factor)
-    dampening = 1 - (1 - group["dampening"]) * (1 - short) / (1 - usual)
-    length = 1 - usual + short if group["nesterov"] else 1  # the relative norm of ``g + β·buffer``
-    return {"momentum": short, "dampening": dampening, "lr": group["lr"] * factor / length}
+
+def _has_modes(optimizer: Any) -> bool:
+    """Whether it is schedule-free. It then needs a fixed momentum to convert its weights."""
+    return hasattr(optimizer, "eval")
+
+
+def _is_high_rate_sgd(group: Group) -> bool:
+    if SGD_KEY not in group:
+        return False
+    # A scheduler may have lowered ``lr`` for its warmup already.
+    peak = max(float(group.get(name) or 0) for name in ("lr", "initial_lr", "max_lr"))
+    return peak > HIGH_SGD_RATE * (1 - group.get("momentum", 0))
+
+
+def _has_unknown_momentum(group: Group) -> bool:
+    """Whether a shorter momentum might shorten the steps too, by an amount that is not known."""
+    return bool(group.get("momentum")) and group.keys().isdisjoint((SGD_KEY, RMSPROP_KEY, MUON_KEY))
+
+
+def _shortened(group: Group, factor: float, power: float) -> tuple[Group, float]:
+    """Return a group's settings for a shorter momentum, and what that multiplies its steps by."""
+    if group.get("betas"):
+        first, *others = group["betas"]
+        return {"betas": (first**power, *others)}, 1.0
+    usual = group.get("momentum")
+    if not usual or usual >= 1 or _has_unknown_momentum(group):
+        return {}, 1.0
+    if SGD_KEY in group:
+        short = usual ** min(power, max(LARGEST_SGD_POWER, factor**2))
+        # The buffer is a sum of gradients, not a mean. A lower dampening preserves its magnitude.
+        dampening = 1 - (1 - group["dampening"]) * (1 - short) / (1 - usual)
+        length = 1 - usual + short if group.get("nesterov") else 1  # of ``g + β·buffer``
+        return {"momentum": short, "dampening": dampening}, length
+    short = usual**power
+    return {"momentum": short}, (1 - usual) / (1 - short) if RMSPROP_KEY in group else 1.0
 
 
 class _Scaling:
     """Step hooks that scale an optimizer's learning rate and momentum, and then restore them."""
 
-    def __init__(self, optimizer: Optimizer, factor: Callable[[], float]) -> None:
+    def __init__(
+        self, optimizer: Optimizer, factor: Callable[[], float], power: Callable[[], float]
+    ) -> None:
         self._optimizer = optimizer
         self._factor = factor
-        self._replaced: list[tuple[dict[str, Any], dict[str, Any]]] = []
+        self._power = power
+        self._replaced: list[tuple[Group, Group]] = []
         """Each changed group of parameters, with the script's own values."""
 
     def before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
@@ -80,20 +144,13 @@ class _Scaling:
     def _apply(self) -> None:
         self.restore()
         factor = self._factor()
-        if factor == 1:
+        power = 1.0 if _has_modes(self._optimizer) else self._power()
+        if factor == power == 1:
             return
-        # A schedule-free optimizer uses β₁ to convert its weights between train and eval mode, so
-        # its β₁ must not change.
-        has_modes = hasattr(self._optimizer, "eval")
         for group in self._optimizer.param_groups:
-            changes: dict[str, Any] = {}
-            if group.get("lr") is not None:
-                changes["lr"] = group["lr"] * factor
-            if group.get("betas") and not has_modes:
-                first, *others = group["betas"]
-                changes["betas"] = (shortened(first, factor), *others)
-            if isinstance(self._optimizer, SGD) and 0 < group["momentum"] < 1:
-                changes |= _shortened_sgd(group, factor)
+            changes, length = ({}, 1.0) if power == 1 else _shortened(group, factor, power)
+            if group.get("lr") is not None and factor != length:
+                changes["lr"] = group["lr"] * (factor / length)
             self._replaced.append((group, {name: group[name] for name in changes}))
             group.update(changes)
 

@@ -28,6 +28,7 @@ from gradientmail.session.loop.batch_size import samples_or_one
 from gradientmail.session.loop.ema import MovingAverage, statistics_of
 from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, trained_by
 from gradientmail.session.loop.rate_watch import RateWatch
+from gradientmail.session.loop.rates import kind_of
 from gradientmail.session.loop.schedulers import Schedulers
 from gradientmail.session.loop.settings import lasting_settings, model_settings, schedule_settings
 from gradientmail.session.loop.timeline import LoopLength
@@ -53,6 +54,7 @@ class SessionCalls:
     has_block: Callable[[], bool]
     """Whether the script uses the session in a ``with`` block."""
     rate_factor: Callable[[], float]
+    momentum_power: Callable[[], float]
     open_shard: Callable[[object, ShardOptions], LoaderShard]
     note_batch: Callable[[object, LoaderShard], None]
     leave: Callable[[], None]
@@ -89,6 +91,7 @@ class TrainingLoop:
         if not _listed(optimizer):
             raise ValueError("optimizer= is an empty list")
         self.session = session
+        self.optimizer_kind = kind_of(_listed(optimizer))
         self._model = model
         self._trained_modules = [module for module in model.modules() if _trains(module)]
         self.schedulers = Schedulers(_listed(scheduler))
@@ -116,6 +119,7 @@ class TrainingLoop:
         """A sample of the weights, if the script has left its loop early."""
         self._cautions = set[str]()
         self._factor_in_use: float | None = None
+        self._power_in_use = 1.0
         self._reported_samples: int | None = None
         self._drawn_samples = 0
         self._has_drawn = False
@@ -127,6 +131,7 @@ class TrainingLoop:
             before_step=self._before_step,
             after_step=self._after_step,
             factor=self._factor,
+            power=self._power,
             warn=self.caution,
         )
 
@@ -268,12 +273,19 @@ class TrainingLoop:
 
     def _factor(self) -> float:
         if self.is_released:
-            self._factor_in_use = 1.0
-        elif self.is_idle:
-            self._factor_in_use = 0.0
-        elif self.clock is None or self.clock.progress.rate_factor != self._factor_in_use:
+            return 1.0
+        if self.is_idle:
+            return 0.0
+        if self.clock is None or self.clock.progress.rate_factor != self._factor_in_use:
             self._factor_in_use = self.session.rate_factor()  # this also reports it as applied
         return self._factor_in_use or 0.0
+
+    def _power(self) -> float:
+        if self.is_released or self.is_idle:
+            return 1.0
+        if self.clock is None or self.clock.progress.momentum_power != self._power_in_use:
+            self._power_in_use = self.session.momentum_power()
+        return self._power_in_use
 
     def _before_step(self, optimizer: object, is_repeated: bool) -> None:
         if self.is_released:
@@ -297,8 +309,7 @@ class TrainingLoop:
         self.has_begun = True
 
     def _after_step(self, optimizer: object) -> None:
-        if self._factor_in_use == 1:
-            self.rate_watch.after_step(optimizer)
+        self.rate_watch.after_step(optimizer)
         for tensor, kept in self._kept:
             tensor.copy_(kept)
 

@@ -15,6 +15,7 @@ from functools import partial
 from random import Random
 from typing import override
 
+from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
@@ -26,6 +27,7 @@ from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import Outgoing, SharedState
 from gradientmail.node.running_node import Executors, RunningNode
 from gradientmail.node.syncer.connection import NodeConnection
+from gradientmail.node.syncer.run_creation import Counting
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.session.data.grant_queue import GrantQueue, Source
@@ -55,6 +57,8 @@ class Training:
     """Whether to average buffers, like a session's ``buffers="average"``."""
     scales_rate: bool = True
     """Whether ``change`` multiplies its learning rate by the learner's ``rate_factor``."""
+    optimizer: OptimizerKind | None = None
+    """The kind of optimizer, if ``change`` also applies the learner's ``momentum_power``."""
 
 
 class _NoticingSharedState(SharedState):
@@ -129,7 +133,10 @@ class SimulatedNode:
             Learner, now=lambda: self._stepped_at + self.busy, cpu_time=lambda: 0.0, blocks=False
         )
         self.life = await joiner.join(
-            bound(backend, model, buffers), self.algorithm, make_learner=learner
+            bound(backend, model, buffers),
+            self.algorithm,
+            counting=Counting(optimizer=self.training.optimizer),
+            make_learner=learner,
         )
         self.node = self.life.syncer
         self.learner = self.life.learner

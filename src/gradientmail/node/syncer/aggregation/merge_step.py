@@ -3,9 +3,12 @@
 The formulas are in ``algorithm/merge.py`` and ``algorithm/outer.py``.
 """
 
-from gradientmail.algorithm import rules
+import math
+from typing import NamedTuple
+
+from gradientmail.algorithm import gain, rules
 from gradientmail.algorithm.outer import FragmentState, Transition, step_of
-from gradientmail.backend.base import Combination
+from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.node.run import arrays_over
 from gradientmail.node.syncer.aggregation.collector import Collector
@@ -13,6 +16,35 @@ from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.node.syncer.commits.base import ComputedStep
 from gradientmail.node.syncer.context import Context
 from gradientmail.utils.schema import TensorSpec
+
+
+class StepChoice(NamedTuple):
+    """What the run's history decides about an outer step. ``RoundRecord`` explains the fields."""
+
+    mean: bool
+    alone: bool
+    gain: float = 1.0
+    own_gain: float = 1.0
+    """The ``next_gain`` of the fragment's last record."""
+
+
+def choose_step(context: Context, collector: Collector) -> StepChoice:
+    """Choose a round's kind of step, by the newest known record of each fragment."""
+    run = context.run
+    newest = [context.watch.progress.newest(fragment.index) for fragment in run.fragments]
+    was_alone = all(record.alone for record in newest if record)
+    alone = run.rules.follows_lone_node and was_alone and len(collector.accepted) == 1
+    mean = takes_mean(context, collector)
+    if not run.rules.measures_gain:
+        return StepChoice(mean, alone)
+    gains = [record.next_gain if record else 1.0 for record in newest]
+    own = gains[collector.fragment.index]
+    applied = 1.0 if mean else gain.applied_gain(own, gains, _merged_samples(collector))
+    return StepChoice(mean, alone, applied, own)
+
+
+def _merged_samples(collector: Collector) -> list[int]:
+    return [part.tokens for part in collector.participants() if part.scale]
 
 
 def takes_mean(context: Context, collector: Collector) -> bool:
@@ -33,7 +65,7 @@ def takes_mean(context: Context, collector: Collector) -> bool:
 
 
 def compute(
-    context: Context, collector: Collector, state: CommittedState, mean: bool
+    context: Context, collector: Collector, state: CommittedState, choice: StepChoice
 ) -> ComputedStep:
     """Merge each tensor's deltas and apply the outer step. Runs on a worker thread.
 
@@ -51,12 +83,17 @@ def compute(
     old = state.arrays(backend)
     new = FragmentState(out["theta"], out["outer"])
     rms = collector.fragment.has_slices
-    beta = run.momentum(backend, collector.round, old, participants, rms=rms)
-    outer_step = run.outer_step(state.version, beta)
+    beta = run.momentum(backend, collector.round, old, participants, rms=rms, alone=choice.alone)
+    outer_step = run.outer_step(state.version, beta, gain=choice.gain, alone=choice.alone)
+    samples = _merged_samples(collector)
+    is_measured = run.rules.measures_gain and len(samples) > 1
+    agreement = _Agreement(backend)
     final = collector.all_final
     clamped = list[str]()
 
     def move(spec: TensorSpec, delta: Combination) -> None:
+        if is_measured and spec.name not in run.averaged:
+            agreement.add(delta, old.momentum(spec.name))  # the step may overwrite both
         change = Transition(old, {spec.name: delta}, new, out.get("update", {}), final)
         take_step = step_of(outer_step, spec, run.averaged)
         clamped_now = take_step(backend, [spec], change, take)
@@ -71,13 +108,52 @@ def compute(
         take,
         theta=old.theta,
         commits=state.version,
-        mean=mean,
+        mean=choice.mean,
         bounded=run.manifest.bounded,
         rms=rms,
     )
     cosine = merge.run(collector.fragment.specs, move, _spare(payloads["theta"]))
     without_momentum = state.version > 0 and state.outer is None
-    return ComputedStep(payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, mean)
+    next_gain = choice.own_gain
+    if cosine is not None and (measured := agreement.cosine()) is not None:
+        next_gain = gain.next_gain(next_gain, agreement=measured, cosine=cosine, samples=samples)
+    return ComputedStep(
+        payloads,
+        tuple(sorted(clamped)),
+        cosine,
+        beta,
+        without_momentum,
+        choice.mean,
+        choice.gain,
+        next_gain,
+        choice.alone,
+    )
+
+
+class _Agreement:
+    """Measures the cosine between a fragment's merged delta and its momentum, on any threads."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._sums: list[tuple[float, float, float]] = []
+        """For each tensor: the dot product, and the sums of squares of delta and momentum."""
+
+    def add(self, delta: Combination, momentum: Array | None) -> None:
+        """Add a tensor. A merge rule returns its delta as one term, or as none if it is zero."""
+        if momentum is None:
+            return
+        for factor, array in delta:
+            product, squares = self._backend.dot_squares(momentum, array)
+            momentum_squares = self._backend.sum_of_squares(momentum)
+            self._sums.append((factor * product, factor * factor * squares, momentum_squares))
+
+    def cosine(self) -> float | None:
+        """Return the cosine; None if either side is zero or not finite."""
+        if not self._sums:
+            return None
+        product, *squares = map(sum, zip(*sorted(self._sums), strict=True))
+        norms = math.sqrt(math.prod(squares))
+        return product / norms if 0 < norms < math.inf else None
 
 
 def _spare(theta: PayloadBuffer) -> dict[str, memoryview]:

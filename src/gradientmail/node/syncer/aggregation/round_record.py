@@ -85,6 +85,9 @@ def record_of(
         bounded=context.run.manifest.bounded,
         rms=collector.fragment.has_slices,
         best=best_after(context.run, previous, offers),
+        gain=step.gain,
+        next_gain=step.next_gain,
+        alone=step.alone,
     )
     if step.clamped:
         context.emit(ParametersOutOfRange(round=round_number, tensors=step.clamped))

@@ -20,6 +20,9 @@ class ComputedStep(NamedTuple):
     momentum: float | None
     without_momentum: bool
     mean: bool
+    gain: float
+    next_gain: float
+    alone: bool
 
 
 class StoredStep(NamedTuple):

@@ -1,0 +1,143 @@
+"""The training scripts whose steps the nodes share, and their results on one machine."""
+
+import copy
+import functools
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.optim import SGD, AdamW, Muon, Optimizer
+
+from cells.models import Glyphs, Text, Transformer, convolutions, data_of, mlp
+
+PRETRAINING_STEPS = 2400
+WARMUP = 0.03
+DIVERGED = 99.0
+"""The loss of a model that is not finite."""
+
+
+def _adamw(model: Transformer) -> list[Optimizer]:
+    return [AdamW(model.parameters(), betas=(0.9, 0.99), fused=True)]
+
+
+def _muon(model: Transformer) -> list[Optimizer]:
+    hidden = model.hidden_matrices()
+    others = [one for one in model.parameters() if id(one) not in map(id, hidden)]
+    muon = Muon(hidden, weight_decay=0.01, adjust_lr_fn="match_rms_adamw")
+    return [muon, AdamW(others, betas=(0.9, 0.99), fused=True)]
+
+
+def _sgd(model: nn.Module) -> list[Optimizer]:
+    return [SGD(model.parameters(), momentum=0.9, weight_decay=5e-4, fused=True)]
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A model with its optimizers."""
+
+    model: Callable[[], nn.Module]
+    optimizers: Callable[..., list[Optimizer]]
+    data: type[Text | Glyphs]
+    batch: int
+    best_rates: tuple[float, float]
+    """One machine's best peak learning rate in a short job: for a new and a pretrained model."""
+    clips: bool = False
+
+
+RECIPES = {
+    "adamw": Recipe(Transformer, _adamw, Text, 4, (1e-2, 8e-3), clips=True),
+    "muon": Recipe(Transformer, _muon, Text, 4, (1e-2, 1e-2), clips=True),
+    "sgd": Recipe(Transformer, _sgd, Text, 4, (0.06, 0.06)),
+    "mlp": Recipe(mlp, _sgd, Glyphs, 64, (0.1, 0.05)),
+    "conv": Recipe(convolutions, _sgd, Glyphs, 32, (0.24, 0.24)),
+}
+
+
+@dataclass(frozen=True)
+class Script:
+    """A loop with a short warmup and a cosine decay."""
+
+    recipe: str
+    is_pretrained: bool
+    rate: float
+    steps: int
+    seed: int = 0
+    """Decides the batches. All seeds start from the same weights."""
+    is_pretraining: bool = False
+
+    def __str__(self) -> str:
+        start = "pretrained" if self.is_pretrained else "new"
+        return f"{self.recipe} {start} rate={self.rate:g} steps={self.steps} seed={self.seed}"
+
+    def rate_at(self, step: float) -> float:
+        """The learning rate after this many of the script's steps."""
+        warmup = min((step + 1) / (WARMUP * self.steps), 1)
+        return self.rate * warmup * (1 + math.cos(math.pi * step / self.steps)) / 2
+
+    def initial_model(self) -> nn.Module:
+        """A new model, or a pretrained one. A pretrained classifier gets a new head."""
+        torch.manual_seed(int(self.is_pretraining))
+        model = RECIPES[self.recipe].model()
+        if not self.is_pretrained:
+            return model
+        if isinstance(model, Transformer):
+            return copy.deepcopy(_pretrained("adamw"))
+        base = copy.deepcopy(_pretrained(self.recipe))
+        base[-1] = model[-1]
+        return base
+
+    def batches(self) -> torch.Generator:
+        """The source of the script's batches."""
+        return torch.Generator().manual_seed(100 + self.seed)
+
+
+class Trainer:
+    """One machine's model and optimizers."""
+
+    def __init__(self, script: Script, batches: torch.Generator) -> None:
+        self._recipe = RECIPES[script.recipe]
+        self._data = data_of(self._recipe.data, for_pretraining=script.is_pretraining)
+        self._batches = batches
+        self.model = script.initial_model()
+        self._parameters = list(self.model.parameters())
+        self.optimizers = self._recipe.optimizers(self.model)
+        for optimizer in self.optimizers:
+            optimizer.param_groups[0]["lr"] = script.rate
+
+    def step(self, rate: float, machines: int = 1) -> None:
+        """Train on the batches of this many machines at once."""
+        inputs, targets = self._data.draw(machines * self._recipe.batch, self._batches)
+        loss = cross_entropy(self.model(inputs), targets)
+        gradients = torch.autograd.grad(loss, self._parameters)
+        for parameter, gradient in zip(self._parameters, gradients, strict=True):
+            parameter.grad = gradient
+        if self._recipe.clips:
+            nn.utils.clip_grad_norm_(self._parameters, 1.0, foreach=True)
+        for optimizer in self.optimizers:
+            optimizer.param_groups[0]["lr"] = rate
+            optimizer.step()
+
+    @torch.no_grad()
+    def loss(self) -> float:
+        """The validation loss in nats."""
+        inputs, targets = self._data.held_out
+        loss = float(cross_entropy(self.model(inputs), targets))
+        return round(loss, 4) if loss < DIVERGED else DIVERGED
+
+
+def train_alone(script: Script, machines: int = 1, factor: float = 1.0) -> Trainer:
+    """Run the script. Several ``machines`` are data parallel, at ``factor`` times its rate."""
+    trainer = Trainer(script, script.batches())
+    for step in range(0, script.steps, machines):
+        trainer.step(factor * script.rate_at(step + (machines - 1) / 2), machines)
+    return trainer
+
+
+@functools.cache
+def _pretrained(recipe: str) -> nn.Module:
+    rate, _ = RECIPES[recipe].best_rates
+    script = Script(recipe, False, rate / 2, PRETRAINING_STEPS, is_pretraining=True)
+    return train_alone(script).model

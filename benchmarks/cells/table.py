@@ -1,0 +1,67 @@
+"""The cells of the benchmark. Together they cover each pair of values of any two columns."""
+
+from dataclasses import dataclass
+
+from cells.scripts import RECIPES, Script
+
+STEPS = {"short": 800, "long": 3200}
+USUAL = 1 / 8
+"""A usual learning rate is this fraction of one machine's best."""
+
+
+@dataclass(frozen=True)
+class Cell:
+    """A script, and the fleet that shares its steps."""
+
+    recipe: str
+    start: str
+    rate: str
+    length: str
+    nodes: int
+    link: str
+
+    def __str__(self) -> str:
+        return f"{self.recipe} {self.start} {self.rate} {self.length} {self.nodes} {self.link}"
+
+    def script(self, seed: int = 0) -> Script:
+        """The script that the nodes share."""
+        is_pretrained = self.start == "pretrained"
+        best = RECIPES[self.recipe].best_rates[is_pretrained]
+        rate = best if self.rate == "tuned" else USUAL * best
+        return Script(self.recipe, is_pretrained, rate, STEPS[self.length], seed)
+
+
+CELLS = (
+    Cell("adamw", "new", "tuned", "short", 8, "fast"),
+    Cell("adamw", "new", "tuned", "long", 8, "fast"),
+    Cell("adamw", "new", "tuned", "long", 4, "slow"),
+    Cell("adamw", "new", "usual", "short", 4, "fast"),
+    Cell("adamw", "new", "usual", "long", 16, "slow"),
+    Cell("muon", "new", "tuned", "short", 8, "fast"),
+    Cell("muon", "new", "tuned", "short", 2, "slow"),
+    Cell("muon", "new", "usual", "short", 16, "fast"),
+    Cell("muon", "new", "usual", "long", 4, "slow"),
+    Cell("mlp", "new", "tuned", "long", 8, "fast"),
+    Cell("mlp", "new", "tuned", "short", 2, "fast"),
+    Cell("mlp", "new", "tuned", "long", 16, "slow"),
+    Cell("mlp", "new", "usual", "short", 8, "fast"),
+    Cell("mlp", "new", "usual", "long", 4, "slow"),
+    Cell("conv", "new", "tuned", "short", 8, "fast"),
+    Cell("conv", "new", "tuned", "short", 2, "slow"),
+    Cell("conv", "new", "usual", "short", 4, "fast"),
+    Cell("conv", "new", "usual", "long", 8, "slow"),
+    Cell("adamw", "pretrained", "usual", "short", 8, "fast"),
+    Cell("adamw", "pretrained", "usual", "long", 2, "slow"),
+    Cell("adamw", "pretrained", "tuned", "short", 16, "fast"),
+    Cell("adamw", "pretrained", "tuned", "long", 8, "slow"),
+    Cell("muon", "pretrained", "usual", "short", 8, "slow"),
+    Cell("muon", "pretrained", "tuned", "short", 4, "fast"),
+    Cell("sgd", "pretrained", "usual", "short", 8, "fast"),
+    Cell("sgd", "pretrained", "tuned", "short", 16, "fast"),
+    Cell("sgd", "pretrained", "tuned", "long", 8, "slow"),
+    Cell("mlp", "pretrained", "usual", "short", 4, "slow"),
+    Cell("mlp", "pretrained", "usual", "long", 16, "fast"),
+    Cell("mlp", "pretrained", "tuned", "long", 4, "slow"),
+    Cell("conv", "pretrained", "usual", "short", 2, "fast"),
+    Cell("conv", "pretrained", "tuned", "short", 16, "fast"),
+)

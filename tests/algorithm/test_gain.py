@@ -1,0 +1,123 @@
+"""A run with ``rate_factor="measured"`` lengthens its outer steps only while they are too short."""
+
+import asyncio
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from tests.node.syncer.worlds import World
+
+import gradientmail as gm
+from gradientmail.algorithm.gain import applied_gain, next_gain
+from gradientmail.algorithm.rate_factor import MEASURED, SQRT, RateFactor
+from gradientmail.algorithm.resolved import resolve
+from gradientmail.backend import NumpyBackend
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import train_together
+from gradientmail.verification import verify
+
+RUN = gm.DiLoCo.auto(rate_factor=MEASURED, sync_every=4, sync_warmup=0, fragments=2)
+FOUR = [8] * 4
+
+
+@pytest.mark.parametrize(
+    ("agreement", "cosine", "expected"),
+    [
+        (0.5, 1.0, 1.5),
+        (0.25, 0.2, 1.5),  # half of the merged delta is shared
+        (0.1, -0.1, 1.5 * 8**0.1),
+        (0.4, 1.0, 1.5 / 8**0.1),
+        (1.0, 1.0, 2.0),
+        (-1.0, 1.0, 1.0),
+    ],
+)
+def test_the_gain_follows_the_agreement_within_its_limits(agreement, cosine, expected):
+    found = next_gain(1.5, agreement=agreement, cosine=cosine, samples=FOUR)
+    assert found == pytest.approx(expected)
+
+
+def test_a_fragment_may_fall_behind_the_others_but_not_run_ahead():
+    assert applied_gain(1.0, [1.0, 2.0], FOUR) == 1
+    assert applied_gain(2.0, [1.0, 2.0], FOUR) == pytest.approx(2**0.5)
+    assert applied_gain(2.0, [2.0, 2.0], [8]) == 1
+
+
+def descend(rate, algorithm=RUN, steps=48):
+    """Four nodes descend towards 1 with noisy gradients. Return the result and the records."""
+    world = World(replace(algorithm, total_samples=steps * sum(FOUR)))
+    noise = np.random.default_rng(0)
+
+    def change(model, _):
+        for values in model.values():
+            values[:] += rate * (1 - values + 0.5 * noise.standard_normal(values.shape))
+
+    for number in range(4):
+        model = {name: np.zeros(64, np.float32) for name in "ab"}
+        world.node(f"n{number}", model=model, change=change)
+    run_virtual(lambda: train_together(world.nodes, steps))
+    stored = sorted(world.archive.ever.items())
+    records = [RoundRecord.from_bytes(ever[0]) for key, ever in stored if key.startswith("rounds/")]
+    return world, records
+
+
+def reached(world):
+    newest = max(world.nodes, key=lambda node: node.learner.rounds_seen)
+    return float(np.mean(list(newest.training.model.values())))
+
+
+def test_short_steps_get_the_whole_gain_except_at_the_end():
+    world, records = descend(0.001)
+    gains = [record.gain for record in records]
+    assert set(gains[:4]) == set(gains[-2:]) == {1}  # a first commit has no momentum to compare
+    assert gains[6:-4] == pytest.approx([2] * len(gains[6:-4]), abs=0.03)
+    without, _ = descend(0.001, replace(RUN, rate_factor=1))
+    assert 1.6 < reached(world) / reached(without) < 2
+
+
+def test_steps_that_reach_the_minimum_get_no_gain():
+    world, records = descend(0.4)
+    assert {record.gain for record in records[8:]} == {1}
+    assert reached(world) == pytest.approx(1, abs=0.05)
+
+
+def test_other_runs_store_no_gain():
+    _, records = descend(0.001, replace(RUN, rate_factor=1), steps=16)
+    assert not any(b"gain" in record.to_bytes() for record in records)
+
+
+@pytest.mark.parametrize(("gain", "fault"), [(1.2, "master differs"), (2.5, "recorded gain")])
+def test_verify_recomputes_the_commits_with_the_recorded_gain(gain, fault):
+    world, records = descend(0.001, steps=24)
+    kept = ("rounds/", "snapshots/", "blobs/", "manifest")
+    objects = {key: found[0] for key, found in world.archive.ever.items() if key.startswith(kept)}
+    report = asyncio.run(verify(objects, backend=NumpyBackend(), swept=False))
+    assert report.violations == ()
+    assert report.recomputed == len(records)
+
+    objects[records[7].key] = replace(records[7], gain=gain).to_bytes()
+    report = asyncio.run(verify(objects, backend=NumpyBackend(), swept=False))
+    assert fault in str(report.violations)
+
+
+def test_only_a_measured_run_lowers_the_cap_of_its_momentum():
+    measured, other = (resolve(run.to_json()).rules for run in (RUN, replace(RUN, rate_factor=1)))
+    commits = (0, 60, 80, 1000)
+    assert list(map(measured.momentum_cap, commits)) == pytest.approx([0.8, 0.8, 0.6, 0.5])
+    assert set(map(other.momentum_cap, commits)) == {0.8}
+
+
+@pytest.mark.parametrize(
+    ("option", "ramps", "factors"),
+    [(SQRT, False, {1, 2, 3, 4, 6, 9}), (MEASURED, True, {1}), (SQRT, True, None)],
+)
+def test_the_optimizer_gets_few_values_however_the_nodes_vary(option, ramps, factors):
+    factor = RateFactor(option, fragments=2, ramps=ramps)
+    draw = np.random.default_rng(0)
+    seen = []
+    for step in range(600):
+        factor.note_round(step % 2, draw.integers(50, 100, 1 + step // 50).tolist(), step)
+        seen.append((round(factor.at(step + 1) ** 2, 6), factor.momentum_power))
+    squares, powers = map(set, zip(*seen, strict=True))
+    assert powers == {1, 2, 3, 4, 6, 9}
+    assert factors in (None, squares)

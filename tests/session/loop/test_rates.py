@@ -1,0 +1,187 @@
+"""What a session changes in each kind of optimizer, and what it chooses for it."""
+
+import itertools
+import time
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+from tests.session.loop.scripts import Script, together, values
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.optim import SGD, Adagrad, AdamW, RMSprop
+from torch.optim.lr_scheduler import LinearLR, OneCycleLR
+
+import gradientmail as gm
+from gradientmail.session.loop.rates import kind_of, scale_rates
+
+needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs PyTorch 2.9")
+
+
+class OwnMomentum(torch.optim.Optimizer):
+    """Its settings do not tell that its momentum is a sum."""
+
+    def __init__(self, parameters, momentum=0.9):
+        super().__init__(parameters, {"lr": 0.01, "momentum": momentum})
+        self.buffer = 0
+
+    def step(self):
+        (group,) = self.param_groups
+        (weight,) = group["params"]
+        self.buffer = group["momentum"] * self.buffer + weight.grad
+        weight.data -= group["lr"] * self.buffer
+
+
+def weights_after(new_optimizer, *, power=1, factor=1):
+    weight = torch.nn.Parameter(torch.zeros(3, 3))
+    optimizer = new_optimizer([weight])
+    settings = dict(optimizer.param_groups[0], params=None)
+    draw = torch.Generator().manual_seed(0)
+    with ExitStack() as undo:
+        scale_rates(optimizer, lambda: factor, undo, lambda: power)
+        for _ in range(7):
+            weight.grad = torch.randn(3, 3, generator=draw)
+            optimizer.step()
+    assert dict(optimizer.param_groups[0], params=None) == settings
+    return weight.detach()
+
+
+def muon(parameters, **settings):
+    return torch.optim.Muon(parameters, **settings)
+
+
+@pytest.mark.parametrize(
+    ("new_optimizer", "shortened"),
+    [
+        (AdamW, {"betas": (0.9**4, 0.999)}),
+        pytest.param(muon, {"momentum": 0.95**4}, marks=needs_muon),
+        (partial(RMSprop, momentum=0.9), {"momentum": 0.9**4, "lr": 0.1 * (1 - 0.9**4)}),
+        (partial(SGD, momentum=0.9), {"momentum": 0.9**3, "dampening": 1 - 10 * (1 - 0.9**3)}),
+        (OwnMomentum, {}),
+        (Adagrad, {}),
+    ],
+)
+def test_four_nodes_shorten_the_momentum_but_not_the_steps(new_optimizer, shortened):
+    expected = weights_after(partial(new_optimizer, **shortened))
+    torch.testing.assert_close(weights_after(new_optimizer, power=4), expected)
+
+
+def test_sgd_is_recognized_inside_a_zero_redundancy_optimizer(tmp_path):
+    sharded = partial(ZeroRedundancyOptimizer, optimizer_class=SGD, lr=0.02, momentum=0.9)
+    plain = partial(SGD, lr=0.02, momentum=0.9)
+    dist.init_process_group("gloo", f"file://{tmp_path}/group", rank=0, world_size=1)
+    try:
+        assert kind_of([sharded([torch.nn.Parameter(torch.zeros(3))])]) == "high_rate_sgd"
+        for factor, power in itertools.product((1, 2), (1, 4)):
+            found = weights_after(sharded, factor=factor, power=power)
+            torch.testing.assert_close(found, weights_after(plain, factor=factor, power=power))
+    finally:
+        dist.destroy_process_group()
+
+
+def warming_up(scheduler, parameters):
+    optimizer = SGD(parameters, lr=0.02, momentum=0.9)
+    scheduler(optimizer)
+    return optimizer
+
+
+@pytest.mark.parametrize(
+    ("classes", "expected"),
+    [
+        ([partial(AdamW, lr=1.0)], "ordinary"),
+        pytest.param([muon, AdamW], "ordinary", marks=needs_muon),
+        ([partial(SGD, lr=0.01, momentum=0.9)], "ordinary"),
+        ([partial(SGD, lr=0.1)], "ordinary"),
+        ([AdamW, partial(SGD, lr=0.02, momentum=0.9)], "high_rate_sgd"),
+        ([partial(warming_up, LinearLR)], "high_rate_sgd"),
+        ([partial(warming_up, partial(OneCycleLR, max_lr=0.02, total_steps=9))], "high_rate_sgd"),
+        ([AdamW, OwnMomentum], None),
+        ([], None),
+    ],
+)
+def test_the_kind_of_a_scripts_optimizers(classes, expected):
+    assert kind_of(new([torch.nn.Parameter(torch.zeros(3, 3))]) for new in classes) == expected
+
+
+def sgd(parameters, lr=0.02):
+    return SGD(parameters, lr=lr, momentum=0.9, nesterov=True)
+
+
+@pytest.mark.parametrize(
+    ("new_optimizer", "options", "expected"),
+    [
+        (AdamW, {}, ("measured", gm.Spectral(), 0.9)),
+        (sgd, {}, ("measured", gm.Spectral(), 0.9)),
+        (AdamW, {"fine_tuning": True}, ("sqrt", gm.Sum(), 0.9)),
+        (sgd, {"fine_tuning": True}, ("measured", gm.Spectral(), 0.5)),
+        (sgd, {"fine_tuning": True, "rate_factor": "sqrt"}, ("sqrt", gm.Sum(), 0.9)),
+        (partial(sgd, lr=0.01), {"fine_tuning": True}, ("sqrt", gm.Sum(), 0.9)),
+        (AdamW, {"rate_factor": 1}, (None, gm.Spectral(), 0.9)),
+        (AdamW, {"outer_lr": 0.5}, (None, gm.Spectral(), 0.9)),
+        (OwnMomentum, {}, (None, gm.Spectral(), 0.9)),
+    ],
+)
+@pytest.mark.parametrize("has_loop", [True, False])
+def test_a_new_run_chooses_its_rule_by_the_optimizer(new_optimizer, options, expected, has_loop):
+    script = Script()
+    script.optimizer = new_optimizer(script.model.parameters())
+    store = gm.MemoryMailbox()
+    algorithm = gm.DiLoCo.auto(**options | ({} if has_loop else {"total_samples": 80}))
+    with script.session(store, algorithm=algorithm) as session:
+        if has_loop:
+            next(session.steps(10, samples=8))
+        run = session.algorithm
+    assert (run.rate_factor, run.merge, run.outer_momentum) == expected
+    with Script().session(store, algorithm=algorithm) as session:
+        assert session.algorithm == run
+
+
+@pytest.mark.parametrize(("rate_factor", "momenta"), [(None, {0.9, 0.81}), (1, {0.9})])
+def test_two_nodes_square_their_momentum_and_say_so_once(rate_factor, momenta):
+    def train(script, session, meet):
+        def note(optimizer, *_):
+            seen.add(round(optimizer.param_groups[0]["momentum"], 9))
+
+        seen = set()
+        script.optimizer.register_step_pre_hook(note)
+        loader = session.shard(script.loader)
+        for _ in session.epochs(4):
+            for rows in loader:
+                meet()
+                script.step(rows)
+        return seen
+
+    scripts = Script(), Script()
+    for script in scripts:
+        script.optimizer = sgd(script.model.parameters())  # whose learning rate changes too
+    lockstep = {"sync_every": 2, "sync_warmup": 0, "overlap_steps": 0, "quorum_size": 2}
+    algorithm = gm.DiLoCo.auto(fragments=1, rate_factor=rate_factor, **lockstep)
+    assert together(train, *scripts, algorithm=algorithm) == [momenta] * 2
+    for script in scripts:
+        assert script.events.count(gm.events.MomentumShortened()) == len(momenta) - 1
+        assert script.optimizer.param_groups[0]["momentum"] == 0.9
+        assert script.cautions() == []
+
+
+def test_a_lone_node_without_options_ends_with_the_plain_scripts_weights(tmp_path):
+    plain, ported = Script(), Script()
+    for _ in range(4):
+        plain.epoch(plain.loader)
+    with gm.Session(
+        ported.model, tmp_path, optimizer=ported.optimizer, scheduler=ported.scheduler
+    ) as session:
+        loader = session.shard(ported.loader)
+        for epoch in session.epochs(4):
+            ported.epoch(paced(loader))
+            if epoch == 2:
+                commits = session.rounds_seen
+    assert commits > 0
+    torch.testing.assert_close(values(ported.model), values(plain.model))
+
+
+def paced(loader):
+    """Yield the batches slowly, so that commits arrive during training."""
+    for batch in loader:
+        time.sleep(0.03)
+        yield batch
