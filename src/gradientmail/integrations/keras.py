@@ -232,7 +232,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         optimizer = self._optimizer()
         has_schedule = optimizer and not isinstance(optimizer.learning_rate, keras.Variable)
         if has_schedule and session.progress is not None:
-            session.job.node.emit(
+            session.job.worker.emit(
                 JobCaution(
                     subject="schedule",
                     detail="the optimizer's schedule follows this node's steps, not the run's "

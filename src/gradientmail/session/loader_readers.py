@@ -96,7 +96,7 @@ class LoaderReaders:
         def read() -> Iterator[T]:
             self._waiting.pop(key, None)
             if is_stopping():
-                self._warn_of_empty_epoch(member)
+                self._warn_of_empty_epoch(worker)
                 return
             beside = replace(options, waiting=tuple(self._waiting.values()))
             with closing(open_shard(worker(), loader, beside)) as loader_shard:
@@ -107,7 +107,7 @@ class LoaderReaders:
 
         return read()
 
-    def _warn_of_empty_epoch(self, member: Callable[[], Worker]) -> None:
+    def _warn_of_empty_epoch(self, worker: Callable[[], Worker]) -> None:
         if self._has_read_to_end and not self._has_warned:
             self._has_warned = True
-            member().emit(EMPTY_EPOCH)
+            worker().emit(EMPTY_EPOCH)

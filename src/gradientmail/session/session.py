@@ -623,10 +623,10 @@ class Session:
         number of nodes, rounded to 1, 2, 3, 4, 6 or 9. With a number, it is that number's square.
         A session with an ``optimizer`` applies it, as do the trainers' callbacks.
         """
-        power = self._member.run_state.momentum_power
+        power = self._worker.run_state.momentum_power
         if power != 1 and not self._has_told_of_rate and self.algorithm.rate_factor == MEASURED:
             self._has_told_of_rate = True
-            self._member.emit(MomentumShortened())
+            self._worker.emit(MomentumShortened())
         return power
 
     @property

@@ -115,7 +115,7 @@ class Habits:
 
     @property
     def leaves_run_open(self):
-        """In the older form, any ``break`` before the length that ``shard`` got is an early stop."""
+        """In the older form, a ``break`` before the length that ``shard`` got is an early stop."""
         is_short = self.spared_steps > 0 or self.is_capped
         return self.stop == "break" or (self.loop == "shard(epochs)" and is_short)
 

@@ -12,7 +12,8 @@ from dataclasses import replace
 
 import pytest
 import torch
-from tests.session.loop.habits import Habits, Handover, Process
+from hypothesis import given, settings
+from tests.session.loop.habits import Habits, Handover, Process, all_habits
 
 import gradientmail as gm
 from gradientmail.session.loop.loop_clock import PROBES

@@ -46,7 +46,7 @@ class Advice:
         is_run_ahead = self._samples_per_node > ADVANCED * planned_samples > 0
         if rate != self._first_rate and is_run_ahead and not self._has_warned:
             self._has_warned = True
-            self._member.emit(
+            self._worker.emit(
                 JobCaution(
                     subject="schedule",
                     detail="this trainer's learning-rate schedule restarts from the beginning in a "

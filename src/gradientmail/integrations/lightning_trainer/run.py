@@ -54,7 +54,7 @@ def tell_of_epochs(trainer: Any, job: JobProgress) -> None:
     own_epochs = trainer.current_epoch + 1
     planned_epochs = planned(trainer, "epoch")
     if own_epochs < planned_epochs:
-        job.node.emit(
+        job.worker.emit(
             JobCaution(
                 subject="epochs",
                 detail=f"the run ended in this node's epoch {own_epochs} of "

@@ -48,11 +48,11 @@ def load_best(
             "load_best_model_at_end chose among this node's checkpoints. The run had "
             f"{best.name} {best.value:.4g} at round {best.measured}"
         )
-        _warn(member, detail, "To get that model, use gradientmail export URL OUT --best")
+        _warn(trainer_session, detail, "To get that model, use gradientmail export URL OUT --best")
 
 
-def _warn(member: TrainerSession, detail: str, advice: str) -> None:
-    member.emit(CheckpointCaution(subject="best model", detail=detail, advice=advice))
+def _warn(trainer_session: TrainerSession, detail: str, advice: str) -> None:
+    trainer_session.emit(CheckpointCaution(subject="best model", detail=detail, advice=advice))
 
 
 def _beats_own(trainer: Any, value: float) -> bool:
@@ -61,7 +61,7 @@ def _beats_own(trainer: Any, value: float) -> bool:
 
 
 def _load_best_in_folder(
-    trainer: Any, checkpoints: TransformersCheckpoints, member: TrainerSession
+    trainer: Any, checkpoints: TransformersCheckpoints, trainer_session: TrainerSession
 ) -> None:
     """Load the best checkpoint of all nodes in a shared folder, since all save to one place."""
     for best in ask(partial(_better_ones, trainer, checkpoints)):
@@ -70,7 +70,9 @@ def _load_best_in_folder(
             internals.load_best_model(trainer)
         except Exception:  # it may raise anything if its node deletes the checkpoint meanwhile
             _warn(
-                member, f"{best['best_model_checkpoint']} cannot be loaded", "Trying the next best"
+                trainer_session,
+                f"{best['best_model_checkpoint']} cannot be loaded",
+                "Trying the next best",
             )
         else:
             return
@@ -120,7 +122,7 @@ def _try_state(trainer: Any, trainer_session: TrainerSession, best: Best) -> boo
         value = _evaluate_quietly(trainer)[best.name]
     except Exception as error:  # the script's evaluation may raise anything
         detail = f"the run's best state cannot be loaded and evaluated ({error})"
-        _warn(member, detail, "The trainer keeps its best checkpoint")
+        _warn(trainer_session, detail, "The trainer keeps its best checkpoint")
         internals.load_best_model(trainer)
         return False
     if not _beats_own(trainer, value):

@@ -175,7 +175,7 @@ class TransformersCheckpoints:
         if self.is_loaded_here and not trainer_session.is_current(origin):
             return  # newer commits have replaced its steps
         is_first = self._trainer.is_world_process_zero()
-        state = _session_state(path / STATE_FILE, member.emit) if is_first else None
+        state = _session_state(path / STATE_FILE, trainer_session.emit) if is_first else None
         if ask(lambda: state is not None):
             state = dict(state or {})
             if self.is_loaded_here:  # unsharded data restarts, so give it a different order

@@ -138,7 +138,7 @@ class LoopClock:
             loop.is_idle = is_idle or self.is_stale or self.is_over
             loop.schedulers.watch(is_trial=loop.is_idle)
         usual = self.pattern.usual
-        loop.schedulers.allow_step(usual and usual.moves)
+        loop.schedulers.allow_step(usual.moves if usual else None)
         loop.hooks.begin_iteration()
         self._is_in_iteration = True
         self.count.open += 1

@@ -63,10 +63,14 @@ def scale_rates(
         undo.callback(optimizer.register_step_pre_hook(scaling.before_step).remove)
 
 
+def _ignore(*arguments: object) -> None:
+    """A step hook that does nothing."""
+
+
 def _has_hooks(optimizer: Any) -> bool:
     """Whether it takes step hooks. A wrapper that skips ``Optimizer.__init__`` does not."""
     try:
-        optimizer.register_step_post_hook(lambda *_: None).remove()
+        optimizer.register_step_post_hook(_ignore).remove()
     except AttributeError:
         return False
     return True
@@ -148,7 +152,10 @@ class _Scaling:
         if factor == power == 1:
             return
         for group in self._optimizer.param_groups:
-            changes, length = ({}, 1.0) if power == 1 else _shortened(group, factor, power)
+            changes: Group = {}
+            length = 1.0
+            if power != 1:
+                changes, length = _shortened(group, factor, power)
             if group.get("lr") is not None and factor != length:
                 changes["lr"] = group["lr"] * (factor / length)
             self._replaced.append((group, {name: group[name] for name in changes}))

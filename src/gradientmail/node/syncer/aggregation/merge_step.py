@@ -31,7 +31,7 @@ class StepChoice(NamedTuple):
 def choose_step(context: Context, collector: Collector) -> StepChoice:
     """Choose a round's kind of step, by the newest known record of each fragment."""
     run = context.run
-    newest = [context.watch.progress.newest(fragment.index) for fragment in run.fragments]
+    newest = [context.poller.commit_log.newest(fragment.index) for fragment in run.fragments]
     was_alone = all(record.alone for record in newest if record)
     alone = run.rules.follows_lone_node and was_alone and len(collector.accepted) == 1
     mean = takes_mean(context, collector)
@@ -151,8 +151,9 @@ class _Agreement:
         """Return the cosine; None if either side is zero or not finite."""
         if not self._sums:
             return None
-        product, *squares = map(sum, zip(*sorted(self._sums), strict=True))
-        norms = math.sqrt(math.prod(squares))
+        columns = zip(*sorted(self._sums), strict=True)
+        product, squares, momentum_squares = (sum(column, 0.0) for column in columns)
+        norms = math.sqrt(squares * momentum_squares)
         return product / norms if 0 < norms < math.inf else None
 
 
