@@ -10,7 +10,7 @@ from gradientmail.mailbox.base import Caution
 from gradientmail.node.syncer import syncer
 
 
-@pytest.mark.parametrize(("delay", "patience", "told"), [(0.2, 10, 1), (3600, 0.01, 0)])
+@pytest.mark.parametrize(("delay", "max_wait", "told"), [(0.2, 10, 1), (3600, 0.01, 0)])
 def test_a_session_that_closes_at_once_waits_only_briefly_for_cautions(
     monkeypatch, delay, max_wait, told
 ):
