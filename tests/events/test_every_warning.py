@@ -31,7 +31,7 @@ def test_only_failures_of_callbacks_and_log_handlers_bypass_the_callbacks():
         for node in ast.walk(ast.parse(path.read_text()))
         if is_warning(node)
     ]
-    assert found == ["events/reporting.py", "runtime/loop_thread.py"]
+    assert found == ["events/reporting.py", "utils/loop_thread.py"]
 
 
 def session_with(mailbox, *callbacks):

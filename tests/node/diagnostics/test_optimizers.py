@@ -85,3 +85,18 @@ def test_an_optimizer_is_named_if_it_pulls_towards_its_own_copy(kind):
             optimizer.step()
             session.step(samples=8)
     assert len(events.of(OptimizerKeepsWeights)) == (kind in ("schedule-free", "lookahead"))
+
+
+@pytest.mark.one_case
+def test_a_moment_that_happens_to_be_near_a_tiny_weight_is_not_a_copy():
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.constant_(model.weight, 1.0)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    events = Events()
+    with gm.Session(model, gm.MemoryMailbox(), callbacks=[events]) as session:
+        for _ in range(24):
+            optimizer.zero_grad()
+            model(torch.ones(1)).sum().backward()
+            optimizer.step()
+            session.step(samples=1)
+    assert not events.of(OptimizerKeepsWeights)

@@ -20,6 +20,8 @@ NEAR = 0.5
 """A copy is at most this far from the weights, relative to their norm."""
 ALIGNED = 0.7
 """A step goes towards a copy if the cosine between the two directions exceeds this."""
+FEWEST_ELEMENTS = 16
+"""Smaller tensors are near each other, and aligned, by chance."""
 
 
 class CopyDetector:
@@ -54,6 +56,8 @@ def _matrix_and_state(optimizer: Any) -> Iterator[list[Tensor]]:
     trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
     matrix = max(trained, key=lambda tensor: local(tensor).numel() * tensor.requires_grad)
     yield [matrix]
+    if matrix.numel() < FEWEST_ELEMENTS:
+        return
     for value in optimizer.state.get(matrix, {}).values():
         if isinstance(value, Tensor) and value.shape == matrix.shape and not value.is_sparse:
             yield [value]
