@@ -45,9 +45,9 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
             member for member in nodes if bool(member.node.aggregator.claim) == (role == "closer")
         )
         if is_old := "0.4.0" in role:
-            watch = own.node.watch
-            observe = own.node.watch.observe_leases
-            watch.observe_leases = lambda keys: observe([x for x in keys if layout.OUT not in x])
+            poller = own.node.poller
+            observe = own.node.poller.observe_leases
+            poller.observe_leases = lambda keys: observe([x for x in keys if layout.OUT not in x])
         exchange = Exchange(world.store.view())
         name = own.settings.learner
         for cancel, expected in ((False, set("abc") - {name}), (True, set("abc"))):

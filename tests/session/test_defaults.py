@@ -51,7 +51,7 @@ class Remote(WrappedMailbox):
 def test_only_a_folder_or_memory_is_polled_quickly(tmp_path):
     def poll(mailbox, **options):
         with gm.Session(model(), mailbox, **options) as session:
-            return session._terms.poll_interval
+            return session._join_result.poll_interval
 
     found = poll(tmp_path), poll(gm.MemoryMailbox()), poll(Remote(gm.MemoryMailbox()))
     assert (*found, poll(tmp_path, poll_interval=0.5)) == (0.02, 0.02, 1.0, 0.5)

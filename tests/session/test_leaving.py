@@ -709,7 +709,8 @@ def test_an_interpreter_that_exits_right_after_joining_reports_no_failure(tmp_pa
     import atexit, sys, time
     import numpy
     import gradientmail as gm
-    gm.session.host.ABANDON_SECONDS = 30.0  # for a busy machine
+    import gradientmail.session.main_worker
+    gm.session.main_worker.ABANDON_SECONDS = 30.0  # for a busy machine
     def show(event):
         print(type(event).__name__, flush=True)
     session = gm.Session(
@@ -814,7 +815,8 @@ def test_a_process_that_exits_on_sigterm_leaves_no_lease(tmp_path: Path) -> None
     import numpy
     import gradientmail as gm
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    gm.session.host.ABANDON_SECONDS = 30.0  # for a busy machine
+    import gradientmail.session.main_worker
+    gm.session.main_worker.ABANDON_SECONDS = 30.0  # for a busy machine
     with gm.Session({"w": numpy.ones(2, "float32")}, algorithm=gm.DiLoCo(2, 1, in_flight=1),
                     mailbox=gm.FilesystemMailbox(sys.argv[1]), learner_id="a") as session:
         print("trains", flush=True)

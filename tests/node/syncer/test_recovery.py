@@ -547,7 +547,7 @@ def test_stray_objects_under_every_prefix_are_ignored() -> None:
         records = [key for key in archive.now("rounds/00") if key not in strays]
         assert len(records) >= 10
         assert set(strays) <= set(archive.now())
-        others = {e for node in nodes for e in node.node.watch.roster.live}  # type: ignore[union-attr]
+        others = {e for node in nodes for e in node.node.poller.roster.live}  # type: ignore[union-attr]
         assert others <= {"a", "b"}
 
     run_virtual(main, limit_seconds=500)

@@ -262,11 +262,11 @@ def test_a_loop_over_the_original_loader_is_refused():
             script.epoch(script.loader)
 
 
-def test_batches_in_a_loop_over_epochs_is_reported(caplog):
+def test_batches_in_a_loop_over_epochs_is_reported():
     script = Script()
     run = gm.DiLoCo.auto(total_samples=96)
     with script.session(gm.MemoryMailbox(), algorithm=run) as session:
         for _ in range(3):
             for rows in session.batches(script.loader):
                 script.step(rows)
-    assert caplog.text.count("session.shard") == 1
+    assert sum("session.shard" in str(event) for event in script.events) == 1

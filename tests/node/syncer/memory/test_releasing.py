@@ -96,7 +96,7 @@ class Round:
             run=self.run,
             exchange=self.exchange,
             # A collector looks at what it is given.
-            poller=SimpleNamespace(progress=CommitLog(self.exchange, 1)),
+            poller=SimpleNamespace(commit_log=CommitLog(self.exchange, 1)),
             **dict.fromkeys(("measurements", "versions", "observe", "failures")),
             payloads=self.payloads,
             memory=Memory(take),
