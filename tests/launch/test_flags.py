@@ -28,7 +28,7 @@ def test_set_takes_the_options_of_a_node_beside_those_of_the_run(launch):
     node = "poll_interval=7 billed=true scratch=spill threads=3 backend=NumpyBackend"
     launch("--total-samples", "10", "--set", "outer_lr=0.5", *node.split())
     with trainings.make_callback(join, []) as session:
-        settings = worker_of(session)._node.settings
+        settings = worker_of(session)._node.syncer.settings
     assert session.algorithm.outer_lr == 0.5
     assert (settings.poll_interval, settings.is_billed, settings.threads) == (7, True, 3)
     assert settings.scratch == Path("spill").absolute()
