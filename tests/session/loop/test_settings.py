@@ -114,6 +114,20 @@ def test_numbers_that_scale_with_the_batch_size_do_not_warn(tmp_path):
     assert [of_kind(script, events.SettingsDiffer) for script in scripts] == [[], []]
 
 
+@pytest.mark.parametrize(("steps", "differences"), [(48, 0), (12, 1)])
+def test_larger_batches_explain_fewer_steps(steps, differences, tmp_path):
+    def train(script, session, meet):
+        total, samples = (96, 4) if script is scripts[0] else (steps, 8)
+        for _ in session.steps(total, samples=samples):
+            meet()
+            script.step(ROWS[:samples])
+
+    scripts = Script(), Script()
+    algorithm = gm.DiLoCo.auto(sync_every=2, fragments=2, overlap_steps=0, quorum_size=2)
+    together(train, *scripts, store=tmp_path, algorithm=algorithm)
+    assert [len(of_kind(script, events.SettingsDiffer)) for script in scripts] == [differences] * 2
+
+
 def test_while_rates_differ_that_is_the_problem_and_no_node_is_blamed(tmp_path, capsys):
     def train(script, session, meet):
         for step in session.steps(120):

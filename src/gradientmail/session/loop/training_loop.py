@@ -177,7 +177,7 @@ class TrainingLoop:
             settings["loop.epochs"] = str(length.span.stop)
         compared = schedule_settings(self.schedulers.all)
         if length.unit != "epochs":
-            compared[f"loop.{length.unit}"] = str(length.span.stop)
+            compared[f"schedule.{length.unit}"] = str(length.span.stop)
         return Job(digest(repr(settings)), settings, batching=[batch_size], compared=compared)
 
     @contextmanager
