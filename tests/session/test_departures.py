@@ -220,6 +220,20 @@ def test_a_hangup_is_recorded_and_does_what_it_would_have(how, status, printed, 
     assert not list(tmp_path.glob("leases/a/*"))
 
 
+def terminate_after_closing(folder, has_handler):
+    """Get SIGTERM in a handler that was set during a session, and that calls the one before it."""
+    signal.signal(signal.SIGTERM, (lambda *_: sys.exit(3)) if has_handler else signal.SIG_DFL)
+    with node(folder, "a", stop_on=[signal.SIGTERM]):
+        earlier = signal.signal(signal.SIGTERM, lambda number, _: earlier(number, None))
+    signal.raise_signal(signal.SIGTERM)
+
+
+@pytest.mark.parametrize(("has_handler", "status"), [(False, -signal.SIGTERM), (True, 3)])
+def test_a_closed_session_swallows_no_stop_signal(has_handler, status, tmp_path):
+    with Forked(terminate_after_closing, tmp_path, has_handler) as process:
+        assert process.wait() == status
+
+
 def end_without_a_block(folder, how):
     session = node(folder, "a")
     session.step(samples=1)

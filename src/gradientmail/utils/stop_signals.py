@@ -102,7 +102,8 @@ def _catch(number: int, _frame: object) -> None:
     for listener in listeners:
         _caught.setdefault(listener, number)
         listener(number)
-    if listeners or signal.getsignal(number) is not _catch:  # the program's handler has called it
+    # A program that has since set its own handler for SIGHUP decides whether that signal ends it.
+    if listeners or (number == signal.SIGHUP and signal.getsignal(number) is not _catch):
         return
     try:
         if number == signal.SIGHUP:
