@@ -20,7 +20,7 @@ def test_a_server_is_known_by_its_address(host):
 
 def is_billed(store, **options):
     with gm.Session({"w": np.ones(3, np.float32)}, store, **options) as session:
-        return worker_of(session)._node.context.settings.is_billed
+        return worker_of(session)._node.syncer.settings.is_billed
 
 
 @pytest.mark.full_size
