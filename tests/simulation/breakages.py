@@ -435,7 +435,7 @@ def trusts_the_gate_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leaving node seals nothing, although a closer may not know that the end is due."""
 
     async def seal(ending: RunEnd) -> None:
-        ending._note_barred(ending._progress.next_round)
+        ending._note_barred(ending._commit_log.next_round)
 
     monkeypatch.setattr(RunEnd, "seal", seal)
 
