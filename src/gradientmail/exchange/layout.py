@@ -156,12 +156,12 @@ def check_learner_id(learner: str) -> str:
 
 
 def merger_id() -> str:
-    """An id for a node that only closes rounds. The id tells others so, without a request."""
+    """An id for a node that only merges rounds. The id tells others so, without a request."""
     return f"{_MERGER}{_random_digits()}"
 
 
 def is_merger(learner: str) -> bool:
-    """Whether ``learner`` is the id of a node that only closes rounds."""
+    """Whether ``learner`` is the id of a node that only merges rounds."""
     return learner.startswith(_MERGER)
 
 

@@ -1,19 +1,21 @@
-"""The protocol of a shared queue: lends units of work to nodes, and reassigns unfinished ones.
+"""The protocol of ``shared_queue``: lends units of work to nodes, and reassigns unfinished ones.
 
-A *reader* is one open queue. Claims, markers, notes and starts are small objects in the mailbox.
-A *claim* gives a unit to one reader. Claims stay forever, so they cannot show which units are
-unfinished. *Markers* do. A reader writes one before it claims a unit. It goes once the claim is
-lost, or the unit is finished or taken over. So every unfinished unit has a marker.
+A *unit* is one entry of the queue, such as a data file. A *reader* is one open queue, in a training
+process or in a loader's worker. Readers coordinate through four kinds of small mailbox object:
 
-A reader's *notes* name the node that trains on its units, and that marks them as finished
-(``session/queue_units.py``). A marker is an *orphan* if that node has no live lease, or if the
-reader has given the unit up. Whoever creates the claim of the next generation gets the unit.
+- A *claim* gives a unit to one reader. It is never deleted.
+- A *marker* shows that a unit is unfinished. A reader writes it before the claim. It is deleted if
+  another reader wins the claim, or once the unit is finished or taken over.
+- A *note* names the node that trains on a reader's units, or reports a unit as read. That node
+  deletes the marker once its steps on the unit are committed (``session/queue_units.py``).
+- A *start* shows that a reader has yielded a unit. An idle reader may create it first, and so takes
+  away a unit that the other reader has only prefetched.
 
-Before a reader yields a unit, it creates the unit's *start*. A reader with nothing left to do may
-create the start first, and so withdraws a unit that the other has only prefetched.
+A marker is an *orphan* if its node has no live lease, or if its reader has given the unit up. Each
+unit's claims are numbered, and the reader that creates the next one takes the orphan over.
 
-A reader without a node only claims. If none has come by its end, it deletes its markers, and so
-keeps its units for good.
+If no session opens before a reader closes, the reader deletes its markers. No other node then gets
+its units.
 """
 
 import asyncio

@@ -26,10 +26,10 @@ DROPPED_SHARE = 0.25
 
 
 class PendingUnits:
-    """Tracks the shared-queue units that a node has read, until their steps are committed.
+    """Tracks the units of work from a ``shared_queue`` until the steps on them are committed.
 
-    Only the background thread accesses the units. ``add`` and ``idle`` schedule their updates
-    there.
+    A unit, such as a data file, counts as finished only then. Otherwise it goes to another node.
+    The training thread calls ``add`` and ``idle``, and all else runs on the background thread.
     """
 
     def __init__(self, node: RunningNode, notify: Callable[[Callable[[], None]], None]) -> None:

@@ -19,8 +19,8 @@ type PieceResult = Tensor | list[float] | None
 class TorchDeviceBackend(TorchBackend):
     """A ``TorchBackend`` that merges on a CUDA device. Pass it to a session as ``backend=``.
 
-    It saves CPU time on a node that closes rounds, at the cost of transfers: arrays stay in host
-    memory, and each piece goes to the device and back. The work runs on its own stream, so the
+    It saves CPU time on the aggregator, at the cost of transfers: arrays stay in host memory, and
+    go to the device and back, one piece at a time. The work runs on its own stream, so the
     training never waits for it. If the device has no memory for a piece, the host computes it.
     Encoding and decoding stay on the host. Results may differ from the host's in the last bit of
     fp32; sums are float64 throughout.

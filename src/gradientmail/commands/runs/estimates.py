@@ -1,4 +1,4 @@
-"""Puts the estimates of ``doctor`` into words, and into JSON."""
+"""Formats what ``gradientmail doctor`` predicts of a run's traffic, memory and cost."""
 
 from collections.abc import Iterator
 from dataclasses import asdict

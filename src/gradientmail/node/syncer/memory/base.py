@@ -1,7 +1,7 @@
-"""The interface between the rounds and a node's memory. ``Memory`` itself keeps everything in RAM.
+"""Decides where a node keeps the tensors that it uploads, downloads and merges (the payloads).
 
-``scratch.folder.Scratch`` overrides it, and puts payloads into files. No method raises if a disk
-fails: the payload then stays in RAM.
+``Memory`` keeps them in RAM. Its subclass ``Scratch`` in ``scratch/folder.py`` saves RAM by putting
+them into files. No method raises if a disk fails: the payload then stays in RAM.
 """
 
 from gradientmail.exchange.sealing import Payload
