@@ -98,8 +98,9 @@ FORKS_AND_EXITS = """
 import asyncio, os, signal, sys
 import numpy as np
 import gradientmail as gm
+from gradientmail.mailbox.cloud import store
 
-gm.mailbox.cloud.store.APART_SECONDS = 0
+store.APART_SECONDS = 0
 box = gm.open_mailbox(sys.argv[1])
 
 def list_in_a_child():

@@ -126,7 +126,7 @@ def saving_all_the_time():
     model = zeros()
     algorithm = lockstep(sync_every=16, fragments=1, overlap_steps=None)
     with (
-        patch("gradientmail.session.ranks.leader.MEETING_SECONDS", 100.0),
+        patch("gradientmail.session.ranks.leader.COLLECTIVE_SECONDS", 100.0),
         gm.Session(model, Slow(), algorithm=algorithm, **QUICK) as session,
     ):
         for _ in range(10_000):  # the commit takes real time
