@@ -390,6 +390,7 @@ def test_each_named_data_set_is_read_for_all_epochs():
             for numbers in loader:
                 script.step(ROWS[numbers % 96])
                 trained.update(numbers.tolist())
+                time.sleep(0.04)  # or the reports lag by a fifth of the job
                 if session.rounds_seen < 3:  # until each has seen the other's name
                     time.sleep(0.2)
         return trained, values(script.model), session.progress
