@@ -185,3 +185,12 @@ def paced(loader):
     for batch in loader:
         time.sleep(0.03)
         yield batch
+
+
+def test_an_optimizer_without_a_first_moment_keeps_its_betas():
+    def new_optimizer(parameters):
+        optimizer = SGD(parameters, lr=0.01)
+        optimizer.param_groups[0]["betas"] = (None, 0.999)
+        return optimizer
+
+    assert torch.equal(weights_after(new_optimizer, power=4), weights_after(new_optimizer))

@@ -99,8 +99,17 @@ def _install_hook() -> None:
 
 
 def _after_step(optimizer: Any, *_: object) -> None:
-    if sys.modules["torch"].compiler.is_compiling():
-        return
+    if _watches and not sys.modules["torch"].compiler.is_compiling():
+        _uncompiled_check()(optimizer)
+
+
+@cache
+def _uncompiled_check() -> Callable[[Any], None]:
+    """Keep ``torch.compile`` out of the checks. This imports Dynamo, as any optimizer does."""
+    return sys.modules["torch"].compiler.disable(_check)
+
+
+def _check(optimizer: Any) -> None:
     watches = [watch for reference in _watches.copy() if (watch := reference())]
     for watch in watches:
         if watch.is_waiting:

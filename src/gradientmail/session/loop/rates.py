@@ -96,8 +96,8 @@ def _has_unknown_momentum(group: Group) -> bool:
 
 def _shortened(group: Group, factor: float, power: float) -> tuple[Group, float]:
     """Return a group's settings for a shorter momentum, and what that multiplies its steps by."""
-    if group.get("betas"):
-        first, *others = group["betas"]
+    first, *others = group.get("betas") or (None,)
+    if first is not None:
         return {"betas": (first**power, *others)}, 1.0
     usual = group.get("momentum")
     if not usual or usual >= 1 or _has_unknown_momentum(group):
