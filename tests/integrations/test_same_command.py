@@ -28,7 +28,7 @@ class Node:
         self.dies_at = dies_at
         algorithm = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=total)
         self.options = {"algorithm": algorithm, "learner_id": name, "count": "samples"}
-        self.options["callbacks"] = [self.events.append]
+        self.options["callbacks"] = [self.events.append, gm.events.log_events]
 
     @property
     def cautions(self):

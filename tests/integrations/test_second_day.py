@@ -353,7 +353,8 @@ def test_another_job_is_refused_and_leaves_no_trace(train, difference, monkeypat
 
 
 def test_without_logging_a_warning_names_the_library():
-    code = "import logging, gradientmail; logging.getLogger('gradientmail').warning('%d%%', 5)"
+    imports = "import logging; from gradientmail import Session"
+    code = f"{imports}; logging.getLogger('gradientmail').warning('%d%%', 5)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stderr == "gradientmail: 5%\n"
 
