@@ -33,7 +33,7 @@ FOUR = [8] * 4
     ],
 )
 def test_the_gain_follows_the_agreement_within_its_limits(agreement, cosine, expected):
-    found = next_gain(1.5, agreement=agreement, cosine=cosine, samples=FOUR)
+    found = next_gain(1.5, agreement=agreement, cosine=cosine, samples=FOUR, steps=10**9)
     assert found == pytest.approx(expected)
 
 
@@ -56,9 +56,12 @@ def descend(rate, algorithm=RUN, steps=48):
         model = {name: np.zeros(64, np.float32) for name in "ab"}
         world.node(f"n{number}", model=model, change=change)
     run_virtual(lambda: train_together(world.nodes, steps))
+    return world, records_of(world)
+
+
+def records_of(world):
     stored = sorted(world.archive.ever.items())
-    records = [RoundRecord.from_bytes(ever[0]) for key, ever in stored if key.startswith("rounds/")]
-    return world, records
+    return [RoundRecord.from_bytes(ever[0]) for key, ever in stored if key.startswith("rounds/")]
 
 
 def reached(world):
@@ -79,6 +82,27 @@ def test_steps_that_reach_the_minimum_get_no_gain():
     world, records = descend(0.4)
     assert {record.gain for record in records[8:]} == {1}
     assert reached(world) == pytest.approx(1, abs=0.05)
+
+
+def test_noise_that_the_inner_momentum_carries_over_gets_no_gain():
+    world = World(replace(RUN, total_samples=160 * sum(FOUR)))
+    noise = np.random.default_rng(0)
+
+    def new_change():
+        momentum = np.zeros((2, 4096))
+
+        def change(model, _):
+            momentum[:] = 0.9**4 * momentum + noise.standard_normal(momentum.shape)
+            for values, step in zip(model.values(), momentum, strict=True):
+                values[:] += 0.01 * step - 0.005 * values
+
+        return change
+
+    for number in range(4):
+        model = {name: np.zeros(4096, np.float32) for name in "ab"}
+        world.node(f"n{number}", model=model, change=new_change())
+    run_virtual(lambda: train_together(world.nodes, 160))
+    assert max(record.gain for record in records_of(world)[40:]) < 1.1
 
 
 def test_other_runs_store_no_gain():

@@ -116,7 +116,10 @@ def compute(
     without_momentum = state.version > 0 and state.outer is None
     next_gain = choice.own_gain
     if cosine is not None and (measured := agreement.cosine()) is not None:
-        next_gain = gain.next_gain(next_gain, agreement=measured, cosine=cosine, samples=samples)
+        steps = sum(participant.merged_steps for participant in participants)
+        next_gain = gain.next_gain(
+            next_gain, agreement=measured, cosine=cosine, samples=samples, steps=steps
+        )
     return ComputedStep(
         payloads,
         tuple(sorted(clamped)),
