@@ -11,7 +11,18 @@ from pathlib import Path
 from typing import Any
 
 GOLDEN = Path(__file__).parents[1] / "golden"
-RELEASES = ("0.1.0", "e221aca", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0")
+RELEASES = (
+    "0.1.0",
+    "e221aca",
+    "0.2.0",
+    "0.3.0",
+    "0.4.0",
+    "0.5.0",
+    "0.6.0",
+    "0.7.0",
+    "0.8.0",
+    "0.9.0",
+)
 
 OTHERWISE = {
     # Still 2 with two fragments or more; with one, 2 was refused. The others had to be passed.

@@ -11,7 +11,11 @@ from tests.promises.programs import values
 import gradientmail as gm
 from gradientmail.commands import main
 
-RULES = {"0.7.0": (gm.Rda(), "sqrt", 0.9), "0.8.0": (gm.Sum(), "sqrt", 0.9)}
+RULES = {
+    "0.7.0": (gm.Rda(), "sqrt", 0.9),
+    "0.8.0": (gm.Sum(), "sqrt", 0.9),
+    "0.9.0": (gm.Sum(), "sqrt", 0.9),
+}
 """The merge rule, ``rate_factor`` and ``outer_momentum`` that each release chose for the job."""
 
 
