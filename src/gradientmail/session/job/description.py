@@ -19,7 +19,7 @@ from gradientmail.session.data.contents import digest
 
 ROUNDING = 0.1
 """The relative difference in sample counts that rounding to different batch sizes can explain."""
-SCALED = re.compile(r"optimizer\..*\.(initial_)?lr|schedul.*")
+SCALED = re.compile(r"optimizer\..*\.(initial_)?lr|(optimizer\.)?learning_rate.*|peak_lr|schedul.*")
 """The settings that scripts scale by the batch size: learning rates, and their schedules."""
 RETIRED = {"devices": 1, "examples": 0}
 """Version 0.8.0 cannot read a job without these members. It does not compare these values."""
