@@ -21,6 +21,7 @@ from gradientmail.session.session import worker_of
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:Detected call of", "ignore:Seems like"),
+    pytest.mark.filterwarnings("ignore:The epoch parameter"),  # SequentialLR of PyTorch 2.4
     pytest.mark.usefixtures("patient_sessions", "one_closer"),
 ]
 
