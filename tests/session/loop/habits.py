@@ -354,8 +354,10 @@ class Process:
         has_rest = is_open and habits.steps_on_rest
         if has_rest:
             self._step()
-        self.has_read_last_pass = not (has_rest or habits.is_capped or habits.spared_steps)
-        self.last_skips += self.tries - 1 in habits.skipped
+        is_skipped = self.tries - 1 in habits.skipped
+        seems_open = has_rest or (is_skipped and habits.steps_on_rest)  # a step may yet follow
+        self.has_read_last_pass = not (seems_open or habits.is_capped or habits.spared_steps)
+        self.last_skips += is_skipped
 
     def _over_steps(self):
         """An iteration is a step or, with a global counter, one of its batches."""

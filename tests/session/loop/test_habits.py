@@ -189,7 +189,11 @@ def check_alone(habits):
     node = run_on(store, Process(habits), "a")
     # If a script leaves a pass after a batch without a step, that batch looks unused.
     hides_batch = habits.is_capped and bool(habits.batches % habits.accumulation or node.last_skips)
-    check_run(habits, store, [node], fewer=hides_batch, more=0)
+    # A skipped step shows only with the next batch, which is too late for a limit on the step.
+    misses_limit = bool(habits.spared_steps) and habits.steps - 1 in habits.skipped
+    check_run(habits, store, [node], fewer=hides_batch, more=misses_limit)
+    if misses_limit:
+        return
     check_last_step(habits, node)
     assert unevenness(habits, [node]) <= 1 + hides_batch, "the data is read unevenly"
     is_exact = all(is_step_known(habits, node, each) for each in node.updates)
@@ -235,6 +239,8 @@ def check_in_turn(habits):
     if habits.is_capped:  # idle steps use up the cap, and the second may have to learn it
         fewer += PROBES
         more += 2 * habits.epoch_steps
+        if first.epochs == [0, 1] and habits.epochs == 2 and not habits.crashes:
+            fewer += habits.epoch_steps  # with the cap still unknown, its ``break`` looks like one
     if not habits.has_epochs:  # idle steps use up step numbers, and batches
         fewer += PROBES if habits.has_global_counter else 1
         more += PROBES
