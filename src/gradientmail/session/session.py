@@ -291,7 +291,8 @@ class Session:
         self._deferred = None
         try:
             subscribe(self, arguments.callbacks)
-            algorithm, counting = arguments.algorithm, arguments.counting
+            algorithm = arguments.algorithm
+            counting = arguments.counting
             if self._plan is not None:
                 algorithm, counting = self._plan.for_new_run(algorithm)
             counting = replace(counting, optimizer=self._optimizer_kind)
