@@ -54,6 +54,8 @@ class Script(L.LightningModule):
             self.evaluations.append(len(self.batches))
             return {"loss": torch.tensor(1.0)}
         if len(self.batches) == self.dies_at or len(labels) > self.fits:
+            if torch.distributed.is_initialized():  # or a slower rank gets SessionClosed instead
+                torch.distributed.barrier()
             raise torch.OutOfMemoryError("CUDA out of memory.")
         self.batches.append(labels.tolist())
         return {"loss": self.weight.sum()}
