@@ -89,8 +89,12 @@ class Habits:
 
     @property
     def is_capped(self):
-        """A pass's first step and the one that ends it teach nothing, so a cap needs a third."""
-        has_room = self.batches >= 3 * self.accumulation
+        """A pass's first step and the one that ends it teach nothing, so a cap needs a third.
+
+        A per-epoch scheduler needs a fourth, to be recognized before the first epoch ends.
+        """
+        steps = 4 if self.schedule in ("per epoch", "both") else 3
+        has_room = self.batches >= steps * self.accumulation
         return self.cap != "none" and self.loop in ("epochs", "shard(epochs)") and has_room
 
     @property
@@ -197,6 +201,9 @@ class Process:
         self.before_batch = before_batch
         self.is_late = is_late
         self.has_left = False
+        self.has_ended_run = False
+        self.has_ended_in_skip = False
+        """Whether it has called ``end_run`` right after a skipped step."""
         self.model = nn.Linear(3, 1)
         nn.init.constant_(self.model.weight, 0.1)
         nn.init.zeros_(self.model.bias)
@@ -384,6 +391,9 @@ class Process:
             return False
         if self.habits.stop == "end_run":
             self.session.end_run()
+            if not self.has_ended_run:
+                self.has_ended_in_skip = self.tries - 1 in self.habits.skipped
+            self.has_ended_run = True
         is_plain = isinstance(self.session, NoSession)
         return self.habits.stop == "break" or self.habits.counts_epochs or is_plain
 
@@ -431,7 +441,8 @@ class Process:
                 for scheduler in self.by_step:
                     scheduler.step()
         self.optimizer.zero_grad()
-        if overflows or self.updates[-1].rate:
+        is_idle = self.has_ended_run if overflows else not self.updates[-1].rate
+        if not is_idle:
             self.steps += 1
             self.examples += self._accumulated
         self._accumulated = []

@@ -153,9 +153,17 @@ def check_run(habits, store, processes, *, fewer, more):
     if habits.stop == "never":
         excess = sum(each.steps for each in processes) - Process(habits).run().steps
         assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
+    if is_cap_known_too_late(habits, processes):  # the first to know leaves before the others count
+        processes = [max(processes, key=lambda each: each.session.progress)]
     for process in processes:
         if process.updates and not (habits.leaves_run_open or process.has_left):
             check_result(habits, store, process)
+
+
+def is_cap_known_too_late(habits, processes):
+    """Whether several nodes have made the job's steps within the two epochs that show a cap."""
+    early = [update for each in processes for update in trained(each) if update.epoch < 2]
+    return habits.is_capped and len(early) >= habits.steps * habits.updates
 
 
 def check_result(habits, store, process):
@@ -195,6 +203,9 @@ def check_alone(habits):
     if misses_limit:
         return
     check_last_step(habits, node)
+    if habits.stop == "end_run" and not habits.has_epochs and node.has_ended_in_skip:
+        assert node.steps <= plain.steps + 1, "the run's end shows with the next step"
+        return
     assert unevenness(habits, [node]) <= 1 + hides_batch, "the data is read unevenly"
     is_exact = all(is_step_known(habits, node, each) for each in node.updates)
     if hides_batch or (habits.schedule == "by hand" and (node.last_skips or not is_exact)):
@@ -211,10 +222,13 @@ def has_reached_handover(process):
 
 
 def can_resume(habits, checkpoint):
-    """A range must not begin far ahead of the run, as it does if that has not heard of the cap."""
+    """No epoch count may be far ahead of the run, as it is if that has not heard of the cap."""
     if checkpoint is None or (habits.crashes and habits.counts_epochs):
         return False
-    return not (habits.is_capped and habits.resumes_range and checkpoint["epochs"] < 3)
+    if not habits.is_capped or checkpoint["epochs"] >= 3:
+        return True
+    restores_two_epochs = checkpoint["epochs"] == 2 and habits.schedule in ("per epoch", "both")
+    return not (habits.resumes_range or restores_two_epochs)
 
 
 def check_in_turn(habits):
@@ -300,7 +314,8 @@ def check_together(habits, *, is_late=False):
     fewer = habits.epochs * has_rest if habits.has_epochs else 1
     check_run(habits, store, processes, fewer=fewer, more=more)
     for process in processes:  # one may end the run before the others have seen its last steps
-        check_last_step(habits, process, fewer=fewer + lag)
+        if habits.accumulation == 1 or habits.steps > 2 * habits.nodes:  # else it is never learned
+            check_last_step(habits, process, fewer=fewer + lag)
 
     # Nodes claim several batches at a time, so how evenly they cover a tiny data set is chance.
     seen = [{number for batch in each.examples for number in batch} for each in processes]
@@ -321,3 +336,11 @@ def test_a_script_of_any_habits_does_what_the_plain_one_does(check, sized):
         check(habits)
 
     holds()
+
+
+def test_step_numbers_from_1_with_accumulation_give_the_plain_global_step():
+    check_alone(Habits(loop="steps", first=1, accumulation=2, rest="global counter"))
+
+
+def test_a_late_node_keeps_a_cap_that_it_hears_of_in_the_middle_of_an_epoch():
+    check_late(Habits(epochs=3, batches=10, overflows=(0, 1, 2), cap="break before", nodes=3))

@@ -125,6 +125,8 @@ class LoopClock:
 
     def _steps_before(self, iteration: int) -> int:
         before = self.pattern.steps_before
+        if not self._has_epochs:  # the first step begins at the origin, also if that is 1
+            return before(self.timeline, iteration - self._origin)
         return before(self.timeline, iteration) - before(self.timeline, self._origin)
 
     # Iterations

@@ -99,8 +99,9 @@ class TrainingPass:
         clock = self.clock
         if not self._count_iteration() or self.is_missed:
             return
-        if clock.progress.cap and clock.position > self._end and not self.is_shortened:
+        if clock.progress.cap and self._real_iterations > clock.timeline.epoch_length:
             clock.progress.set_cap(None, self.epoch, clock.position)
+        self.is_shortened |= clock.position > self._end  # a cap has moved the epoch's end
         if (position := clock.position) < clock.progress.done:
             clock.skip(self._end)
             self.is_shortened |= clock.position > position
