@@ -21,7 +21,7 @@ from measure import show
 import gradientmail as gm
 from gradientmail import backend as backends
 from gradientmail.backend.compiler import COMPILER
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Beat, SnapshotRecord
@@ -86,7 +86,7 @@ async def close(mailbox: gm.MemoryMailbox, backend: str, thread: LoopThread) -> 
                 done.set()
 
     executors = Executors(offload=thread.offload, hashing=thread.hash, has_disk=False)
-    settings = Settings(layout.merger_id(), poll_interval=0.005)
+    settings = Settings(node_ids.merger_id(), poll_interval=0.005)
     merger = DedicatedAggregator(
         mailbox, settings, getattr(backends, BACKENDS[backend])(), executors, listen
     )

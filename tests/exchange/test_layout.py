@@ -1,11 +1,6 @@
 """Keys: exact, strict, and the same both ways."""
 
-import os
-import re
-import socket
 import string
-import subprocess
-import sys
 import unicodedata
 from collections.abc import Callable
 
@@ -14,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.exchange.wire import RUNS, key_of, recorded
 
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.layout import RAW_EXT, ZSTD_EXT, BlobKey
 
 SHA = "0123456789abcdef" * 4
@@ -214,7 +209,7 @@ def test_bad_barrier_names_have_no_prefix_either(name: str) -> None:
 @pytest.mark.parametrize("learner", ["", "A", "a_b", "a/b", "ä", "a" * 65, "a\n", "a b", "١"])
 def test_bad_ids_are_refused_by_name(learner: str) -> None:
     for build in (
-        lambda: layout.check_learner_id(learner),
+        lambda: node_ids.check_learner_id(learner),
         lambda: layout.snapshot_key(0, learner),
         lambda: layout.beat_key(learner, 0),
         lambda: layout.snapshot_blob_key(0, learner, SHA, RAW_EXT),
@@ -241,56 +236,6 @@ def test_bad_ids_are_refused_by_name(learner: str) -> None:
 def test_values_that_no_key_can_hold_are_refused(build: Callable[[], str]) -> None:
     with pytest.raises(ValueError):
         build()
-
-
-@pytest.mark.parametrize(
-    ("host", "start"),
-    [
-        ("Node_7.Example.org", "node-7-example-org-"),
-        ("h" * 200, "hhh"),
-        ("--", "node-"),
-        ("機械", "node-"),
-        ("", "node-"),
-    ],
-)
-def test_the_default_id_is_host_and_process(
-    host: str, start: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(socket, "gethostname", lambda: host)
-    learner = layout.default_learner_id()
-    assert layout.check_learner_id(learner) == learner
-    assert learner.startswith(start)
-    assert learner.endswith(f"-{os.getpid()}")
-    assert layout.default_learner_id() == learner  # a notebook's new session takes the old one's
-
-
-TWIN = """
-import os, random, socket
-from gradientmail.exchange.layout import default_learner_id
-random.seed(0)
-socket.gethostname = lambda: "trainer-0"
-os.getpid = lambda: 1
-print(default_learner_id(), flush=True)
-if os.fork():
-    os.wait()
-else:
-    print(default_learner_id())
-"""
-
-
-@pytest.mark.full_size
-def test_processes_with_one_host_name_and_process_id_have_ids_of_their_own() -> None:
-    """As in two containers; also a child made by fork."""
-    command = [sys.executable, "-c", TWIN]
-    names = [
-        name
-        for _ in range(2)
-        for name in subprocess.run(
-            command, capture_output=True, text=True, check=True, timeout=60
-        ).stdout.split()
-    ]
-    assert len(set(names)) == 4
-    assert all(re.fullmatch(r"trainer-0-[0-9a-f]{8}-1", name) for name in names)
 
 
 @given(left=rounds, right=rounds)

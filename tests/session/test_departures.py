@@ -18,7 +18,7 @@ from tests.session.models import QUICK, Events
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.departures import read_departures
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest
@@ -141,8 +141,8 @@ def test_a_default_name_takes_the_place_of_one_node_of_its_host(tmp_path):
     fail(tmp_path, "cpu-0000000c-3", KeyError())
     assert len(failed()) == 3
     node(tmp_path, "gpu-0000000d-4").close()
-    assert sorted(map(layout.host_of, failed())) == ["cpu", "gpu"]
-    assert layout.host_of(layout.default_learner_id())
+    assert sorted(map(node_ids.host_of, failed())) == ["cpu", "gpu"]
+    assert node_ids.host_of(node_ids.default_learner_id())
 
 
 def test_a_replaced_process_does_not_blame_its_successor(tmp_path):

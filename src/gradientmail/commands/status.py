@@ -32,7 +32,7 @@ from gradientmail.events.base import counted, shown_rate, shown_seconds
 from gradientmail.events.units import shown_amount, shown_speed, speed_unit
 from gradientmail.exchange.curves import LOSS
 from gradientmail.exchange.evaluations import Evaluation
-from gradientmail.exchange.layout import is_merger
+from gradientmail.exchange.node_ids import is_merger
 
 WATCH_SECONDS = 10.0
 MOST_ABSENT = 20

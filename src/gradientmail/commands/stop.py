@@ -20,7 +20,7 @@ from gradientmail.commands.runs.records import RECENT, newest_round, read_record
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_learners
 from gradientmail.events.units import EPOCHS
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.departures import read_departures
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -114,7 +114,7 @@ async def stop(
     text = f"after round {number}" if unit == "round" else f"after {number:,} {counted}"
     await exchange.mailbox.put_if_absent(key, b"{}")  # first, so that a request always exists
     await exchange.delete(old for old in leases if old.startswith(layout.STOPS) and old != key)
-    if all(layout.is_merger(who) for who, _ in layout.beats_among(leases)):
+    if all(node_ids.is_merger(who) for who, _ in layout.beats_among(leases)):
         text += (
             ". No node is running now, so this will stop the next job; use --cancel to withdraw it"
         )
@@ -145,7 +145,7 @@ async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = F
             f"{name} may rejoin the run" if name in out else f"{name} was not removed from the run"
         )
     await exchange.mailbox.put_if_absent(layout.out_key(name), b"{}")
-    is_last = all(map(layout.is_merger, holders - out - {name}))
+    is_last = all(map(node_ids.is_merger, holders - out - {name}))
     rest = "No other node is in the run now" if is_last else "The other nodes continue"
     if name in absent and name not in holders:
         return f"{name} has left already, and cannot rejoin until --cancel. {rest}"

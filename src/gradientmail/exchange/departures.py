@@ -12,7 +12,7 @@ from typing import Annotated
 
 from gradientmail.errors import ProtocolError
 from gradientmail.events.texts import one_line
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.fields import annotated, any_text, canonical, number, optional, parse
 from gradientmail.exchange.layout import DepartureKey
@@ -94,8 +94,8 @@ async def take_place(exchange: Exchange, learner: str, token: str) -> None:
     other default name of its host, and preferably for one that has failed.
     """
     earlier = [name for name in await _list(exchange) if name.token != token]
-    host = layout.host_of(learner)
-    neighbours = [name for name in earlier if host and layout.host_of(name.learner) == host]
+    host = node_ids.host_of(learner)
+    neighbours = [name for name in earlier if host and node_ids.host_of(name.learner) == host]
     replaced = learner
     if neighbours and all(name.learner != learner for name in neighbours):
         replaced = max(neighbours, key=_urgency).learner

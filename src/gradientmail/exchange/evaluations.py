@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from gradientmail.errors import ProtocolError
-from gradientmail.exchange import fields, layout
+from gradientmail.exchange import fields, layout, node_ids
 from gradientmail.exchange.records import ROUND_LIMIT, is_metric
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
@@ -35,7 +35,7 @@ class Evaluation:
     name: Annotated[str, fields.text(is_metric, "the name of a metric")]
     value: Annotated[float | None, fields.optional(fields.signed_number)]
     """None if it is not finite."""
-    learner: Annotated[str, fields.text(layout.is_learner_id, "a learner id")]
+    learner: Annotated[str, fields.text(node_ids.is_learner_id, "a learner id")]
     """The node that has measured it."""
     round: Annotated[int, fields.integer(-1, layout.MAX_ROUND)]
     """The newest round that the measured model held."""

@@ -11,13 +11,13 @@ claim numbers are padded to three digits, and grow longer from 1000 on.
 
 import os
 import re
-import socket
 import unicodedata
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Literal, NamedTuple
 
+from gradientmail.exchange.node_ids import NODE_ID, check_learner_id
 from gradientmail.mailbox.base import check_key
 
 MANIFEST = "manifest.json"
@@ -88,12 +88,10 @@ MAX_ROUND = 10**10 - 1
 MAX_COUNT = 10**9 - 1
 """The highest fragment or claim number that a key can hold."""
 
-_MERGER = "merge--"
-_ID = re.compile(r"[a-z0-9-]{1,64}")
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _TEN_DIGITS = r"([0-9]{10})"
 _THREE_DIGITS = r"([0-9]{3}|[1-9][0-9]{3,8})"
-_LEARNER = rf"({_ID.pattern})"
+_LEARNER = rf"({NODE_ID.pattern})"
 _BLOB_NAME = rf"({_SHA256.pattern})(\.safetensors(?:\.zst)?)"
 
 _ROUND = re.compile(rf"rounds/{_TEN_DIGITS}\.json")
@@ -102,19 +100,18 @@ _SNAPSHOT = re.compile(rf"snapshots/{_TEN_DIGITS}/{_LEARNER}\.json")
 _CLAIM = re.compile(rf"claims/(?:manifest|{_TEN_DIGITS})/{_THREE_DIGITS}\.json")
 _BEAT = re.compile(rf"leases/{_LEARNER}/{_TEN_DIGITS}\.json")
 _SWEPT = re.compile(rf"leases/_swept/{_TEN_DIGITS}\.json")
-_SEED = re.compile(rf"{SEEDS}(0|[1-9][0-9]{{0,18}})/({_ID.pattern})")
+_SEED = re.compile(rf"{SEEDS}(0|[1-9][0-9]{{0,18}})/({NODE_ID.pattern})")
 _STOP = re.compile(r"leases/_stop/(round|samples)-([0-9]{1,18})\.json")
 _OUT = re.compile(rf"{OUT}{_LEARNER}\.json")
 _DEPARTURE = re.compile(
     rf"{DEPARTURES}{_TEN_DIGITS}\.{_LEARNER}\.([0-9a-f]{{16}})\.([a-z]{{1,16}})\.json"
 )
-_DEFAULT_ID = re.compile(r"(.+)-[0-9a-f]{8}-[0-9]+")
 _EVALUATIONS = re.compile(r"evaluations/(all|newest)/[0-9a-f]{32}\.json")
 _CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_TEN_DIGITS}\.json")
 _INIT_BLOB = re.compile(rf"blobs/init/{_THREE_DIGITS}/{_BLOB_NAME}")
 _ROUND_BLOB = re.compile(rf"blobs/rounds/{_TEN_DIGITS}/{_BLOB_NAME}")
 _SNAPSHOT_BLOB = re.compile(rf"blobs/snapshots/{_TEN_DIGITS}/{_LEARNER}/{_BLOB_NAME}")
-_READER = rf"({_ID.pattern}(?:_[0-9a-f]+)?)"
+_READER = rf"({NODE_ID.pattern}(?:_[0-9a-f]+)?)"
 _GENERATION = r"(0|[1-9][0-9]{0,8})"
 _MARKER = re.compile(rf"queue/open/{_READER}/{_GENERATION}(-free)?/([^/]+)")
 _NOTE = re.compile(
@@ -137,56 +134,6 @@ _UNPARSED = re.compile(
 
 
 # Names
-
-
-def is_learner_id(text: str) -> bool:
-    """Whether ``text`` is 1 to 64 of ``a-z``, ``0-9`` and ``-``."""
-    return _ID.fullmatch(text) is not None
-
-
-def check_learner_id(learner: str) -> str:
-    """Return ``learner`` if it is 1 to 64 of ``a-z``, ``0-9`` and ``-``, else ``ValueError``."""
-    if not isinstance(learner, str):
-        raise ValueError(f"learner_id {learner!r} is not a string of a-z, 0-9 and '-'")  # noqa: TRY004
-    if not is_learner_id(learner):
-        raise ValueError(
-            f"learner_id {learner!r} is not 1 to 64 characters of a-z, 0-9 and '-'; choose another"
-        )
-    return learner
-
-
-def merger_id() -> str:
-    """An id for a node that only merges rounds. The id tells others so, without a request."""
-    return f"{_MERGER}{_random_digits()}"
-
-
-def is_merger(learner: str) -> bool:
-    """Whether ``learner`` is the id of a node that only merges rounds."""
-    return learner.startswith(_MERGER)
-
-
-def default_learner_id() -> str:
-    """An id for this process: the sanitized host name, eight random digits, the process id."""
-    process = f"{_random_digits()}-{os.getpid()}"
-    host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower())
-    host = host[: 64 - len(process) - 1].strip("-") or "node"
-    return check_learner_id(f"{host}-{process}")
-
-
-def host_of(learner: str) -> str:
-    """The host name in a ``default_learner_id``; empty for any other id."""
-    match = _DEFAULT_ID.fullmatch(learner)
-    return match[1] if match else ""
-
-
-@cache
-def _random_digits() -> str:
-    """Random digits, since processes in two containers may share host name and process id."""
-    return os.urandom(4).hex()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_random_digits.cache_clear)
 
 
 def check_name(name: str, what: str) -> str:

@@ -38,7 +38,8 @@ from gradientmail.exchange.fields import (
     strictly_increasing,
     text,
 )
-from gradientmail.exchange.layout import BlobKey, is_learner_id, is_sha256
+from gradientmail.exchange.layout import BlobKey, is_sha256
+from gradientmail.exchange.node_ids import is_learner_id
 from gradientmail.exchange.tally import Tally, Timesheet
 from gradientmail.utils.schema import PARAMETER_DTYPES, Schema, TensorSpec
 from gradientmail.utils.slices import read_slices, whole_schema

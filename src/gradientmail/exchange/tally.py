@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from gradientmail.exchange.fields import integer, number, text, wrong
-from gradientmail.exchange.layout import is_learner_id
+from gradientmail.exchange.node_ids import is_learner_id
 
 LARGEST = 1e18
 """No measurement or sum exceeds this, so that sums and products of them stay finite."""

@@ -3,7 +3,7 @@
 from gradientmail.backend.base import Backend
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Callback, Closed, Event, RoundClaimed, RoundSeen, TookOver
-from gradientmail.exchange import layout
+from gradientmail.exchange import node_ids
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.learner.shared_state import SharedState
@@ -98,7 +98,7 @@ async def merge(
     max_requests_per_minute: int | None = None,
 ) -> None:
     """Merge the rounds of the run in ``store`` until cancelled."""
-    name = layout.merger_id()
+    name = node_ids.merger_id()
     settings = Settings(
         name,
         lease_every=BEAT_SECONDS,

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger, shown_address
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
@@ -106,7 +106,7 @@ class Barrier:
         """Check the arguments; nothing is read or written."""
         self._address = mailbox
         self._mailbox = store_in_use(mailbox) or reopened(store_at(mailbox))
-        self._learner = layout.check_learner_id(learner_id)
+        self._learner = node_ids.check_learner_id(learner_id)
         self._poll_interval = seconds_of("poll_interval", poll_interval)
         self._follows_sessions = poll_interval is POLL_SECONDS  # a given 1.0 is another object
         self._has_worked = False

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn, Self, override
 
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import STOP_SECONDS, BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at, store_in_use
@@ -86,7 +86,7 @@ def shared_queue[V, T](
         layout.unit_key(unit)  # raises for a wrong id
     if not callable(load):
         raise TypeError(f"load must be a function of one unit's value, not {load!r}")
-    learner = layout.check_learner_id(learner_id)
+    learner = node_ids.check_learner_id(learner_id)
     store = store_in_use(mailbox) or reopened(store_at(mailbox))
     return SharedQueue(dict(units), store, learner, load, count_of("prefetch", prefetch), mailbox)
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 from types import MappingProxyType
 from typing import Literal
 
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.departures import Departure
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import BEAT_SECONDS, Beat, Participant, RoundRecord
@@ -137,7 +137,7 @@ def _learner(
     ]
     signs_of_life = (lease.at, *(record.closed_at for record, _ in merged))
     seen = max(filter(None, signs_of_life), default=None)
-    if layout.is_merger(name):
+    if node_ids.is_merger(name):
         state = _merger_state(seen, now)
     else:
         state = _state(beat, rounds, possible, seen, now)

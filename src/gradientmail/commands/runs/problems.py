@@ -9,7 +9,7 @@ from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.state import Status
 from gradientmail.events.base import counted, shown_names, shown_seconds
 from gradientmail.exchange.departures import Departure
-from gradientmail.exchange.layout import is_merger
+from gradientmail.exchange.node_ids import is_merger
 
 STALL_ROUNDS = 5
 """A run has stalled if no commit has come in the usual time of this many rounds."""

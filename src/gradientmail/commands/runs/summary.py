@@ -13,7 +13,7 @@ from gradientmail.commands.runs.records import RECENT, newest_round, read_record
 from gradientmail.commands.runs.state import is_reached, pending_stop, progress_of
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_bytes, shown_seconds
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.departures import UNPLANNED
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -78,7 +78,7 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
     leases = await exchange.keys(layout.LEASES)
     beats = await read_beats(exchange, leases)
     alive = (name for name, beat in beats.items() if seconds_until_silent(beat, now) > 0)
-    nodes = tuple(name for name in alive if not layout.is_merger(name))
+    nodes = tuple(name for name in alive if not node_ids.is_merger(name))
     try:
         manifest = await find_manifest(exchange)
         if manifest is None:

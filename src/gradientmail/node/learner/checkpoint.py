@@ -13,7 +13,7 @@ from typing import Any
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import HostTensors
 from gradientmail.events import CheckpointOutdated, StateRestored
-from gradientmail.exchange.layout import is_learner_id
+from gradientmail.exchange.node_ids import is_learner_id
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import Version

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple, Self, get_args, get_origin
 from gradientmail.algorithm.rules import CARRY
 from gradientmail.backend.base import Backend
 from gradientmail.exchange.compression import require_zstandard
-from gradientmail.exchange.layout import check_learner_id, default_learner_id
+from gradientmail.exchange.node_ids import check_learner_id, default_learner_id
 from gradientmail.node.syncer.memory.scratch.budget import Where
 from gradientmail.utils.checks import count_of, seconds_of, share_of
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import override
 
-from gradientmail.exchange.layout import is_merger
+from gradientmail.exchange.node_ids import is_merger
 from gradientmail.exchange.records import Period
 from gradientmail.node.timing.controller import LONGEST_SECONDS, capacity_of
 from gradientmail.node.timing.period import BY_SIZE, STEADY, Limit, approach

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from statistics import fmean
 
-from gradientmail.exchange.layout import is_merger
+from gradientmail.exchange.node_ids import is_merger
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.node.timing import period
 from gradientmail.node.timing.period import Capacity

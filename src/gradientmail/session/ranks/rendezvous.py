@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from gradientmail.events import RankCaution
 from gradientmail.events.process import announce_in_process
-from gradientmail.exchange.layout import default_learner_id
+from gradientmail.exchange.node_ids import default_learner_id
 from gradientmail.utils.open_sessions import process_tag
 
 HINT_SECONDS = 30.0

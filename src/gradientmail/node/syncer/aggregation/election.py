@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from gradientmail.events import Callback, HandedOver, RoundClaimed, TookOver
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.layout import is_merger
+from gradientmail.exchange.node_ids import is_merger
 from gradientmail.node.syncer.measurements import Measurements
 from gradientmail.node.syncer.polling.run_poller import RunPoller
 from gradientmail.node.timing import waits

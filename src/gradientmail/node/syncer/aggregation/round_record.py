@@ -4,7 +4,7 @@ import math
 from typing import NamedTuple
 
 from gradientmail.events import Contribution, ParametersOutOfRange, RoundCommitted
-from gradientmail.exchange import layout
+from gradientmail.exchange import node_ids
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.syncer.aggregation.collector import Collector
 from gradientmail.node.syncer.aggregation.quorum import Waited
@@ -78,7 +78,7 @@ def record_of(
         usual=collector.usual,
         awaited=collected.plan.awaited,
         period=collected.plan.period,
-        merger=context.learner if layout.is_merger(context.learner) else "",
+        merger=context.learner if node_ids.is_merger(context.learner) else "",
         whole=stored.whole,
         without_momentum=step.without_momentum,
         mean=step.mean,

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from gradientmail.algorithm.diloco import shortest_period
-from gradientmail.exchange.layout import is_merger
+from gradientmail.exchange.node_ids import is_merger
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.node.run import Run
 from gradientmail.node.syncer.polling.roster import Roster

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from gradientmail.events import Event, LearnerAppeared, LearnerLeft, LearnerLost, LeasesLeftOver
 from gradientmail.events.base import of_each
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.lease_book import LeaseBook, kept_seconds
 from gradientmail.exchange.records import RoundRecord
 
@@ -34,7 +34,7 @@ class Roster:
         """Whether ``gradientmail stop --node`` has removed this node."""
         self._holders = frozenset({learner})
         """All nodes whose leases have not timed out."""
-        self.live = frozenset[str]() if layout.is_merger(learner) else self._holders
+        self.live = frozenset[str]() if node_ids.is_merger(learner) else self._holders
         """The learners whose leases have not timed out, without dedicated aggregators (mergers)."""
         self.present = self.live
         """The live learners, without those whose leases are left over."""
@@ -57,7 +57,7 @@ class Roster:
         beats = {
             node: self.book.newest_beat(node)
             for node in self.book.live()
-            if node not in known and not layout.is_merger(node)
+            if node not in known and not node_ids.is_merger(node)
         }
         self._left_over = {
             node: beat for node, beat in beats.items() if records and (beat or 0) > first_beat
@@ -77,7 +77,7 @@ class Roster:
         old = self._left_over.items()
         self._left_over = {node: beat for node, beat in old if self.book.newest_beat(node) == beat}
         holders = frozenset({*expiries, self._learner})
-        live = frozenset(node for node in holders if not layout.is_merger(node))
+        live = frozenset(node for node in holders if not node_ids.is_merger(node))
         has_changed = holders != self._holders
         present = live.difference(self._left_over)
         self._report_changes(present)

@@ -14,7 +14,7 @@ from typing import Literal
 
 from gradientmail.errors import ProtocolError
 from gradientmail.events import Event, RoundSeen
-from gradientmail.exchange import layout
+from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.curves import mean_loss
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -160,7 +160,7 @@ class RunPoller:
         if self._sought.get(seeker) != round_number:
             self._sought[seeker] = round_number
             self._snapshots_listed_at = self._clock.now()
-            if round_number is not None and layout.is_merger(self._settings.learner):
+            if round_number is not None and node_ids.is_merger(self._settings.learner):
                 self.agenda.await_snapshots(round_number, self._clock.now())
             self._poke.set()
 

@@ -1,0 +1,60 @@
+"""Makes and checks the ids of nodes, which users and the wire format call ``learner_id``."""
+
+import os
+import re
+import socket
+from functools import cache
+
+NODE_ID = re.compile(r"[a-z0-9-]{1,64}")
+_MERGER = "merge--"
+_DEFAULT_ID = re.compile(r"(.+)-[0-9a-f]{8}-[0-9]+")
+
+
+def is_learner_id(text: str) -> bool:
+    """Whether ``text`` is 1 to 64 of ``a-z``, ``0-9`` and ``-``."""
+    return NODE_ID.fullmatch(text) is not None
+
+
+def check_learner_id(learner: str) -> str:
+    """Return ``learner`` if it is 1 to 64 of ``a-z``, ``0-9`` and ``-``, else ``ValueError``."""
+    if not isinstance(learner, str):
+        raise ValueError(f"learner_id {learner!r} is not a string of a-z, 0-9 and '-'")  # noqa: TRY004
+    if not is_learner_id(learner):
+        raise ValueError(
+            f"learner_id {learner!r} is not 1 to 64 characters of a-z, 0-9 and '-'; choose another"
+        )
+    return learner
+
+
+def merger_id() -> str:
+    """An id for a node that only merges rounds. The id tells others so, without a request."""
+    return f"{_MERGER}{_random_digits()}"
+
+
+def is_merger(learner: str) -> bool:
+    """Whether ``learner`` is the id of a node that only merges rounds."""
+    return learner.startswith(_MERGER)
+
+
+def default_learner_id() -> str:
+    """An id for this process: the sanitized host name, eight random digits, the process id."""
+    process = f"{_random_digits()}-{os.getpid()}"
+    host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower())
+    host = host[: 64 - len(process) - 1].strip("-") or "node"
+    return check_learner_id(f"{host}-{process}")
+
+
+def host_of(learner: str) -> str:
+    """The host name in a ``default_learner_id``; empty for any other id."""
+    match = _DEFAULT_ID.fullmatch(learner)
+    return match[1] if match else ""
+
+
+@cache
+def _random_digits() -> str:
+    """Random digits, since processes in two containers may share host name and process id."""
+    return os.urandom(4).hex()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_random_digits.cache_clear)
