@@ -53,6 +53,7 @@ def with_transformers(name, alpha=8, checkpoint=None, **arguments):
         "warmup_steps": 4,
         "save_steps": 4,
         "output_dir": name,
+        "gradient_checkpointing_kwargs": {"use_reentrant": False},  # the default of transformers 5
     } | arguments
     callback = for_transformers.GradientMailCallback(RUN, learner_id=name, **OPTIONS)
     model = get_peft_model(language_model(), config)

@@ -329,7 +329,7 @@ def test_a_rate_that_moves_against_the_batch_size_is_another_job(train):
 
 
 def test_a_late_node_may_round_its_epochs_and_its_warmup_differently():
-    options = {"dataloader_drop_last": True, "num_train_epochs": 2}
+    options = {"dataloader_drop_last": True, "num_train_epochs": 2, "per_device_eval_batch_size": 2}
     result = transformers(WithAdam(), size=10, warmup_steps=1, **options).weight
     for batching in ({"size": 5, "accumulation": 2}, {"size": 2, "accumulation": 5}):
         late = transformers(WithAdam(), warmup_steps=2, **batching, **options)
