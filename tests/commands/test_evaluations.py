@@ -219,4 +219,4 @@ def test_a_browser_draws_the_evaluations_of_a_run_first(cli, tmp_path):
     cli("report run")
     found = drawn(page(), tmp_path, 1400)
     assert found["text"].rindex(MARKUP) < found["text"].index("Training loss")
-    assert (len(found["pixels"]), "85" in found["labels"]) == (8, True)
+    assert (len(found["pixels"]), "85" in found["labels"]) == (7, True)

@@ -237,7 +237,8 @@ def test_the_runs_of_releases_have_a_status(recorded, cli):
     newest = json.loads((recorded / "reached.json").read_text())["newest"][0]
     ended = cli(f"status {recorded / 'run'}")
     is_paused = recorded.name in ("auto-thin", "auto-waiting", "adapters")  # before total_samples
-    assert (ended.status, f"round {newest}" in ended.out) == (is_paused, True)
+    has_failed_node = any(recorded.glob("run/departures/*.failed.json"))  # recorded since 0.9.0
+    assert (ended.status, f"round {newest}" in ended.out) == (is_paused or has_failed_node, True)
 
 
 @pytest.fixture

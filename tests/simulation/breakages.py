@@ -144,6 +144,12 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         "gradientmail.node.timing.controller.capacity_of",
         lambda record: capacity_of(replace(record, steps=record.steps or 1)),
     )
+    new_samples = collecting._new_samples
+    monkeypatch.setattr(
+        collecting,
+        "_new_samples",
+        lambda record, *rest: record.steps and new_samples(record, *rest),
+    )
 
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
