@@ -13,6 +13,7 @@ import json
 import math
 import sys
 import sysconfig
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import fmean
 
@@ -21,6 +22,7 @@ from torch.amp import GradScaler
 
 import gradientmail as gm
 from gradientmail.node.syncer.settings import Settings
+from gradientmail.session.loop.rates import kind_of, scale_rates
 from gradientmail.testing.simulation.store import Connection, SimulatedStore
 from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.testing.simulation.world import SimulatedNode, Training, train_together
@@ -44,7 +46,7 @@ class Trainer:
         """``args`` has the optimizer, the rate and the seed."""
         torch.manual_seed(args.seed)
         self.model = pretrain.Transformer(pretrain.TINY["width"], pretrain.TINY["depth"], CONTEXT)
-        self._optimizers = pretrain.optimizers_for(self.model, args.optimizer)
+        self.optimizers = pretrain.optimizers_for(self.model, args.optimizer)
         self._draw = torch.Generator().manual_seed(1000 * args.seed + node)
         self._rate = args.rate
         self._steps = steps
@@ -57,7 +59,7 @@ class Trainer:
         warmup = min((number + 1) / pretrain.WARMUP_STEPS, 1)
         decay = 0.55 + 0.45 * math.cos(math.pi * number / self._steps)
         unscaled = GradScaler("cpu", enabled=False)
-        pretrain.update(self.model, self._optimizers, unscaled, self._rate * warmup * decay)
+        pretrain.update(self.model, self.optimizers, unscaled, self._rate * warmup * decay)
 
     @torch.no_grad()
     def held_out_loss(self) -> float:
@@ -73,6 +75,17 @@ def alone(args: argparse.Namespace, steps: int, batch: int = BATCH) -> float:
     return trainer.held_out_loss()
 
 
+def scale_as_a_session(trainer: Trainer, node: SimulatedNode) -> None:
+    """Let the trainer's optimizers apply the node's rate factor and momentum power."""
+    for optimizer in trainer.optimizers.values():
+        scale_rates(
+            optimizer,
+            lambda: node.learner.run_state().rate_factor,
+            ExitStack(),
+            lambda: node.learner.run_state().momentum_power,
+        )
+
+
 async def together(args: argparse.Namespace) -> float:
     """The loss of the last commit."""
     algorithm = gm.DiLoCo.auto(total_samples=args.nodes * args.steps * BATCH)
@@ -80,9 +93,12 @@ async def together(args: argparse.Namespace) -> float:
     store = SimulatedStore(seed=args.seed)
     nodes = []
     for index, trainer in enumerate(trainers):
-        training = Training(trainer.model, trainer.step, STEP_SECONDS * (1 + 0.001 * index), BATCH)
+        seconds = STEP_SECONDS * (1 + 0.001 * index)
+        kind = kind_of(trainer.optimizers.values())
+        training = Training(trainer.model, trainer.step, seconds, BATCH, optimizer=kind)
         link = store.view(Connection(latency_seconds=0.03))
         nodes.append(SimulatedNode(link, Settings(f"node-{index}"), algorithm, training, index))
+        scale_as_a_session(trainer, nodes[-1])
     await train_together(nodes, args.steps)
     newest = max(range(args.nodes), key=lambda index: nodes[index].learner.rounds_seen)
     return trainers[newest].held_out_loss()

@@ -1,6 +1,6 @@
 """Compares the validation loss with that of data parallelism, at an equal number of batches.
 
-    uv run benchmarks/quality.py --study long    about 20 minutes of one core for each seed
+    uv run benchmarks/quality.py --study long    about 10 minutes of one core for each seed
     uv run benchmarks/quality.py --nodes 4 --options '{"sync_every": 100}'
 
 The small transformer of ``examples/byte_lm.py`` trains on the text of that example. The nodes run
@@ -14,6 +14,7 @@ import functools
 import json
 import math
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import fmean
 
@@ -22,6 +23,7 @@ from quality_stack import Stack
 
 import gradientmail as gm
 from gradientmail.node.syncer.settings import Settings
+from gradientmail.session.loop.rates import kind_of, scale_rates
 from gradientmail.testing.simulation.store import Connection, SimulatedStore
 from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.testing.simulation.world import SimulatedNode, Training
@@ -53,7 +55,7 @@ class Lockstep:
         self.models = [copy.deepcopy(first) for _ in range(1 if parallel else nodes)]
         self.steps = batches // nodes
         self._done = 0
-        self._stack = Stack(self.models)
+        self.stack = Stack(self.models)
         self._rate = PARALLEL_RATE if parallel else RATE
         self._sources = [
             (
@@ -70,20 +72,29 @@ class Lockstep:
             done = self._done / self.steps
             share = (0.55 + 0.45 * math.cos(math.pi * done)) * min(1.0, done / WARMUP)
             text = torch.stack([byte_lm.draw(text, BATCH, draw) for text, draw in self._sources])
-            self._stack.step(text.view(len(self.models), -1, text.shape[-1]), self._rate * share)
+            self.stack.step(text.view(len(self.models), -1, text.shape[-1]), self._rate * share)
 
 
 async def together(lockstep: Lockstep, options: gm.DiLoCo) -> torch.nn.Module:
     """Train with a node for each model, and return the model that has the last commit."""
     store = SimulatedStore(seed=0)
     nodes = list[SimulatedNode]()
+    optimizer = lockstep.stack.optimizer
     for index, model in enumerate(lockstep.models):
         arrays = {name: parameter.detach().numpy() for name, parameter in model.named_parameters()}
-        training = Training(arrays, lambda _, step: lockstep.step(step), STEP_SECONDS, BATCH)
+        training = Training(
+            arrays,
+            lambda _, step: lockstep.step(step),
+            STEP_SECONDS,
+            BATCH,
+            optimizer=kind_of([optimizer]),
+        )
         link = store.view(Connection(latency_seconds=0.01))
         settings = Settings(f"node-{index}")
         nodes.append(SimulatedNode(link, settings, options, training, seed=index))
     await asyncio.gather(*(node.join() for node in nodes))
+    state = nodes[0].learner.run_state  # the nodes have one optimizer, as a session would scale it
+    scale_rates(optimizer, lambda: state().rate_factor, ExitStack(), lambda: state().momentum_power)
     for _ in range(lockstep.steps):
         await asyncio.gather(*(node.train(1) for node in nodes))
     await asyncio.gather(*(node.close() for node in nodes))
@@ -118,10 +129,11 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
+    length = {"total_samples": STUDIES[args.study] * BATCH}
     for nodes in args.nodes:
         ours, parallel = (
             fmean(loss(nodes, STUDIES[args.study], seed, options) for seed in args.seeds)
-            for options in (gm.DiLoCo.auto(**args.options), None)
+            for options in (gm.DiLoCo.auto(**length | args.options), None)
         )
         row = json.dumps({"nodes": nodes, "loss": ours, "data parallel": parallel})
         text = f"{nodes} nodes {ours:.3f}, data parallel {parallel:.3f}: {ours / parallel - 1:+.1%}"
