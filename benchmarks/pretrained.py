@@ -15,7 +15,9 @@ time with a whole schedule. Data parallelism makes a node's steps with the batch
 at the same rate and at √N times it.
 
 The figures without the library are kept in pretrained_baselines.json, and missing ones are added.
-Delete that file after changing a task. The models are downloaded from Hugging Face.
+Delete that file after changing a task. The base model of the ``small`` jobs is trained locally, and
+differs between processors, so delete their lines on another machine. The other models are
+downloaded from Hugging Face.
 """
 
 import argparse
