@@ -93,7 +93,7 @@ async def together(lockstep: Lockstep, options: gm.DiLoCo) -> torch.nn.Module:
         settings = Settings(f"node-{index}")
         nodes.append(SimulatedNode(link, settings, options, training, seed=index))
     await asyncio.gather(*(node.join() for node in nodes))
-    state = nodes[0].learner.run_state  # the nodes have one optimizer, as a session would scale it
+    state = nodes[0].learner.run_state  # the stacked models share one optimizer
     scale_rates(optimizer, lambda: state().rate_factor, ExitStack(), lambda: state().momentum_power)
     for _ in range(lockstep.steps):
         await asyncio.gather(*(node.train(1) for node in nodes))
