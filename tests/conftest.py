@@ -8,6 +8,7 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -110,6 +111,17 @@ def _propagating_loggers():
     for name, logger in list(logging.root.manager.loggerDict.items()):
         if name.startswith("torch") and "__" not in name and isinstance(logger, logging.Logger):
             logger.propagate = True
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_rescued_files_in_the_checkout():
+    """A node that fails saves its weights in the working folder."""
+    pattern = "gradientmail-*.safetensors"
+    root = Path.cwd()
+    earlier = set(root.glob(pattern))
+    yield
+    for path in set(root.glob(pattern)) - earlier:
+        path.unlink(missing_ok=True)
 
 
 def pytest_sessionfinish():

@@ -17,8 +17,10 @@ from gradientmail.errors import (
     PayloadCorrupt,
     ProtocolError,
     RunConfigMismatch,
+    RunLost,
     SchemaMismatch,
     SessionClosed,
+    TrainingIncomplete,
 )
 from gradientmail.utils.lazy_names import import_name
 
@@ -54,6 +56,7 @@ __all__ = [
     "ProtocolError",
     "Rda",
     "RunConfigMismatch",
+    "RunLost",
     "S3Mailbox",
     "SchemaMismatch",
     "Session",
@@ -61,6 +64,7 @@ __all__ = [
     "Spectral",
     "Strided",
     "Sum",
+    "TrainingIncomplete",
     "Tree",
     "WeightedMean",
     "align",

@@ -7,12 +7,16 @@
     │   ├── RunConfigMismatch   the run there was created with other options
     │   ├── SchemaMismatch      the run there trains another model
     │   └── PayloadCorrupt      an object's bytes are not what its record says
+    ├── TrainingIncomplete      the run's commits lack much of this node's training
+    │   └── RunLost             the run was deleted or replaced (also a ProtocolError)
     ├── LearnerReplaced         a newer session joined with this learner's id
     ├── SessionClosed           a closed session was used, by step() or a with statement
     └── MissingExtra            an optional dependency is missing or too old (also an ImportError)
 
 Bad arguments raise ``ValueError`` or ``TypeError``. A full disk and the like raise ``OSError``.
 """
+
+from pathlib import Path
 
 
 class GradientMailError(Exception):
@@ -47,6 +51,20 @@ class SchemaMismatch(ProtocolError):
 
 class PayloadCorrupt(ProtocolError):
     """A payload's bytes do not match the record that refers to it. The message names the key."""
+
+
+class TrainingIncomplete(GradientMailError):
+    """The job has ended, but the run's commits lack much of this node's training.
+
+    The message says how much the run holds, where the node has saved its weights, and what to do.
+    """
+
+    path: Path | None = None
+    """The safetensors file with the node's weights; None if it could not be written."""
+
+
+class RunLost(TrainingIncomplete, ProtocolError):
+    """The run was deleted, or replaced by another run, while this node was training."""
 
 
 class LearnerReplaced(GradientMailError):

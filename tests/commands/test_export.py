@@ -16,7 +16,7 @@ from tests.session.models import QUICK
 from torch import nn
 
 import gradientmail as gm
-from gradientmail.commands.models import safetensors_file
+from gradientmail.utils import safetensors_file
 
 SPECTRAL_NORMS = [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm]
 

@@ -49,7 +49,7 @@ def test_an_event_of_the_process_reaches_each_open_session_and_is_logged_once(tm
     assert caplog.messages.count(str(OFF)) == 3
 
 
-def test_a_warning_about_the_loop_reaches_the_callbacks_in_place_of_the_log(tmp_path, caplog):
+def test_a_warning_about_the_loop_reaches_the_callbacks_and_the_log(tmp_path, caplog):
     heard = []
     weights = {"w": np.zeros(4, "float32")}
     run = gm.DiLoCo.auto(total_samples=8)
@@ -58,5 +58,5 @@ def test_a_warning_about_the_loop_reaches_the_callbacks_in_place_of_the_log(tmp_
             for _ in session.batches(list(range(8))):
                 weights["w"] += 1
                 session.step(samples=1)
-    assert "empty epoch" in [getattr(event, "subject", None) for event in heard]
-    assert caplog.messages == []
+    (warning,) = (event for event in heard if getattr(event, "subject", None) == "empty epoch")
+    assert caplog.messages.count(str(warning)) == 1

@@ -27,6 +27,9 @@ class TestKeras(JobContract):
     def train(self, script):
         def begin_batch(*_, **__):
             script.note_step(keras.ops.convert_to_numpy(observer.model.optimizer.learning_rate))
+            if script.is_spoiled:
+                bias = observer.model.layers[-1].bias
+                bias.assign(bias * float("nan"))
 
         def end_batch(*_, **__):
             model.stop_training |= script.is_stopping
@@ -39,14 +42,14 @@ class TestKeras(JobContract):
         else:
             rate = 1.0
             ours = GradientMailCallback(
-                RUN,
+                script.mailbox,
                 total_samples="trainer",
                 learning_rate=lambda progress: script.rate * (1 - progress),
                 batch_size=script.batch_size,
                 **script.options,
             )
             callbacks.insert(0, ours)
-        model = linear_model(keras.optimizers.SGD(rate))
+        model = linear_model(keras.optimizers.SGD(rate, script.momentum))
         return fit(model, *callbacks, epochs=script.epochs, batch_size=script.batch_size)
 
 

@@ -22,8 +22,19 @@ from gradientmail.integrations.mlx_lm import train_as_node
 ROWS = [([2, 3 + row, 2, 1], 0) for row in range(EXAMPLES)]
 
 
+def make_callback(script, make, kind, *arguments, **options):
+    def with_mailbox(**given):
+        given |= {"mailbox": script.mailbox, "callbacks": [script.events.append]}
+        if script.fault:
+            given |= {"poll_interval": 0.01, **script.node_options}
+        return kind(**given)
+
+    return make(with_mailbox, *arguments, **options)
+
+
 class TestMlxLm(JobContract):
     early_stop_reason = "signal"  # mlx-lm has no early stopping
+    has_optimizer = False
 
     @pytest.fixture(autouse=True)
     def _launching(self, request):
@@ -34,6 +45,8 @@ class TestMlxLm(JobContract):
         class Observer(TrainingCallback):
             def on_train_loss_report(self, train_info):
                 script.note_step(train_info["learning_rate"])
+                if script.is_spoiled:
+                    model.model.norm.weight *= float("nan")
                 if script.is_stopping:
                     signal.raise_signal(signal.SIGTERM)
 
@@ -53,7 +66,7 @@ class TestMlxLm(JobContract):
             options = [f"--set={name}={value}" for name, value in script.run_options.items()]
             self.launch("--node", script.name, *options)
             with pytest.MonkeyPatch.context() as patch, suppress(SystemExit):  # after the signal
-                observed = partial(trainings.make_callback, callbacks=[script.events.append])
+                observed = partial(make_callback, script, trainings.make_callback)
                 patch.setattr(trainings, "make_callback", observed)
                 train_as_node(train, *arguments, training_callback=Observer())
         return [np.array(array) for _, array in tree_flatten(model.trainable_parameters())]

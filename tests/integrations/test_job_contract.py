@@ -6,7 +6,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from tests.integrations.kit import rows
 from tests.integrations.modules import QUIET, Module
 from tests.integrations.test_transformers import trainer_with
-from tests.session.job.contract import EXAMPLES, RUN, JobContract
+from tests.session.job.contract import EXAMPLES, JobContract
 from torch.optim.lr_scheduler import LinearLR
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
@@ -17,7 +17,15 @@ from gradientmail.integrations import lightning, transformers
 def callbacks_of(integration, script):
     if script.is_plain:
         return []
-    return [integration.GradientMailCallback(RUN, total_samples="trainer", **script.options)]
+    options = {"total_samples": "trainer", **script.options}
+    return [integration.GradientMailCallback(script.mailbox, **options)]
+
+
+def note_step(script, optimizer):
+    (group, *_) = optimizer.param_groups
+    script.note_step(group["lr"])
+    if script.is_spoiled:
+        group["params"][0].grad.fill_(torch.nan)
 
 
 def arrays_of(model):
@@ -28,7 +36,7 @@ class TestTransformers(JobContract):
     def train(self, script):
         class Observer(TrainerCallback):
             def on_pre_optimizer_step(self, args, state, control, optimizer, **_):
-                script.note_step(optimizer.param_groups[0]["lr"])
+                note_step(script, optimizer)
 
             def on_step_end(self, args, state, control, **_):
                 control.should_training_stop |= script.is_stopping
@@ -53,12 +61,12 @@ class TestLightning(JobContract):
     def train(self, script):
         class Scheduled(Module):
             def configure_optimizers(self):
-                optimizer = torch.optim.SGD(self.parameters(), script.rate)
+                optimizer = torch.optim.SGD(self.parameters(), script.rate, script.momentum)
                 scheduler = LinearLR(optimizer, 1.0, 0.0, script.steps)
                 return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
             def on_before_optimizer_step(self, optimizer):
-                script.note_step(optimizer.param_groups[0]["lr"])
+                note_step(script, optimizer)
                 self.trainer.should_stop |= script.is_stopping
 
         module = Scheduled()

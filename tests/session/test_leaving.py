@@ -605,9 +605,8 @@ def test_a_model_that_was_never_finite_has_shared_nothing() -> None:
     model = net()
     heard = Events()
     other = gm.Session(net(), algorithm=ALGORITHM, mailbox=box, learner_id="well", **QUICK)
-    sick = gm.Session(
-        model, algorithm=ALGORITHM, mailbox=box, learner_id="sick", callbacks=[heard], **QUICK
-    )
+    options = {"learner_id": "sick", "callbacks": [heard], "recover_from_nan": False}
+    sick = gm.Session(model, algorithm=ALGORITHM, mailbox=box, **options, **QUICK)
     with other, sick:
         while sick.rounds_seen < 4:
             with torch.no_grad():
@@ -730,7 +729,8 @@ def test_an_interpreter_that_exits_right_after_joining_reports_no_failure(tmp_pa
         cwd=Path(__file__).parents[2],
         check=True,
     )
-    assert done.stderr == ""
+    (warning,) = done.stderr.splitlines()
+    assert "still open" in warning
     assert done.stdout.splitlines()[-1] == "Closed"
     assert "TaskFailed" not in done.stdout
 

@@ -31,7 +31,6 @@ from gradientmail.commands.base import (
     warn,
 )
 from gradientmail.commands.models.like import weight_files
-from gradientmail.commands.models.safetensors_file import tensors_in
 from gradientmail.commands.runs import bill, estimates, links
 from gradientmail.commands.runs.bill import Prices, Workload
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
@@ -60,6 +59,7 @@ from gradientmail.node.syncer.memory.scratch.budget import Budget, Where, defaul
 from gradientmail.node.syncer.memory.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles
 from gradientmail.node.syncer.settings import scratch_of
+from gradientmail.utils.safetensors_file import tensors_in
 from gradientmail.utils.schema import PARAMETER_DTYPES, Schema, TensorSpec
 
 type LinkRates = tuple[float, float] | None

@@ -32,11 +32,11 @@ from gradientmail.commands.models.like import (
     has_lora,
     read_like,
 )
-from gradientmail.commands.models.safetensors_file import TensorEntry, sharded, writing
 from gradientmail.commands.models.tensor_match import untrained_of
 from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
 from gradientmail.events.base import counted, shown_names
 from gradientmail.exchange.records import Manifest
+from gradientmail.utils.safetensors_file import TensorEntry, sharded, writing
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:

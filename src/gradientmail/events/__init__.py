@@ -6,6 +6,7 @@ the whole process, such as ``FeatureOff``, come on the thread that notices them.
 ``ParametersNotFinite`` comes inside ``step``, so that a callback can reset the optimizer in time.
 
 A callback should return soon. If it raises, the error is logged and the session continues.
+Warnings and errors are logged whichever callbacks a session has.
 ``str(event)`` is the sentence that ``log_events`` logs. Seconds are on this node's monotonic clock.
 """
 
@@ -61,6 +62,7 @@ from gradientmail.events.loops import (
 )
 from gradientmail.events.metrics import to_json_lines, to_tensorboard, to_wandb
 from gradientmail.events.nodes import HungUp, LearnerFailed, SettingsDiffer
+from gradientmail.events.outages import Outage, OutageEnded, WeightsRescued
 from gradientmail.events.problems import (
     AdaptersMerged,
     BuffersQuantized,
@@ -158,6 +160,8 @@ __all__ = [
     "NodeStoppedEarly",
     "NothingShared",
     "OptimizerKeepsWeights",
+    "Outage",
+    "OutageEnded",
     "ParametersNotFinite",
     "ParametersOutOfRange",
     "ParametersStandStill",
@@ -198,6 +202,7 @@ __all__ = [
     "Uploading",
     "WaitingForCreator",
     "WaitingForOtherData",
+    "WeightsRescued",
     "log_events",
     "to_json_lines",
     "to_tensorboard",

@@ -588,8 +588,10 @@ class Closed(Event):
     """The optimizer steps of this session."""
     reason: str = ""
     """``finished`` at ``total_samples``, ``ended`` by ``end_run``, ``stopped`` by the command,
-    ``signal``, ``early`` if the script stopped early, or ``program`` if that ended by itself."""
+    ``signal``, ``early`` if the script stopped early, ``program`` if that ended by itself, or
+    ``incomplete`` if the session raises ``TrainingIncomplete``."""
     progress: float | None = None
+    """The share of ``total_samples`` that the commits hold, or 1 if the run has ended."""
     samples_per_second: float | None = None
     """The mean throughput of all nodes together during this session; None without steps."""
     own_samples_per_second: float | None = None
@@ -620,7 +622,8 @@ class Closed(Event):
 _REASONS = {
     "finished": ", because the run has reached its total_samples",
     "ended": ", because the run has ended",
-    "early": ", because it stopped early",
+    "early": ", because its script stopped early",
+    "incomplete": ", with training that the run lacks",
     "stopped": ", as gradientmail stop asked",
     "signal": ", after a signal",
     "program": ", because its training ended",

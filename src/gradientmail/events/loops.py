@@ -43,7 +43,7 @@ class StoppedEarly(Event):
 
     def __str__(self) -> str:
         return (
-            f"the script has stopped early, at {self.progress:.0%} of its loop. The run can be "
+            f"the script has left its loop early, at {self.progress:.0%}. The run can be "
             "continued. To end it for all nodes with one model, call session.end_run() instead of "
             "break"
         )
@@ -57,7 +57,7 @@ class NodeStoppedEarly(Event):
 
     def __str__(self) -> str:
         return (
-            f"the script has stopped early, at {self.progress:.0%} of its loop, but other nodes "
+            f"the script has left its loop early, at {self.progress:.0%}, but other nodes "
             "train on and will end with another model. To end the run for all nodes with one "
             "model, call session.end_run() instead of break"
         )

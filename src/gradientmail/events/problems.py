@@ -31,6 +31,8 @@ class ParametersNotFinite(Event):
     """The model's buffers that are not exchanged, and so cannot be restored."""
     averaged: tuple[str, ...] = ()
     """The ``tensors`` that are averaged buffers."""
+    resets_state: bool = False
+    """Whether the session also resets the optimizer's state, where that is not finite."""
 
     def __str__(self) -> str:
         what = (
@@ -39,10 +41,15 @@ class ParametersNotFinite(Event):
             else "changed by more than delta_dtype can represent"
         )
         local = f", nor the buffers {shown_names(self.local_buffers)}" if self.local_buffers else ""
+        state = f"The optimizer's state was not restored{local}: reset it if it contains NaN"
+        if self.resets_state:
+            state = (
+                "The optimizer's state was reset where it was not finite, and training continues. "
+                "To turn that off, set recover_from_nan=False"
+            )
         return (
             f"round {self.round}: {_shown(self.tensors)} {what}, so the last committed values "
-            f"were restored. The optimizer's state was not restored{local}: reset it if it "
-            "contains NaN"
+            f"were restored. {state}"
         )
 
 

@@ -4,6 +4,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -22,6 +23,7 @@ from gradientmail.events.lifecycle import (
     WaitingForCreator,
 )
 from gradientmail.events.loops import StoppedEarly, WaitingForOtherData
+from gradientmail.events.outages import Outage, OutageEnded, OutageFilter
 from gradientmail.events.problems import StoreAvailable
 from gradientmail.events.resources import Downloading, Uploading
 from gradientmail.events.terminal import write_line
@@ -43,6 +45,7 @@ SHOWN = (
     RateScaled,
     StopRequested,
     StoreAvailable,
+    OutageEnded,
     Closed,
     WaitingForCreator,
     Uploading,
@@ -94,9 +97,31 @@ def log_events(event: Event) -> None:
 
     As a session's callback, it logs a repeated warning or error at growing intervals. If the
     program has not set up logging, it also prints the main events to standard error: nodes joining
-    and leaving, the run's progress, and long waits.
+    and leaving, the run's progress, and long waits. A session without this callback logs only
+    warnings and errors.
     """
     EventLog()(event)
+
+
+@dataclass(slots=True)
+class _Delivery:
+    """An event on its way through the callbacks, which may pass it on to further ones."""
+
+    event: Event
+    is_logged: bool = False
+
+
+_delivery = ContextVar[_Delivery | None]("delivery", default=None)
+
+
+def claim_log_line(event: Event) -> bool:
+    """In a callback: keep others from logging ``event``. Returns False if one already has."""
+    delivery = _delivery.get()
+    if delivery is None or delivery.event is not event:
+        return True
+    was_logged = delivery.is_logged
+    delivery.is_logged = True
+    return not was_logged
 
 
 class _Repeats(NamedTuple):
@@ -110,18 +135,37 @@ class _Repeats(NamedTuple):
 class EventLog:
     """Logs events. If a warning repeats, it logs the first, second, fourth, … occurrence."""
 
-    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, now: Callable[[], float] = time.monotonic, least: int = 0) -> None:
+        """Events below the level ``least`` are left out."""
         self._now = now
+        self._least = least
         self._repeats: dict[object, _Repeats] = {}
+        self._outages = OutageFilter(now)
+        self._has_omitted_outage = False
 
     def __call__(self, event: Event) -> None:
         """Log ``event``, unless it is a suppressed repeat or another event's line includes it."""
-        if isinstance(event, OfLearner) and event.is_in_another:
-            return
+        if claim_log_line(event):
+            for passed in self._outages.passed(event):
+                self._log(passed)
+
+    def _note_for(self, event: Event) -> str | None:
+        """Return a suffix for the event's log line, or None to omit the line."""
+        if isinstance(event, OutageEnded):
+            return None if self._has_omitted_outage else ""
+        if event.level < self._least or (isinstance(event, OfLearner) and event.is_in_another):
+            return None
         note = ""
-        if event.level >= logging.WARNING:
+        is_spaced = isinstance(event, Outage) and event.seconds > 0
+        if event.level >= logging.WARNING and not is_spaced:
             topic = type(event), *(getattr(event, name, None) for name in TOPICS)
             note = self.admit(topic)
+        if isinstance(event, Outage):
+            self._has_omitted_outage = note is None
+        return note
+
+    def _log(self, event: Event) -> None:
+        note = self._note_for(event)
         if note is None:
             return
         is_shown = isinstance(event, SHOWN)
@@ -190,13 +234,18 @@ BLOCKED_SECONDS = 0.2
 
 
 class EventEmitter:
-    """Calls the callbacks. If one raises, the error is logged and the others still run."""
+    """Calls the callbacks. If one raises, the error is logged and the others still run.
 
-    def __init__(self, callbacks: tuple[Callback, ...]) -> None:
+    It then logs a warning or an error that no callback has logged, unless ``logs`` is False.
+    """
+
+    def __init__(self, callbacks: tuple[Callback, ...], *, logs: bool = True) -> None:
         self._log = EventLog()
         self._callbacks = [
             self._log if callback is log_events else callback for callback in callbacks
         ]
+        if logs and self._log not in self._callbacks:
+            self._callbacks.append(EventLog(least=logging.WARNING))
         self._running: set[object] = set()
         """A token for each call under way, on any thread."""
 
@@ -204,9 +253,13 @@ class EventEmitter:
         """Hand ``event`` to every callback, in order."""
         token = object()
         self._running.add(token)
+        outer = _delivery.get()
         try:
+            if outer is None or outer.event is not event:
+                _delivery.set(_Delivery(event))
             self._call(event)
         finally:
+            _delivery.set(outer)
             self._running.discard(token)
 
     def unless_blocked(self, *events: Event) -> None:

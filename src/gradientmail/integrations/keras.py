@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gradientmail.errors import MissingExtra
+from gradientmail.errors import MissingExtra, TrainingIncomplete
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
@@ -156,6 +156,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         """The open session; None before and after training."""
         self.stop_signal: int | None = None
         """The ``stop_on`` signal that ended the last ``fit`` call, if any."""
+        self._failure: TrainingIncomplete | None = None
         self._state: Mapping[str, Any] = {}
         self._fit = _Fit()
         self._epoch = _Epoch()
@@ -180,6 +181,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             accumulation=accumulation,
         )
         self.stop_signal = None
+        self._failure = None
         self._epoch = _Epoch()
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
@@ -215,7 +217,12 @@ class GradientMailCallback(keras.callbacks.Callback):
             epochs=self.params["epochs"],
         )
         session = planned_session.PlannedSession(
-            self.model, self._mailbox, options, plan, describe=lambda _: self._job(plan)
+            self.model,
+            self._mailbox,
+            options,
+            plan,
+            reset_state=self._reset_not_finite,
+            describe=lambda _: self._job(plan),
         )
         self.session = session
         fit.session = session
@@ -274,6 +281,12 @@ class GradientMailCallback(keras.callbacks.Callback):
     def _optimizer(self) -> Any:
         """Return the model's optimizer, without the wrapper that scales the loss."""
         return getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
+
+    def _reset_not_finite(self) -> None:
+        """After a NaN, set the optimizer's variables that are not finite to zero."""
+        for variable in self._optimizer().variables:
+            if not keras.ops.all(keras.ops.isfinite(variable)):
+                variable.assign(keras.ops.zeros_like(variable))
 
     # Training
 
@@ -415,6 +428,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         if self.session is not None and self.model.stop_training:  # by a callback after this one
             self.session.stop_early()
         self._leave(publish=self._checksum() == self._epoch.checksum)
+        if self._failure is not None:  # only now, since the last checkpoint is saved
+            raise self._failure
 
     def _checksum(self) -> int:
         last_layer = self.model.trainable_weights[-2:]
@@ -434,7 +449,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             return
         fit.has_ended = session.stopping
         self._leave(publish=True)
-        fit.commit_checksum = self._checksum()
+        fit.commit_checksum = self._checksum() if session.holds_commit else None
         job = session.job
         if job.worker.run_state.is_finished and job.has_end(fit.steps) and not epoch.is_last:
             job.worker.emit(
@@ -452,5 +467,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         session = self.session
         self.session = None
         if session is not None:
-            session.__exit__(None if publish else BaseException, None, None)
+            if publish:
+                self._failure = session.finish()
+            else:
+                session.abandon()
             self.stop_signal = session.stop_signal

@@ -3,7 +3,7 @@
 import signal
 from typing import NamedTuple
 
-from gradientmail.errors import SessionClosed
+from gradientmail.errors import GradientMailError, SessionClosed
 from gradientmail.events.texts import one_line, without_credentials
 from gradientmail.node.states import RUN_IS_OVER, StopReason
 
@@ -20,6 +20,9 @@ class Cause(NamedTuple):
 
 HUNG_UP = Cause("failed", "SIGHUP, which a closed terminal or login sends")
 UNCLOSED = Cause("failed", "the program exited with its session still open")
+LEFT_LOOP = Cause("stopped", "its script left the loop, by break or by an error that it caught")
+LEFT_EPOCH = Cause("failed", "its script left an epoch, by break or by an error that it caught")
+"""Without a ``with`` block, Python does not tell a loop which of the two has ended it."""
 _STOPS = {StopReason.STOPPED: "gradientmail stop", StopReason.EARLY: "early stopping"}
 
 
@@ -44,6 +47,14 @@ def cause_of_error(error: BaseException | None) -> Cause | None:
         if isinstance(error.code, int) and error.code - SIGNAL_STATUS in set(signal.Signals):
             return _cause_of_signal(error.code - SIGNAL_STATUS)
     return Cause("failed", _summary(error))
+
+
+def is_effect_of_signal(error: BaseException | None) -> bool:
+    """Whether an error that follows a stop signal is taken to be part of the preemption.
+
+    A scheduler signals all processes of a job, and a ``DataLoader`` raises when its workers die.
+    """
+    return isinstance(error, Exception) and not isinstance(error, GradientMailError)
 
 
 def _cause_of_signal(number: int) -> Cause:

@@ -8,6 +8,7 @@ import asyncio
 import itertools
 import math
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any, cast
@@ -24,6 +25,7 @@ from gradientmail.node.learner.checkpoint import Checkpoint
 from gradientmail.node.learner.flush import Flush
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import SharedState
+from gradientmail.node.outcome import NEARLY_ALL, Holdings, Outcome, outcome_of
 from gradientmail.node.syncer.run_discovery import report_pauses
 from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.utils.clock import Clock, MonotonicClock, Offload, inline
@@ -74,8 +76,12 @@ class RunningNode:
         self.flush = Flush(learner, syncer.context.run, shared_state)
         self.stops_early = False
         """Set before ``finish`` if the trainer stops early, before the run's end."""
-        self.ends_run_at: float | None = None
-        """If set, ``finish`` waits for the other nodes, and ends a run that they leave this far."""
+        self.ends_job = False
+        """Set before ``finish`` if the loop has made all its steps, so that the run may end."""
+        self.awaits_others = False
+        """If set, ``finish`` waits for the other nodes, and ends a run that they nearly finish."""
+        self.outcome = Outcome.MERGED
+        """How the job has ended, once ``finish`` has returned."""
         self._executors = executors
         self._signalled_at = math.inf
 
@@ -111,32 +117,89 @@ class RunningNode:
         _, for_call = self._seconds_after_signal()
         return min(seconds, for_call) if self.learner.signal else seconds
 
+    def holdings(self) -> Holdings:
+        """Return how much of the training the commits hold now, and how much only the model."""
+        shared_state = self.shared_state
+        length = shared_state.length
+        run = self.syncer.context.run
+        steps, samples = shared_state.counts.mean_unmerged()
+        paced_interval = self.learner.snapshots.gap() * len(run.fragments)
+        return Holdings(
+            total=length.total,
+            committed=length.committed,
+            counted=length.counted(shared_state.counts.tokens),
+            local_samples=samples,
+            local_steps=steps,
+            interval=max(run.algorithm.sync_every, paced_interval),
+            has_had_fault=shared_state.has_had_fault,
+            is_run_lost=self.syncer.connection.identity.is_lost,
+            is_over=self._holds_result(),
+            is_asked_to_stop=self.learner.run_state().is_interrupted,
+        )
+
+    def _holds_result(self) -> bool:
+        """Whether the model has loaded a commit that finishes the run."""
+        poller = self.syncer.poller
+        holds_last = poller.ending.is_over and self.learner.rounds_seen + 1 >= poller.next_round
+        return holds_last or self.shared_state.length.has_all_samples
+
     async def finish(
         self, wait: Callable[[float], Awaitable[object]], warn: Callback
     ) -> tuple[int, ...]:
-        """Finish the last rounds and load their commits; return the rounds that timed out.
+        """Finish the last rounds, and set ``outcome``. Return the rounds that timed out.
 
+        The model then holds the newest commits, unless its own weights are far ahead of them.
         ``wait(seconds)`` must return when the shared state has news, or after that time.
         """
-        learner = self.learner
         shared_state = self.shared_state
         failed = None
+        if outcome_of(self.holdings()) is Outcome.STRANDED:
+            shared_state.needs_all_steps = True  # also in a run without ``flush_on_close``
         gave_up = await self._finish_rounds(wait)
         if gave_up:
+            shared_state.has_had_fault = True
             warn(gave_up)
         if not gave_up or shared_state.unreadable >= 0:
             failed = await self._load_newest(warn)
-        is_ending = (
-            self.stops_early or shared_state.length.is_reached or self.syncer.poller.ending.is_due
-        )
-        is_ending |= self.ends_run_at is not None
-        if is_ending and not (gave_up or failed or learner.signal or shared_state.is_out):
+        may_wait = not (gave_up or failed or self.learner.signal or shared_state.is_out)
+        if may_wait and self._prepare_end():
             await self._await_last_round(warn)
             failed = await self._load_newest(warn)
-        learner.settle()
+        await self._look_for_lost_run()
+        self.outcome = self.outcome_without_nan()
+        if not self.outcome.keeps_weights:
+            self.learner.settle()
         if failed is not None:
             raise failed
         return gave_up.rounds if gave_up else ()
+
+    def outcome_without_nan(self) -> Outcome:
+        """Return the outcome now. If the model's own weights are not finite, discard them first."""
+        if outcome_of(self.holdings()).keeps_weights and self.checkpoint.parameters.not_finite():
+            self.learner.discard_steps()
+        return outcome_of(self.holdings())
+
+    def _prepare_end(self) -> bool:
+        """Decide whether this node ends the run. Returns whether it must wait for the last round.
+
+        After a fault, the node's own count says little. It then ends only a run that is nearly
+        complete once the other nodes have left.
+        """
+        length = self.shared_state.length
+        holdings = self.holdings()
+        if holdings.has_had_fault and holdings.is_at_end and not self.stops_early:
+            self.awaits_others |= not self.shared_state.is_stopping()
+        elif self.ends_job and not self.shared_state.is_stopping():
+            length.is_cut_short = True
+        is_due = length.is_reached or self.syncer.poller.ending.is_due
+        return is_due or self.stops_early or self.awaits_others
+
+    async def _look_for_lost_run(self) -> None:
+        """Check again for a manifest that was missing, since the user may have restored it."""
+        identity = self.syncer.connection.identity
+        if identity.is_lost:
+            with suppress(Exception):
+                await self._executors.call(identity.confirm(), AFTER_SIGNAL_CALL_SECONDS)
 
     async def _load_newest(self, warn: Callback) -> Exception | None:
         """Write the newest commits into the model. Return the error of one that is unreadable."""
@@ -160,7 +223,7 @@ class RunningNode:
             self.syncer.see_run_out,
             stops_early=self.stops_early,
             ends_run=ends_run,
-            ends_run_at=self.ends_run_at,
+            ends_run_at=NEARLY_ALL if self.awaits_others else None,
         )
         task = await call(starting, None)
         seen = learner.rounds_seen

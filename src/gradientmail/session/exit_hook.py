@@ -1,17 +1,28 @@
 """Calls a function when the program exits, with the exception that ends it."""
 
 import atexit
+import logging
 import multiprocessing
+import os
 import sys
+import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from multiprocessing.util import Finalize
+
+from gradientmail.errors import TrainingIncomplete
 
 
 class ExitHook:
-    """Like ``atexit.register``, but it also runs in a child of ``multiprocessing``."""
+    """Like ``atexit.register``, but it also runs in a child of ``multiprocessing``.
+
+    If the function raises ``TrainingIncomplete`` or ``SystemExit``, the process ends at once with
+    the matching status. Python itself would ignore the exception, and exit with 0.
+    """
 
     def __init__(self, call: Callable[[BaseException | None], None]) -> None:
         self._call = call
+        self._process_id = os.getpid()
         atexit.register(self._run)
         is_child = multiprocessing.parent_process() is not None
         self._finalizer = Finalize(None, self._run, exitpriority=0) if is_child else None
@@ -23,5 +34,21 @@ class ExitHook:
             self._finalizer.cancel()
 
     def _run(self) -> None:
-        # A child runs this while its exception propagates; the main program, after printing it.
-        self._call(sys.exception() or getattr(sys, "last_exc", None))
+        if os.getpid() != self._process_id:
+            return
+        try:
+            # A child runs this while its exception propagates; the main program, after printing it.
+            self._call(sys.exception() or getattr(sys, "last_exc", None))
+        except SystemExit as request:
+            _exit_now(request.code if isinstance(request.code, int) else 1)
+        except TrainingIncomplete as error:
+            _exit_now(1, "".join(traceback.format_exception_only(error)))
+
+
+def _exit_now(status: int, message: str = "") -> None:
+    logging.shutdown()
+    for stream, text in ((sys.stdout, ""), (sys.stderr, message)):
+        with suppress(Exception):  # it may be closed, or on a full disk
+            stream.write(text)
+            stream.flush()
+    os._exit(status)

@@ -9,8 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
-from gradientmail.errors import SessionClosed
-from gradientmail.events import Closed, Event, HungUp, NeverClosed, TaskFailed
+from gradientmail.errors import SessionClosed, TrainingIncomplete
+from gradientmail.events import Callback, Closed, Event, HungUp, NeverClosed, TaskFailed
 from gradientmail.events.reporting import EventEmitter, in_words, logger
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.records import LoopState
@@ -24,7 +24,14 @@ from gradientmail.node.arguments import (
     reopened,
     store_at,
 )
-from gradientmail.node.causes import HUNG_UP, UNCLOSED, Cause, cause_of_error, cause_of_stop
+from gradientmail.node.causes import (
+    HUNG_UP,
+    UNCLOSED,
+    Cause,
+    cause_of_error,
+    cause_of_stop,
+    is_effect_of_signal,
+)
 from gradientmail.node.departures import DepartureReporter, DepartureWriter
 from gradientmail.node.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.node.diagnostics.model import model_warnings
@@ -33,6 +40,8 @@ from gradientmail.node.diagnostics.progress import MeanSpeeds
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.learner.learner import Learner, RunState
 from gradientmail.node.learner.shared_state import SharedState
+from gradientmail.node.outcome import Outcome, outcome_of
+from gradientmail.node.rescue import Rescue
 from gradientmail.node.running_node import Executors
 from gradientmail.node.seeds import claim_seed
 from gradientmail.node.states import CLOSED, StopReason
@@ -42,8 +51,9 @@ from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.comparison import NodeSettings, compare_while_training
 from gradientmail.session.job.job_worker import JoinResult
+from gradientmail.session.nan_recovery import NanCounter
 from gradientmail.session.ranks.process_group import suggest_group
-from gradientmail.session.worker import NOTHING_SAVED, SessionArguments, Worker
+from gradientmail.session.worker import NOTHING_SAVED, Ending, SessionArguments, Worker
 from gradientmail.utils import open_sessions
 from gradientmail.utils.clock import at_once, inline
 from gradientmail.utils.loop_thread import LoopThread, is_background_thread
@@ -86,6 +96,8 @@ class MainWorker(Worker):
         self.thread_id = threading.get_ident()
         self._has_joined = False
         self._has_resumed = False
+        self._failure: TrainingIncomplete | None = None
+        """The error of a job that has failed, once its weights are saved."""
 
     # Joining
 
@@ -106,6 +118,8 @@ class MainWorker(Worker):
         self._node = node
         self._speeds = MeanSpeeds(node.shared_state)
         self._departure_writer = DepartureWriter(node.syncer, node.shared_state)
+        self._rescue = Rescue(node.checkpoint, node.syncer.settings, self._emit.unless_blocked)
+        node.learner.before_failing = self._before_failing
         self._has_joined = True
         self._news.syncer = node.syncer
         self.thread.notify(self._departure_writer.take_place)
@@ -151,10 +165,15 @@ class MainWorker(Worker):
             self.parameters.spare_device()
         self.identity |= self.parameters.identity
         thread = LoopThread(f"gradientmail-{settings.learner}", settings.threads or 1)
-        shared_state = SharedState(
-            wake=lambda: thread.notify(self.syncer.woken.set),
-            emit_here=emit if leader is None else leader.parameters.emit,
-        )
+        emit_here: Callback = emit if leader is None else leader.parameters.emit
+        if settings.recover_from_nan:
+            emit_here = NanCounter(
+                emit_here,
+                resets_state=arguments.resets_state,
+                merged_steps=lambda: self.shared_state.counts.merged(),  # noqa: PLW0108
+                give_up=lambda: self.shared_state.fail(self._fail(Outcome.DIVERGED)),
+            )
+        shared_state = SharedState(lambda: thread.notify(self.syncer.woken.set), emit_here)
         self.thread = thread
         self.shared_state = shared_state
         thread.gives_way = lambda: shared_state.is_copying
@@ -339,35 +358,79 @@ class MainWorker(Worker):
         """Let the next snapshots tell the other nodes of this state of the training loop."""
         self.shared_state.loop = state
 
-    def await_others(self, least_progress: float) -> None:
-        """Make ``close`` wait for the other nodes, and end the run if they leave it this far."""
-        self._node.ends_run_at = least_progress
+    def end_job(self) -> None:
+        """Make ``close`` end the run, unless a fault has kept many steps out of its commits."""
+        self._node.ends_job = True
+
+    def await_others(self) -> None:
+        """Make ``close`` wait for the other nodes, and end the run if they nearly finish it."""
+        self._node.awaits_others = True
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
         self.thread.check_waitable()
 
-    def close(self) -> None:
-        """Wait for the rounds in flight, write the newest commits into the model, and leave."""
+    def close(self, cause: Cause | None = None) -> Ending:
+        """Wait for the rounds in flight, write the newest commits into the model, and leave.
+
+        If the model's weights are far ahead of the commits, it keeps them: see ``node/outcome.py``.
+        """
         if not self._is_running:  # a signal handler has closed the session just now
-            return
+            return Ending(holds_commit=True, failure=None)
         learner = self.learner
-        run = self.syncer.context.run
         self.parameters.end_training()
         self.parameters.check()  # so that no commit goes into tensors that the model has dropped
         moved_unseen = self._node.checkpoint.has_moved_unseen()
         wait = partial(inline, self.shared_state.wait)
-        given_up = at_once(self._node.finish(wait, self._emit.unless_blocked))
+        try:
+            given_up = at_once(self._node.finish(wait, self._emit.unless_blocked))
+        except TrainingIncomplete as error:
+            self._stop(self._cause(error), clean=False)
+            return Ending(holds_commit=False, failure=error)
+        except Exception as error:
+            if self._node.outcome.keeps_weights:
+                error.add_note(str(self._fail(self._node.outcome)))
+            raise
+        outcome = self._node.outcome
+        if outcome is Outcome.MERGED:
+            self._warn_of_lost_steps(moved_unseen=moved_unseen)
+        elif learner.run_state().is_interrupted:
+            self._rescue.save()
+        else:
+            self._fail(outcome)
         with suppress(Exception):  # at worst, some data is trained on twice
             max_wait = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
             self.thread.call(self.data_services.settle(), max_wait)
+        self._stop(self._cause(self._failure, cause), clean=True)
+        return Ending(holds_commit=not outcome.keeps_weights, failure=self._failure)
+
+    def _fail(self, outcome: Outcome) -> TrainingIncomplete:
+        """Save the model's weights in a file, and return the error that names it."""
+        if self._failure is None:
+            self._rescue.save()
+            self._failure = self._rescue.error(outcome, self._node.holdings())
+        return self._failure
+
+    def _before_failing(self, error: BaseException) -> BaseException:
+        """Save weights that a fatal error of the background thread would leave nowhere else."""
+        if isinstance(error, SessionClosed | TrainingIncomplete):
+            return error
+        outcome = self._node.outcome_without_nan()
+        if outcome is Outcome.RUN_LOST:
+            return self._fail(outcome)
+        if outcome.keeps_weights:
+            self._rescue.save()
+        return error
+
+    def _warn_of_lost_steps(self, *, moved_unseen: bool) -> None:
+        learner = self.learner
+        run = self.syncer.context.run
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
         if event and not learner.run_state().is_finished and not self._is_left_out():
             self._emit.unless_blocked(event)
         warning = run_unfinished(learner.run_state(), learner.counts)
         if warning and not self._node.stops_early:
             self._emit.unless_blocked(warning)
-        self._stop(self._cause(None), clean=True)
 
     def _is_left_out(self) -> bool:
         """Whether ``stop --node`` or outlier clipping drops this node's steps. Both warn too."""
@@ -375,31 +438,44 @@ class MainWorker(Worker):
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
         return self.shared_state.is_out or any(part.scale == 0 for part in parts)
 
-    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
+    def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:
         """Leave at once, without publishing or waiting for a round."""
         if not self._is_running:
             return
         if isinstance(error, SessionClosed):
             self.shared_state.fail(error)  # in case a step waits
-        if never_closed:
+        if unclosed is not None:
             self.shared_state.events.append(NeverClosed(learner=self.learner.name))
         elif self._has_joined and isinstance(error, SystemExit | GeneratorExit):
             learner = self.learner
             run = self.syncer.context.run
             self.shared_state.events.extend(skipped_flush(learner.name, run, learner.counts))
-        cause = self._cause(error, never_closed=never_closed)
-        self._stop(cause, clean=False, at_exit=error is None)
+        try:
+            self._rescue_in_outage()
+        finally:
+            self._stop(self._cause(error, unclosed), clean=False, at_exit=error is None)
 
-    def _cause(self, error: BaseException | None, *, never_closed: bool = False) -> Cause:
+    def _rescue_in_outage(self) -> None:
+        """Save weights that are far ahead of the run, if this thread can read them by itself."""
+        can_read = self._has_joined and self._leader is None and self.thread.was_made_here()
+        if not can_read or not outcome_of(self._node.holdings()).keeps_weights:
+            return
+        with suppress(Exception):  # the device may be what has failed
+            if not self.parameters.not_finite():
+                self._rescue.save()
+
+    def _cause(self, error: BaseException | None, of_script: Cause | None = None) -> Cause:
         """Why this node leaves. An error on another rank precedes this rank's own."""
         of_rank = None if self._leader is None else self._leader.link.cause
         cause = of_rank or cause_of_error(error)
-        if cause is not None or not self._has_joined:
+        if not self._has_joined:
             return cause or UNCLOSED
-        reason = self._reason()
-        if never_closed and reason is StopReason.PROGRAM:
-            return UNCLOSED
-        return cause_of_stop(reason, self.shared_state.signal)
+        stop_signal = self.shared_state.signal
+        if cause is not None and not (stop_signal and is_effect_of_signal(error)):
+            return cause
+        if of_script is not None and self.shared_state.stop_reason() is None:
+            return of_script
+        return cause_of_stop(self._reason(), stop_signal)
 
     def withdraw(self, error: SessionClosed) -> None:
         """Make ``step`` raise ``error``, and start to delete the lease. Safe on any thread."""
@@ -455,18 +531,19 @@ class MainWorker(Worker):
         run = self.syncer.context.run
         steps = counts.step - counts.resumed_at
         speedup = speedup_of(shared_state.records, run.manifest, run.algorithm.total_samples)
+        reason = self._reason().value if self._failure is None else "incomplete"
         return Closed(
             learner=self.syncer.settings.learner,
             rounds_seen=shared_state.rounds_seen,
             clean=clean,
             merged_share=counts.merged_share(),
             steps=steps,
-            reason=self._reason().value if clean else "",
-            progress=shared_state.progress(),
+            reason=reason if clean else "",
+            progress=shared_state.length.committed_share(),
             samples_per_second=speed,
             own_samples_per_second=own_speed,
             unit=run.manifest.unit_name,
-            speedup=speedup if clean and steps else None,
+            speedup=speedup if clean and steps and self._failure is None else None,
         )
 
     def _reason(self) -> StopReason:

@@ -5,13 +5,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from gradientmail.node.causes import HUNG_UP, UNCLOSED
+from gradientmail.node.causes import HUNG_UP, Cause
 from gradientmail.node.diagnostics.same_batches import FirstBatches
 from gradientmail.node.learner.learner import RunState
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JoinResult
 from gradientmail.session.main_worker import MainWorker
-from gradientmail.session.worker import SessionArguments, Worker
+from gradientmail.session.worker import Ending, SessionArguments, Worker
 from gradientmail.utils import open_sessions
 
 if TYPE_CHECKING:
@@ -85,14 +85,15 @@ class FollowerWorker(_RankWorker):
         """Leave the cause for the leader, which records it."""
         self._rank.link.leave_note(None, HUNG_UP)
 
-    def close(self) -> None:
+    def close(self, cause: Cause | None = None) -> Ending:
         """Take part in the leader's last rounds."""
-        self._rank.run_collective("close", _nothing)
+        del cause
+        return self._rank.run_collective("close", _nothing)
 
-    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
+    def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:
         """Disconnect. The other ranks report ``error`` as the reason."""
-        if never_closed:
-            self._rank.link.leave_note(None, UNCLOSED)
+        if unclosed is not None:
+            self._rank.link.leave_note(None, unclosed)
         self._disconnect(error)
 
 
@@ -124,14 +125,14 @@ class LeaderWorker(_RankWorker, MainWorker):
         """Resume all ranks from a saved state."""
         self._rank.run_collective("load_state_dict", partial(super().restore, state))
 
-    def close(self) -> None:
+    def close(self, cause: Cause | None = None) -> Ending:
         """Finish this node's rounds, and leave the run."""
-        self._rank.run_collective("close", super().close)
+        return self._rank.run_collective("close", partial(super().close, cause))
 
-    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
+    def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:
         """Leave at once. The lease is deleted first, as ``torchrun`` kills all ranks on exit."""
         try:
-            super().abort(error, never_closed=never_closed)
+            super().abort(error, unclosed=unclosed)
         finally:
             self._disconnect(error)
 

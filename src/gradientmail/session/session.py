@@ -15,10 +15,10 @@ from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.rate_factor import MEASURED
 from gradientmail.backend.base import Backend
-from gradientmail.errors import SessionClosed
-from gradientmail.events import Callback, MomentumShortened, RateScaled, log_events
+from gradientmail.errors import SessionClosed, TrainingIncomplete
+from gradientmail.events import Callback, LoopCaution, MomentumShortened, RateScaled, log_events
 from gradientmail.events.process import subscribe, unsubscribe
-from gradientmail.events.reporting import checked
+from gradientmail.events.reporting import checked, in_words
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import MAX_ROUND
 from gradientmail.mailbox.base import Mailbox
@@ -30,6 +30,7 @@ from gradientmail.node.arguments import (
     refusing_run_options,
     values_of,
 )
+from gradientmail.node.causes import SIGNAL_STATUS, UNCLOSED, Cause, is_effect_of_signal
 from gradientmail.node.learner.length import ALMOST
 from gradientmail.node.states import CLOSED, REFUSALS, SessionState
 from gradientmail.node.syncer.run_creation import Counting
@@ -45,10 +46,11 @@ from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
 from gradientmail.session.loop.loop_stopped import LoopStopped
 from gradientmail.session.main_worker import MainWorker
+from gradientmail.session.nan_recovery import on_nan
 from gradientmail.session.rank_workers import FollowerWorker, LeaderWorker
 from gradientmail.session.ranks.process_group import connect
 from gradientmail.session.worker import NOTHING_SAVED, SessionArguments, Worker
-from gradientmail.utils import open_sessions, stop_signals
+from gradientmail.utils import child_processes, open_sessions, stop_signals
 from gradientmail.utils.loop_thread import is_background_thread
 from gradientmail.utils.open_sessions import OpenSession
 from gradientmail.utils.systems import require_posix
@@ -68,7 +70,7 @@ class Session:
 
     Joining creates the run from the model's parameters or, if the run exists, loads its newest
     commit into the model. Once the session is closed, the model holds the newest committed
-    parameters.
+    parameters, unless a failure has left its own far ahead of them.
 
     With PyTorch, pass the ``optimizer``, and loop over ``epochs`` or ``steps``. Such a session
     joins when the loop begins, because the loop sets a new run's length, and closes when it ends.
@@ -129,6 +131,11 @@ class Session:
         max_requests_per_minute: a limit on the store requests of all nodes together. Pass the same
             value on every node. The sync interval grows to meet it. A node makes at least eight
             requests a minute.
+        rescue_dir: the local folder in which the node saves its weights before it raises
+            ``TrainingIncomplete``. If that folder is full, the node tries others. None saves no
+            file.
+        recover_from_nan: whether to reset the optimizer's state after a NaN, if the session has the
+            optimizer, and to raise ``TrainingIncomplete`` if three recoveries in a row do not help.
 
     Raises:
         SchemaMismatch: the existing run trains a model with different parameters.
@@ -154,6 +161,10 @@ class Session:
     _epoch_loop: "EpochLoop | None" = None
     _exit_hook: ExitHook | None = None
     _has_block = False
+    _reset_state: Callable[[], None] | None = None
+    """Resets the optimizer's state after a NaN; None if the session has no optimizer."""
+    _failure: TrainingIncomplete | None = None
+    """The error of a failed job, until it is raised. The script may first save its model."""
 
     @refusing_run_options
     def __init__(
@@ -183,6 +194,8 @@ class Session:
         billed: bool | None = None,
         stage_on_device: bool = True,
         max_requests_per_minute: int | None = None,
+        rescue_dir: str | Path | None = ".",
+        recover_from_nan: bool = True,
     ) -> None:
         """Without ``optimizer``, join the run, and wait until the model holds its parameters."""
         require_posix()
@@ -201,6 +214,8 @@ class Session:
             "billed": billed,
             "stage_on_device": stage_on_device,
             "max_requests_per_minute": max_requests_per_minute,
+            "rescue_dir": rescue_dir,
+            "recover_from_nan": recover_from_nan,
         }
 
         arguments = SessionArguments(
@@ -240,6 +255,7 @@ class Session:
                 self._worker, batch, loader_shard
             ),
             leave=self._finish,
+            raise_failure=lambda: None if self._has_block else self._raise_failure(),
         )
         self._loop = TrainingLoop(
             calls,
@@ -251,7 +267,9 @@ class Session:
         )
         self._optimizer_kind = self._loop.optimizer_kind
         self._step = self._loop.report
+        self._reset_state = self._loop.reset_not_finite
         self._deferred = arguments, group, signals
+        child_processes.shield(self._readers, signals)  # workers may start before the node joins
 
     @cached_property
     def _worker(self) -> Worker:
@@ -291,6 +309,9 @@ class Session:
         self._deferred = None
         try:
             subscribe(self, arguments.callbacks)
+            if self._reset_state is not None and arguments.options["recover_from_nan"]:
+                callbacks = (on_nan(self._reset_state), *arguments.callbacks)
+                arguments = replace(arguments, callbacks=callbacks, resets_state=True)
             algorithm = arguments.algorithm
             counting = arguments.counting
             if self._plan is not None:
@@ -738,26 +759,40 @@ class Session:
         After a ``stop_on`` signal it flushes in any run, within ``stop_timeout``.
 
         Raises:
+            TrainingIncomplete: the commits lack much of this node's training. The node has saved
+                its weights in a file, and the model keeps them if they are ahead of the commits.
             PayloadCorrupt: a commit is unreadable. The model holds the newest readable commits.
             ValueError: the model has lost parameters, for example because an adapter was merged.
             LearnerReplaced: or any other error that has stopped the background work for good.
             MailboxRefused, OSError: the store refuses to return the newest commits.
 
         """
+        self._close()
+        self._raise_failure()
+
+    def _close(self, cause: Cause | None = None) -> None:
         if self._state is SessionState.FORKED:
             self._check_open()
         if self._state not in REFUSALS:
             self._worker.check_closable()
-            self._leave()
+            self._leave(cause)
         if self._loop is not None:
             self._loop.close()
+
+    def _raise_failure(self) -> None:
+        """If the job has failed, raise its error, but only once."""
+        failure = self._failure
+        if failure is not None:
+            self._failure = None
+            self._end(None)
+            raise failure
 
     def _finish(self) -> None:
         """Close from inside the loop, whose body may still report to the session."""
         self._refuse_from_now(SessionState.ENDED_BY_LOOP)
         self._leave()
 
-    def _leave(self) -> None:
+    def _leave(self, cause: Cause | None = None) -> None:
         try:
             if self._loop is not None and not self._is_ended_by_loop:
                 self._loop.end()  # calls ``_finish`` if the loop has reached its end
@@ -765,10 +800,10 @@ class Session:
                     return
             worker = self._worker
             self._refuse_from_now(SessionState.CLOSED)
-            worker.close()
-            self._holds_commit = True
+            self._holds_commit, self._failure = worker.close(cause)
         except BaseException as error:
             self._end(error)
+            self._exit_if_preempted(error)
             raise
         self._end(None)
 
@@ -777,13 +812,16 @@ class Session:
         error: BaseException | None,
         state: SessionState = SessionState.CLOSED,
         *,
-        never_closed: bool = False,
+        unclosed: Cause | None = None,
     ) -> None:
         """Leave at once, unless the worker has left already."""
         self._refuse_from_now(state)
         open_sessions.closed(self._entry)
         unsubscribe(self)
-        if self._exit_hook is not None:
+        child_processes.release(self._readers)
+        if error is not None and not isinstance(error, SystemExit | GeneratorExit):
+            self._failure = None  # the script has an error to deal with
+        if self._exit_hook is not None and self._failure is None:
             self._exit_hook.cancel()
         self._entry = None
         self._model = None  # the session outlives its block
@@ -793,19 +831,31 @@ class Session:
         if "_worker" not in vars(self):
             return
         try:
-            self._worker.abort(error, never_closed=never_closed)
+            self._worker.abort(error, unclosed=unclosed)
         finally:
             stop_signals.forget(self._worker.note_stop_signal)
 
+    def _exit_if_preempted(self, error: BaseException | None) -> None:
+        """If ``error`` has followed a stop signal, exit with that signal's status instead."""
+        has_joined = "_join_result" in vars(self)
+        if error and is_effect_of_signal(error) and has_joined and self.stop_signal:
+            detail = f"the script has failed after a stop signal, with {in_words(error)}"
+            advice = "It exits with the signal's status, and its last steps are not merged"
+            self._worker.emit(LoopCaution(subject="signal", detail=detail, advice=advice))
+            raise SystemExit(SIGNAL_STATUS + self.stop_signal) from error
+
     def _end_at_exit(self, error: BaseException | None) -> None:
         """Do what a ``with`` block would have done. ``error`` is what ends the program, if any."""
-        if self._state is not SessionState.OPEN:
-            return
-        if error is None and self._loop is not None and self._loop.is_as_left():
-            self.close()
-        else:
-            self._end(error, never_closed=error is None)
-        gc.collect()  # free the buffers of cancelled calls while their classes exist
+        loop = self._loop
+        if self._state is SessionState.OPEN:
+            cause = UNCLOSED if loop is None else loop.cause_at_exit
+            if error is None and loop is not None and loop.is_as_left():
+                self._close(cause)
+            else:
+                self._end(error, unclosed=cause if error is None else None)
+            gc.collect()  # free the buffers of cancelled calls while their classes exist
+            self._exit_if_preempted(error)
+        self._raise_failure()
 
     @property
     def _is_ended_by_loop(self) -> bool:
@@ -844,13 +894,18 @@ class Session:
             return not error.code
         if kind is None:
             self.close()
-        elif self._is_finalizing() or self._state is SessionState.FORKED:
-            return None  # Python closes a suspended generator after the exit hooks
-        elif is_background_thread():  # the garbage collector closes a generator on any thread
+        else:
+            self._abandon(error)
+            self._exit_if_preempted(error)
+        return None
+
+    def _abandon(self, error: BaseException | None) -> None:
+        if self._is_finalizing() or self._state is SessionState.FORKED:
+            return  # Python closes a suspended generator after the exit hooks
+        if is_background_thread():  # the garbage collector closes a generator on any thread
             threading.Thread(target=self._end, args=(error,), daemon=True).start()
         else:
             self._end(error)
-        return None
 
 
 def worker_of(session: Session) -> Worker:

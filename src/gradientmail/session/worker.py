@@ -9,12 +9,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import Callback
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.causes import Cause
 from gradientmail.node.syncer.run_creation import Counting
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JobWorker, JoinResult
@@ -41,6 +43,15 @@ class SessionArguments:
     callbacks: tuple[Callback, ...]
     options: Mapping[str, object]
     """The arguments that become the node's ``Settings``, by name."""
+    resets_state: bool = False
+    """Whether one of the ``callbacks`` resets the optimizer's state after a NaN."""
+
+
+class Ending(NamedTuple):
+    """What closing has left in the model, and the error to raise if the job has failed."""
+
+    holds_commit: bool
+    failure: TrainingIncomplete | None
 
 
 class Worker(JobWorker):
@@ -92,12 +103,15 @@ class Worker(JobWorker):
         """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
 
     @abstractmethod
-    def close(self) -> None:
-        """Finish this node's rounds, load the newest commit, and leave the run."""
+    def close(self, cause: Cause | None = None) -> Ending:
+        """Finish this node's rounds, and leave the run. ``cause`` is why, if the script left."""
 
     @abstractmethod
-    def abort(self, error: BaseException | None, *, never_closed: bool = False) -> None:
-        """Leave at once, because of ``error``. Any thread may call it, any number of times."""
+    def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:
+        """Leave at once, because of ``error``. Any thread may call it, any number of times.
+
+        ``unclosed`` is the cause if the program exits with the session open, and without an error.
+        """
 
     def check_lease(self) -> None:
         """Schedule a check that no other session has taken over this learner id. Thread-safe."""

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
+from tests.session.job.faults import STORE_FAULTS, Unreliable, leave_quickly
 
 import gradientmail as gm
 
@@ -18,6 +20,7 @@ EXAMPLES = 62
 """No batch size divides it, so that the drivers' ways of rounding matter."""
 WAITING = {"sync_every": 1, "sync_warmup": 0, "fragments": 1, "overlap_steps": 0}
 """With these options, each step waits for its commit."""
+FAULT_STEP = 12
 
 
 @dataclass
@@ -37,6 +40,10 @@ class Script:
     stops_after: int | None = None
     """It stops early after this many steps."""
     run_options: dict = field(default_factory=dict)
+    mailbox: object = RUN
+    fault: str | None = None
+    """One of ``STORE_FAULTS`` for its ``Unreliable`` mailbox, "nan", "endless nan" or "none"."""
+    node_options: dict = field(default_factory=dict)
     rates: list = field(default_factory=list)
     """The learning rate of each step."""
     events: list = field(default_factory=list)
@@ -48,6 +55,11 @@ class Script:
         return self.epochs * math.ceil(EXAMPLES / self.batch_size)
 
     @property
+    def momentum(self):
+        """With a fault, the optimizer has a state that a NaN stays in."""
+        return 0.5 if self.fault else 0.0
+
+    @property
     def options(self):
         """The options of its session."""
         return {
@@ -55,12 +67,22 @@ class Script:
             "learner_id": self.name,
             "callbacks": [self.events.append],
             "poll_interval": 0.01,
+            **self.node_options,
         }
 
     def note_step(self, rate):
         """A step at a rate of 0 trains nothing, and does not count."""
         if rate:
             self.rates.append(float(rate))
+            if len(self.rates) == FAULT_STEP and self.fault in STORE_FAULTS:
+                self.mailbox.strike(self.fault)
+
+    @property
+    def is_spoiled(self):
+        """Whether the step that was noted last must get a NaN."""
+        if self.fault == "endless nan":
+            return len(self.rates) >= FAULT_STEP
+        return self.fault == "nan" and len(self.rates) == FAULT_STEP
 
     @property
     def is_stopping(self):
@@ -86,8 +108,11 @@ class JobContract:
     early_stop_reason = "early"
     """The ``Closed.reason`` that ``stops_after`` leads to."""
 
+    has_optimizer = True
+    """Whether the driver can reset the optimizer's state."""
+
     def train(self, script):
-        """Run ``script`` as a node of ``RUN``, and return its model's trainable arrays."""
+        """Run ``script`` as a node of its mailbox, and return its model's trainable arrays."""
         raise NotImplementedError
 
     @pytest.fixture(autouse=True)
@@ -154,3 +179,53 @@ class JobContract:
         longer = self.started("longer", epochs=5)
         assert longer.cautions().count("length") == 1
         assert longer.stop_reasons() == ["finished"]
+
+    def failed(self, script):
+        """Return the weights that the node of a failing job has saved in its file."""
+        with pytest.raises(gm.TrainingIncomplete) as raised:
+            self.finish(script)
+        return np.sort(np.concatenate([*map(np.ravel, load_file(raised.value.path).values())]))
+
+    @pytest.mark.parametrize("fault", STORE_FAULTS)
+    def test_if_the_store_fails_for_good_the_job_fails_with_its_weights_in_a_file(
+        self, fault, monkeypatch
+    ):
+        leave_quickly(monkeypatch)
+        store = Unreliable()
+        node_options = {"lease_timeout": 1.0}
+        script = Script(mailbox=store, fault=fault, node_options=node_options)
+        if fault in ("lost", "replaced"):  # so that the job cannot end before the node notices
+            script.run_options = WAITING
+        rescued = self.failed(script)
+        assert np.isfinite(rescued).all()
+        if fault in ("lost", "replaced"):
+            return
+        assert len(script.rates) == script.steps
+        assert script.saved_files()
+        assert script.stop_reasons() == ["incomplete"]
+        whole = self.started("whole", fault="none", mailbox=gm.MemoryMailbox())
+        part = self.started(
+            "part", fault="none", mailbox=gm.MemoryMailbox(), stops_after=FAULT_STEP
+        )
+        to_whole, to_part = (np.linalg.norm(rescued - np.sort(s.weights)) for s in (whole, part))
+        assert to_whole < to_part / 2
+        store.recover()
+        again = self.started("again", mailbox=store, fault="none")
+        assert len(again.rates) >= script.steps - FAULT_STEP
+        assert again.stop_reasons() in (["finished"], ["ended"])
+
+    def test_a_nan_costs_only_its_step(self):
+        if not self.has_optimizer:
+            pytest.skip("this driver cannot reset the optimizer")
+        script = self.started(fault="nan", run_options=WAITING)
+        assert len(script.of_kind(gm.events.ParametersNotFinite)) == 1
+        assert np.isfinite(script.weights).all()
+        assert script.stop_reasons() in (["finished"], ["ended"])
+
+    def test_endless_nans_fail_the_job_and_leave_the_run_open(self):
+        script = Script(fault="endless nan", run_options=WAITING)
+        assert np.isfinite(self.failed(script)).all()
+        assert len(script.rates) < FAULT_STEP + 10
+        again = self.started("again", fault="none")
+        assert len(again.rates) == script.steps - FAULT_STEP + 1
+        assert again.stop_reasons() == ["finished"]

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import torch
-from tests.session.job.contract import EXAMPLES, RUN, JobContract
+from tests.session.job.contract import EXAMPLES, JobContract
 from torch.optim.lr_scheduler import LinearLR
 from torch.utils.data import DataLoader
 
@@ -23,7 +23,7 @@ class LoopContract(JobContract):
     def train(self, script):
         torch.manual_seed(0)
         model = torch.nn.Linear(4, 1)
-        optimizer = torch.optim.SGD(model.parameters(), script.rate)
+        optimizer = torch.optim.SGD(model.parameters(), script.rate, script.momentum)
         scheduler = LinearLR(optimizer, 1.0, 0.0, script.steps)
         loader = DataLoader(ROWS, script.batch_size)
         if script.is_plain:
@@ -31,11 +31,13 @@ class LoopContract(JobContract):
             batches = (rows for _ in range(script.epochs) for rows in loader)
         else:
             options = {"optimizer": optimizer, "scheduler": scheduler, **script.options}
-            session = gm.Session(model, RUN, **options)
+            session = gm.Session(model, script.mailbox, **options)
             batches = self.batches(script, session, loader)
 
         def note_step(*_):
             script.note_step(optimizer.param_groups[0]["lr"])
+            if script.is_spoiled:
+                model.bias.grad.fill_(torch.nan)
 
         with session:
             for rows in batches:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gradientmail.backend.fingerprints import SKETCH, differing, fingerprints, sampled
-from gradientmail.commands.models.safetensors_file import TensorEntry
+from gradientmail.utils.safetensors_file import TensorEntry
 
 FLOATS = {"F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16"}
 """The floating-point dtypes that are compared, with their names in fingerprints."""

@@ -7,17 +7,17 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gradientmail.commands.models.safetensors_file import (
-    SavedTensor,
-    index_of,
-    shards_in,
-    tensors_in,
-)
 from gradientmail.commands.models.tensor_match import MOMENTS, WAY_OUT, Match, match, untrained_of
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_names
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Manifest
+from gradientmail.utils.safetensors_file import (
+    SavedTensor,
+    index_of,
+    shards_in,
+    tensors_in,
+)
 
 ADAPTER_CONFIG = "adapter_config.json"
 DIFFUSERS = "diffusion_pytorch_model"

@@ -14,16 +14,16 @@ from itertools import count
 from pathlib import Path
 
 from gradientmail.commands.models.like import ADAPTER_CONFIG, DIFFUSERS, WEIGHTS, Like
-from gradientmail.commands.models.safetensors_file import (
+from gradientmail.commands.models.tensor_match import match, untrained_of
+from gradientmail.errors import ProtocolError
+from gradientmail.events.base import shown_names
+from gradientmail.exchange.records import Manifest
+from gradientmail.utils.safetensors_file import (
     SavedTensor,
     index_of,
     shards_in,
     tensors_in,
 )
-from gradientmail.commands.models.tensor_match import match, untrained_of
-from gradientmail.errors import ProtocolError
-from gradientmail.events.base import shown_names
-from gradientmail.exchange.records import Manifest
 
 OWN = re.compile(r"(?i)(readme|licen[cs]e|notice|requirements)\b.*|.*\.(md|sh|ipynb|toml|log)")
 """Matches files that no loader reads. If the folder has its own, it keeps them."""

@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from gradientmail.backend.fingerprints import ALIAS, of_kind
-from gradientmail.commands.models.safetensors_file import SavedTensor
 from gradientmail.exchange.records import Manifest
+from gradientmail.utils.safetensors_file import SavedTensor
 from gradientmail.utils.schema import TensorSpec
 
 MOMENTS = ("running_mean", "running_var")

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.errors import TrainingIncomplete
 from gradientmail.node.arguments import check_algorithm
 from gradientmail.session.job.checks import check_job
 from gradientmail.session.job.description import Job
@@ -35,23 +36,25 @@ class PlannedSession(Session):
         *,
         names: Mapping[int, str] | None = None,
         optimizer_kind: OptimizerKind | None = None,
+        reset_state: Callable[[], None] | None = None,
         describe: "Callable[[PlannedSession], Job] | None" = None,
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
 
         ``names`` is as in ``SessionArguments``. A callback that applies ``momentum_power`` passes
         the ``optimizer_kind``. ``describe`` is called once the model holds the run's weights, so
-        that a finished run can refuse a different job.
+        that a finished run can refuse a different job. ``reset_state`` is called after a NaN.
         """
         self._names = names or {}
         self._optimizer_kind = optimizer_kind
         self._plan = plan
+        self._reset_state = reset_state
         super().__init__(model, mailbox, **options)
         try:
             self.job = JobProgress(self._worker, self._join_result, plan)
             self.recorded_job = check_job(self.job, describe(self) if describe else None)
         except BaseException as error:  # the caller gets no session to close
-            self.__exit__(type(error), error, None)
+            self.abandon(error)
             raise
 
     def count_step(self, counted: int, loss: object) -> None:
@@ -64,6 +67,23 @@ class PlannedSession(Session):
         """Record that the trainer ends before its limit, unless the session has asked it to."""
         if not self.stopping:
             self.job.worker.stop_early()
+
+    def finish(self) -> TrainingIncomplete | None:
+        """Close, and return the error of a failed job, to be raised once the trainer has saved."""
+        try:
+            self.close()
+        except TrainingIncomplete as failure:
+            return failure
+        return None
+
+    def abandon(self, error: BaseException | None = None) -> None:
+        """Leave the run at once, without publishing. The model stays as it is."""
+        self._abandon(error)
+
+    @property
+    def holds_commit(self) -> bool:
+        """Whether the session has closed with the run's last commit in the model."""
+        return self._holds_commit
 
     def note_weights(self, *, are_commit: bool) -> None:
         """Record whether a closed session's next evaluations are of the last commit."""

@@ -17,9 +17,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from gradientmail.backend.torch.not_finite import reset_not_finite
+from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import CheckpointCaution, Event, JobCaution, NothingShared, RunUnfinished
 from gradientmail.events.metrics import ROUND, metrics_of
-from gradientmail.events.reporting import EventEmitter, inform
+from gradientmail.events.reporting import EventEmitter, claim_log_line, inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
@@ -36,7 +38,7 @@ from gradientmail.session.job.early_stops import data_of_early_stops, record_ear
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
-from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.session.loop.rates import innermost, kind_of, scale_rates
 from gradientmail.session.session import Session, worker_of
 from gradientmail.utils import child_processes, stop_signals
 
@@ -129,6 +131,9 @@ class TrainerSession:
         """Whether to print the run's progress periodically."""
         self.stop_signal: int | None = None
         """The ``stop_on`` signal that ends training. It is the same on all ranks."""
+        self.failure: TrainingIncomplete | None = None
+        """The error of a job that has failed. The callback raises it once the trainer has saved."""
+        self._optimizers = list(optimizers)
 
         step_samples = plan.batch_size * plan.accumulation * self._readers
         epochs = math.ceil(plan.epochs) if 0 < plan.epochs <= plan.steps < math.inf else 1
@@ -150,7 +155,8 @@ class TrainerSession:
             self._session_options(rank),
             job_plan,
             names=_parameter_names(beside or {}),
-            optimizer_kind=kind_of(optimizers),
+            optimizer_kind=kind_of(self._optimizers),
+            reset_state=self._reset_not_finite,
             describe=partial(_after_joining, job, model, before) if job else None,
         )
         self.session: PlannedSession | None = session
@@ -183,6 +189,9 @@ class TrainerSession:
         if self._ranks > 1:
             options.setdefault("group", dist.group.WORLD)
         return options
+
+    def _reset_not_finite(self) -> None:
+        reset_not_finite(self._model, map(innermost, self._optimizers))
 
     def emit(self, event: Event) -> None:
         """Send an event to the user's callbacks, also after leaving. Only the first rank does."""
@@ -398,19 +407,22 @@ class TrainerSession:
         is_at_own_limit = not (stopped_early or session.stopping)
         if stopped_early:
             session.stop_early()
-        session.close()
+        self.failure = session.finish()
+        self.stop_signal = session.stop_signal
+        self._metrics[ROUND] = session.rounds_seen
+        self.last_progress = session.progress or 0.0
+        if session.holds_commit:
+            self._commit = WeightSample(self._model)
+            self.closed_at = session.rounds_seen
+        if self.failure is not None:
+            return
         if stopped_early and has_converged and self._own_steps and not session.stopping:
             record_early_stop(session.job, session.recorded_job, self._data)
         self.is_completed = is_at_own_limit and self.is_stage and not session.stopping
-        self.last_progress = session.progress or 0.0
         ends_stage = stopped_early or not self.arguments.is_planned
         _models[self._model] = ends_stage and not session.stopping
         if is_at_own_limit and not self._has_told_of_rest:
             tell_of_rest(session)
-        self._commit = WeightSample(self._model)
-        self.closed_at = session.rounds_seen
-        self._metrics[ROUND] = session.rounds_seen
-        self.stop_signal = session.stop_signal
 
     def keep_steps(self) -> None:
         """After Ctrl-C, keep the steps that are not merged yet, for ``restore_interrupted``."""
@@ -428,8 +440,9 @@ class TrainerSession:
         self._evaluated = None
         self._model = None
         self._commit = None
+        self._optimizers.clear()
         if session is not None:
-            session.__exit__(BaseException, error if isinstance(error, Exception) else None, None)
+            session.abandon(error if isinstance(error, Exception) else None)
 
     def metrics(self) -> dict[str, float]:
         """The round that the model holds, and the newest value of every other metric."""
@@ -440,7 +453,9 @@ class TrainerSession:
 
     def _pass_on(self, emit: EventEmitter, event: Event) -> None:
         """Forward an event to the user's callbacks, unless an early stop explains it."""
-        if not (self.repeats_early_stop and isinstance(event, NothingShared)):
+        if self.repeats_early_stop and isinstance(event, NothingShared):
+            claim_log_line(event)
+        else:
             emit(event)
 
     def _note(self, event: Event) -> None:

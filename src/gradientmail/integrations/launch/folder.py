@@ -41,6 +41,14 @@ class LaunchFolder:
         stored = (self.path / "arguments").read_bytes()
         return pickle.loads(stored)  # noqa: S301 - only this user can write to the folder
 
+    def write_failure(self, message: str) -> None:
+        """Store the error of a job whose training the run lacks."""
+        (self.path / f"{os.getpid()}.failure").write_text(message)
+
+    def read_failure(self) -> str:
+        """Return what a process has passed to ``write_failure``; empty if none has."""
+        return max((path.read_text() for path in self.path.glob("*.failure")), default="")
+
     def mark(self, stage: Stage) -> None:
         """Record that this process has reached ``stage``."""
         descriptor = os.open(self.path / f"{os.getpid()}.{stage}", os.O_WRONLY | os.O_CREAT)

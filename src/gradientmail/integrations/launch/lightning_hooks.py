@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from gradientmail.errors import TrainingIncomplete
 from gradientmail.integrations.launch import trainings
 from gradientmail.integrations.launch.deepspeed import adapt_config
 from gradientmail.integrations.lightning_trainer.hooks import uses_deepspeed
@@ -51,4 +52,8 @@ class LaunchHooks:
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         """Record the end of the training, now that every checkpoint is saved."""
         if self._has_joined:
+            try:
+                self._added.on_fit_end(trainer, pl_module)  # before the trainer calls it
+            except TrainingIncomplete as failure:
+                trainings.fail_later(failure)
             trainings.end(self._added.stop_signal)

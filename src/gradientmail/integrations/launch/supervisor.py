@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from gradientmail.errors import GradientMailError
+from gradientmail.errors import GradientMailError, TrainingIncomplete
 from gradientmail.events.terminal import write_line
 from gradientmail.integrations.launch import VARIABLE
 from gradientmail.integrations.launch.folder import LaunchFolder
@@ -43,11 +43,14 @@ MAY_TRAIN_ALONE = (
 async def supervise(command: Sequence[str], callback_arguments: dict[str, Any]) -> int:
     """Run ``command``, and return its exit status as a shell would.
 
-    Raises ``GradientMailError`` if the command succeeds without a trainer that has joined.
+    Raises ``GradientMailError`` if the command succeeds without a trainer that has joined, and
+    ``TrainingIncomplete`` if the run lacks much of its training.
     """
     with _temporary_folder() as folder:
         folder.write_arguments(callback_arguments)
         status = await _Command(command, folder).wait()
+        if failure := folder.read_failure():
+            raise TrainingIncomplete(failure)
         if status == 0 and not folder.has_reached("joined"):
             raise GradientMailError(NO_TRAINER)
         return status

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 
 from gradientmail import backend as backends
-from gradientmail.errors import GradientMailError
+from gradientmail.errors import GradientMailError, TrainingIncomplete
 from gradientmail.events import JobCaution
 from gradientmail.events.process import announce_in_process
 from gradientmail.events.reporting import print_from
@@ -80,6 +80,14 @@ def begin_with_own_callback() -> None:
         )
     )
     LaunchFolder.inherited().mark("joined")
+
+
+def fail_later(failure: TrainingIncomplete) -> None:
+    """Let the script save its model. ``gradientmail run`` reports ``failure`` after it exits."""
+    try:
+        LaunchFolder.inherited().write_failure(str(failure))
+    except OSError:  # the disk is full
+        raise failure from None
 
 
 def end(stop_signal: int | None) -> None:

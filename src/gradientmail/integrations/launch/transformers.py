@@ -6,6 +6,7 @@ The import hook in ``startup/sitecustomize.py`` calls this module.
 from functools import cache, wraps
 from typing import Any
 
+from gradientmail.errors import TrainingIncomplete
 from gradientmail.integrations.launch import trainings
 from gradientmail.integrations.launch.deepspeed import adapt_config
 from gradientmail.integrations.transformers.callback import (
@@ -27,7 +28,10 @@ class _AddedCallback(GradientMailCallback):
         super().on_train_begin(args, state, control, **kwargs)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        super().on_train_end(args, state, control, **kwargs)
+        try:
+            super().on_train_end(args, state, control, **kwargs)
+        except TrainingIncomplete as failure:
+            trainings.fail_later(failure)
         trainings.end(self.stop_signal)
 
 

@@ -245,6 +245,13 @@ class LightningHooks:
             self._fit.end(trainer)
             self._fit = None
 
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        """If the job has failed, raise its error, now that every checkpoint is saved."""
+        trainer_session = self._trainer_session
+        if trainer_session is not None and (failure := trainer_session.failure) is not None:
+            trainer_session.failure = None
+            raise failure
+
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         """Leave the run at once. Keep the session's state if a checkpoint will be saved now."""
         if self._fit is not None:

@@ -182,9 +182,11 @@ class GradientMailCallback(TrainerCallback):
             self._training.check_stop(args, state, control)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Undo the changes to the trainer."""
-        if self._training is not None:
-            self._training.end()
+        """Undo the changes to the trainer. If the job has failed, raise its error."""
+        if (training := self._training) is not None:
+            training.end()
+            if training.trainer_session.failure is not None:
+                raise training.trainer_session.failure
 
 
 @cache

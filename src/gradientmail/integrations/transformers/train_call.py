@@ -235,7 +235,8 @@ class TrainCall:
         if self.trainer_session.session is not None:  # its checkpoint has left it no steps to make
             tell_of_rest(self.trainer_session.session)
         self.detach()
-        if self._has_length and not self.trainer_session.stop_signal:
+        is_cut_short = self.trainer_session.stop_signal or self.trainer_session.failure
+        if self._has_length and not is_cut_short:
             self._checkpoints.mark_if_completed(self.trainer_session)
             if self._loads_best:
                 load_best(self._trainer, self._checkpoints, self.trainer_session)

@@ -45,12 +45,16 @@ class Movement:
         self._fragments = fragments
         self._hashes: dict[int, str] = {}
         self._unchanged = 0
+        self._last_snapshot: tuple[int, int] | None = None
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield the warning if ``fact`` makes it due."""
         if not isinstance(fact, DeltaSent):
             return
         record = fact.record
+        if self._last_snapshot == (record.round, record.local_step):  # the upload was retried
+            return
+        self._last_snapshot = record.round, record.local_step
         fragment = fact.record.round % self._fragments
         is_same = self._hashes.get(fragment) == record.payload.sha256
         self._hashes[fragment] = record.payload.sha256

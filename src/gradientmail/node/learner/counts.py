@@ -59,6 +59,15 @@ class Counts:
         counters = self.fragments[fragment]
         return self.step - counters.base_steps, self.tokens - counters.base_tokens
 
+    def mean_unmerged(self) -> tuple[int, int]:
+        """The steps and samples that no commit holds, as a mean over the fragments. Any thread."""
+        steps, tokens = zip(*map(self.unmerged, range(len(self.fragments))), strict=True)
+        return sum(steps) // len(steps), sum(tokens) // len(tokens)
+
+    def merged(self) -> int:
+        """The steps that commits have merged in this session, summed over the fragments."""
+        return sum(counters.merged for counters in self.fragments)
+
     def deduct(self, fragment: int, steps: int, tokens: int) -> None:
         """Take steps out of the fragment's delta, since an unreadable commit has merged them."""
         counters = self.fragments[fragment]
@@ -131,8 +140,7 @@ class Counts:
     def merged_share(self) -> float | None:
         """The share of this session's steps that have reached a commit; None without steps."""
         made = sum(self.made())
-        merged = sum(counters.merged for counters in self.fragments)
-        return min(merged / made, 1.0) if made else None
+        return min(self.merged() / made, 1.0) if made else None
 
     def made(self) -> list[int]:
         """Return, by fragment, the steps of this session that commits could have merged."""

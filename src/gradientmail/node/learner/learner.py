@@ -134,6 +134,8 @@ class Learner:
         """The number of calls using the model. A signal handler may start one within another."""
         self._settled: tuple[Version, ...] = ()
         self.has_left = False
+        self.before_failing: Callable[[BaseException], BaseException] = lambda error: error
+        """Gets the background thread's fatal error, and returns the one to raise."""
 
     @property
     def rounds_seen(self) -> int:
@@ -267,8 +269,10 @@ class Learner:
         try:
             self._take_notice()
             if shared_state.failure is not None:
-                raise shared_state.failure
-            _work_off(shared_state.repairs, self.aligner.repair)
+                raise self.before_failing(shared_state.failure)
+            if shared_state.repairs:
+                shared_state.has_had_fault = True
+                _work_off(shared_state.repairs, self.aligner.repair)
             _work_off(shared_state.arrivals, self.aligner.align)
         except BaseException:  # also Ctrl-C, after which a notebook may train on
             shared_state.news = True
@@ -310,6 +314,12 @@ class Learner:
         self._settled = self._settled or tuple(self._shared_state.anchors)
         for version in self._settled:
             self._parameters.apply(self._parameters.stage(version.arrays))
+
+    def discard_steps(self) -> None:
+        """Replace the model's weights by the last commits, and forget the steps that they lack."""
+        self.settle()
+        for fragment in range(len(self.counts.fragments)):
+            self.counts.restart(fragment)
 
     def release(self) -> None:
         """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""

@@ -13,8 +13,10 @@ class Length:
     """
 
     def __init__(self, total: int | None, committed: int) -> None:
-        self._total = total
+        self.total = total
         self.committed = committed
+        self._without_own = committed
+        """The run's samples at joining, less the samples that the node had counted by then."""
         self._own_at_commit = 0
         self._floor = 0
         """The estimate before the last commit. Progress never falls below it."""
@@ -29,11 +31,11 @@ class Length:
     @property
     def has_all_samples(self) -> bool:
         """Whether the commits hold ``total_samples``, even if a node also asked for the end."""
-        return self._total is not None and self.committed >= self._total
+        return self.total is not None and self.committed >= self.total
 
     def is_reached_by(self, samples: int) -> bool:
         """Whether a commit that holds this many samples finishes the run."""
-        return self.is_cut_short or (self._total is not None and samples >= self._total)
+        return self.is_cut_short or (self.total is not None and samples >= self.total)
 
     def commit(self, samples: int, own: int) -> None:
         """Note that the model now holds a commit of this many ``samples``."""
@@ -44,6 +46,17 @@ class Length:
     def resume(self, own: int) -> None:
         """Leave out the samples of a checkpoint, which commits may have counted."""
         self._own_at_commit = own
+        self._without_own = self.committed - own
+
+    def counted(self, own: int) -> int:
+        """The samples that a loop takes to be done: at least all of its own, merged or not."""
+        return max(self._estimate(own), self._without_own + own)
+
+    def committed_share(self) -> float | None:
+        """Like ``progress``, but without the samples that no commit holds."""
+        if self.total is None:
+            return None
+        return 1.0 if self.is_reached else self.committed / self.total
 
     def progress(self, own: int) -> float | None:
         """The share of the run that is done, which never falls; None if the run has no length.
@@ -51,9 +64,9 @@ class Length:
         The learner's samples since the last commit count, so that a warmup leaves 0 before the
         first round. Only a commit makes it 1, so that every later node finds the run finished.
         """
-        if self._total is None:
+        if self.total is None:
             return None
-        return 1.0 if self.is_reached else min(self._estimate(own) / self._total, ALMOST)
+        return 1.0 if self.is_reached else min(self._estimate(own) / self.total, ALMOST)
 
     def _estimate(self, own: int) -> int:
         return max(self.committed + own - self._own_at_commit, self._floor)

@@ -173,7 +173,7 @@ class SharedState:
 
     wake: Callable[[], None]
     """Notifies the background thread that ``outbox``, ``events`` or ``plan`` changed."""
-    emit_here: Callable[[Event], None] | None = None
+    emit_here: Callable[[Event], object] | None = None
     """Runs the event callbacks on the calling thread."""
 
     # From the learner
@@ -200,6 +200,9 @@ class SharedState:
     """What the next snapshots report of the training loop; None unless it has a length."""
     is_copying: bool = False
     """Whether ``step`` is reading or writing a fragment of the model."""
+
+    has_had_fault: bool = False
+    """Whether the store has failed, or a NaN has occurred. Either thread may set it."""
 
     # From the session's data services, on either thread
 

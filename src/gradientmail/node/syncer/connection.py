@@ -31,6 +31,7 @@ from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.syncer.failures import Failures
 from gradientmail.node.syncer.lease_renewer import LeaseRenewer
+from gradientmail.node.syncer.outage_watch import OutageWatch
 from gradientmail.node.syncer.polling.identity import REPLACED, RunIdentity
 from gradientmail.node.syncer.polling.run_poller import RunPoller
 from gradientmail.node.syncer.rate_limit import PacedMailbox
@@ -68,7 +69,8 @@ class NodeConnection:
         self._clock = clock
         self.began_at = clock.now()
         self._emit = emit
-        self.paced = PacedMailbox(self._watched(mailbox), settings, clock, emit)
+        self.outages = OutageWatch(self._watched(mailbox), shared_state, clock, emit)
+        self.paced = PacedMailbox(self.outages, settings, clock, emit)
         self._retrying = self._retried(self.paced, random)
         self.exchange = Exchange(self._retrying)
         self.payloads = PayloadCache(

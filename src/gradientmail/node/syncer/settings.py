@@ -86,6 +86,16 @@ def scratch_of(name: str, value: object) -> Where:
     return "auto" if value == "auto" else Path(path).expanduser().absolute()
 
 
+def _rescue_dir(name: str, value: object) -> Path | None:
+    if value is None:
+        return None
+    if not isinstance(value, str | Path):
+        raise TypeError(f"{name} must be a folder, or None to save no file, not {value!r}")
+    if "://" in str(value):
+        raise ValueError(f"{name} must be the path of a local folder, not {value!r}")
+    return Path(value).expanduser()
+
+
 @dataclass(frozen=True, slots=True)
 class Settings:
     """The validated options that apply to one node, not to the whole run. Times are in seconds.
@@ -126,6 +136,8 @@ class Settings:
     stage_on_device: Annotated[bool, Argument(_bool)] = True
     max_requests_per_minute: Annotated[int | None, Argument(_optional(count_of))] = None
     """The request budget of all nodes together. This node uses its share of it."""
+    rescue_dir: Annotated[Path | None, Argument(_rescue_dir)] = None
+    recover_from_nan: Annotated[bool, Argument(_bool)] = True
 
     @classmethod
     def from_arguments(cls, arguments: Mapping[str, object]) -> Self:

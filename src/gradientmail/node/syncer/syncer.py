@@ -172,6 +172,7 @@ class TrainingSyncer(Syncer):
     ) -> None:
         """Start all background tasks. ``parameters`` hold the shared state's anchors."""
         super().__init__(connection, context, shared_state)
+        connection.outages.is_training = True
         self.woken = Signal()
         """To be set whenever the learner has changed the shared state."""
         run = context.run

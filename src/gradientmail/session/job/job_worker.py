@@ -75,8 +75,11 @@ class JobWorker(ABC):
     def stop_early(self) -> None:
         """Record that the script is stopping early, before it closes the session."""
 
-    def await_others(self, least_progress: float) -> None:
-        """Make ``close`` wait for the other nodes, and end the run if they leave it this far."""
+    def end_job(self) -> None:
+        """Make ``close`` end the run, unless a fault has kept many steps out of its commits."""
+
+    def await_others(self) -> None:
+        """Make ``close`` wait for the other nodes, and end the run if they nearly finish it."""
 
 
 def ask_store(worker: JobWorker, request: StoreRequest) -> str:

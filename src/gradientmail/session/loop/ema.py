@@ -13,8 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from gradientmail.backend.statistics import is_running_statistic
+from gradientmail.backend.torch.not_finite import is_finite
 from gradientmail.backend.torch.samples import sample_of
-from gradientmail.backend.torch.shards import resharding
+from gradientmail.backend.torch.shards import local, resharding
 from gradientmail.events import AverageNotUpdated, Event
 from gradientmail.events.reporting import logger
 
@@ -98,6 +99,13 @@ class MovingAverage:
             self._emit(AverageNotUpdated(steps=self._steps))
         self._is_observed = False
         self._apply()
+
+    def reset_not_finite(self) -> None:
+        """Replace the averages that are not finite by the model's weights."""
+        self._reshard()
+        for old, new in self._pairs():
+            if not is_finite([old]):
+                local(old).copy_(local(new))
 
     def _interval(self) -> int | None:
         """The steps between two of the script's updates, once it has shown the same twice."""

@@ -115,6 +115,7 @@ class EpochCounter:
                 self._epoch = None
             if not loop.is_released:
                 epoch = self._epoch_after(epoch, last=length.span.stop - 1)
+        loop.session.raise_failure()
 
     def _first_epoch(self, span: range) -> int:
         """Return the epoch that the run is in. Joins it, unless that would create it too soon."""

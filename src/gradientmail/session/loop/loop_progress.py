@@ -6,15 +6,13 @@ from typing import NamedTuple
 
 from gradientmail.events import WaitingForOtherData
 from gradientmail.exchange.records import LoopState
+from gradientmail.node.outcome import NEARLY_ALL
 from gradientmail.node.states import StopReason
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.loop.own_data import OwnData, name_in_records
 from gradientmail.session.loop.step_pattern import StepPattern
 from gradientmail.session.loop.timeline import LoopLength, Rest, Timeline
 from gradientmail.session.loop.training_loop import TrainingLoop
-
-NEARLY_ALL = 0.95
-"""A finished loop ends the run if the commits hold this fraction of it."""
 
 
 class LoopData(NamedTuple):
@@ -237,7 +235,7 @@ class LoopProgress:
         is_complete = self._job.share_at(run_state) >= NEARLY_ALL or not self.is_shared
         if not run_state.stopping and self._own_data and self._own_data.is_one_of_several:
             worker.emit(WaitingForOtherData())
-            worker.await_others(NEARLY_ALL)
+            worker.await_others()
         elif not run_state.stopping and self._steps and is_complete:
-            worker.end_run()
+            worker.end_job()
         self._loop.session.leave()

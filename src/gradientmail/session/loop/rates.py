@@ -61,6 +61,8 @@ def scale_rates(
     if _has_hooks(optimizer):
         undo.callback(optimizer.register_step_post_hook(scaling.after_step).remove)
         undo.callback(optimizer.register_step_pre_hook(scaling.before_step).remove)
+        saving = optimizer.register_state_dict_post_hook(scaling.with_own_values, prepend=True)
+        undo.callback(saving.remove)
 
 
 def _ignore(*arguments: object) -> None:
@@ -139,6 +141,12 @@ class _Scaling:
         """Restore the learning rates."""
         self.restore()
 
+    def with_own_values(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
+        """Put the script's values into a ``state_dict`` that is saved in an interrupted step."""
+        own_values = {id(group): own for group, own in self._replaced}
+        for group, saved in zip(optimizer.param_groups, state["param_groups"], strict=False):
+            saved.update(own_values.get(id(group), {}))
+
     def _apply_after(self, closure: Callable[[], object]) -> object:
         self.restore()
         loss = closure()
@@ -164,5 +172,6 @@ class _Scaling:
     def restore(self) -> None:
         """Put the script's own values back."""
         while self._replaced:
-            group, own = self._replaced.pop()
+            group, own = self._replaced[-1]  # it stays listed, in case a signal handler saves now
             group.update(own)
+            self._replaced.pop()

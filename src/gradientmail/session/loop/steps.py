@@ -56,6 +56,7 @@ def _numbers(
             clock.skip(min([last, *(_next_due(step + 1, every) for every in intervals)]))
     clock.finish()
     loop.release()
+    loop.session.raise_failure()
 
 
 def _next_due(first: int, interval: int) -> int:

@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from gradientmail.backend.torch.not_finite import reset_not_finite
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local
 from gradientmail.events import Event, LoopCaution
+from gradientmail.node.causes import LEFT_EPOCH, LEFT_LOOP, UNCLOSED, Cause
 from gradientmail.session.data.contents import digest
 from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.job.description import Job
@@ -59,6 +61,8 @@ class SessionCalls:
     note_batch: Callable[[object, LoaderShard], None]
     leave: Callable[[], None]
     """Closes the session from inside its loop. The script may go on calling ``step``."""
+    raise_failure: Callable[[], None]
+    """Raises the error of a job that has failed, unless a ``with`` block will do so later."""
 
 
 def _nothing() -> None:
@@ -115,6 +119,8 @@ class TrainingLoop:
         """Called if the script closes the session before the loop does."""
         self.on_release = ExitStack()
         self._kept: list[tuple[Tensor, Tensor]] = []
+        self.cause_at_exit: Cause = UNCLOSED
+        """Why the node leaves if the program exits now, as far as that is known."""
         self._left_with: Tensor | None = None
         """A sample of the weights, if the script has left its loop early."""
         self._cautions = set[str]()
@@ -313,6 +319,12 @@ class TrainingLoop:
         for tensor, kept in self._kept:
             tensor.copy_(kept)
 
+    def reset_not_finite(self) -> None:
+        """After a NaN, reset what the restored parameters leave spoiled."""
+        reset_not_finite(self._model, self.hooks.optimizers)
+        if self.ema is not None:
+            self.ema.reset_not_finite()
+
     def freeze(self) -> None:
         """Keep further steps from changing the model, including its running statistics."""
         self.is_idle = True
@@ -336,7 +348,10 @@ class TrainingLoop:
         if self.has_ended_run:
             self.end()
             self.leave()
-        elif not is_inside_pass:
+        elif is_inside_pass:
+            self.cause_at_exit = LEFT_EPOCH
+        else:
+            self.cause_at_exit = LEFT_LOOP
             self._left_with = sample_of(trained_by(self.hooks.optimizers))
 
     def is_as_left(self) -> bool:

@@ -67,7 +67,7 @@ class Part:
         self._buffers = buffers
         if not link.is_leader:
             callbacks = [callback for callback in callbacks if callback is not log_events]
-        self._emit = EventEmitter(tuple(callbacks))
+        self._emit = EventEmitter(tuple(callbacks), logs=link.is_leader)
         self.backend = TorchBackend()
         self.reshard = resharding(model)
         self._layout = Layout({})

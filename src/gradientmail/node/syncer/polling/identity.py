@@ -12,10 +12,7 @@ from gradientmail.events import Event, MailboxCaution
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 
-REPLACED = (
-    "this session's run was deleted, and another run was created in its place. The session stops "
-    "publishing, and the model keeps its parameters: save them if you need them"
-)
+REPLACED = "this session's run was deleted, and another run was created in its place"
 DAMAGED = MailboxCaution(
     subject="damage",
     detail="the run's manifest.json is gone or damaged, so no node can join or load the run",
@@ -35,6 +32,8 @@ class RunIdentity:
         self._on_replaced = on_replaced
         self._witness: RoundRecord | None = None
         """A record that was in the mailbox together with this run's manifest."""
+        self.is_lost = False
+        """Whether the last check has found no manifest, or that of another run."""
 
     async def confirm(self, known: RoundRecord | None = None) -> bool:
         """Return False if the mailbox holds another run.
@@ -49,6 +48,7 @@ class RunIdentity:
             return True
         try:
             found = await self._exchange.manifest()
+            self.is_lost = found is None or found.run_id != self._exchange.run_id
         except ProtocolError:
             found = None
         if found is None:
