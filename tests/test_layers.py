@@ -221,3 +221,18 @@ def test_errors_and_log_lines_are_ascii():
             texts = (x.value for x in nodes if isinstance(x, ast.Constant) and x not in docstrings)
             found += [x for x in map(str, texts) if any(c > "~" and c.isprintable() for c in x)]
     assert found == []
+
+
+def test_no_object_of_a_session_or_its_loop_assigns_the_fields_of_another():
+    session = PACKAGE / "session"
+    paths = [*session.glob("loop/*.py"), session / "session.py", session / "lifecycle.py"]
+    paths.append(session.parent / "integrations/common/planned_session.py")
+    assigned = {
+        ast.unparse(node)
+        for path in paths
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and ast.unparse(node.value) != "self"
+    }
+    assert assigned == {"cycle.last_epoch", "scheduler.last_epoch", "scheduler.cooldown_counter"}

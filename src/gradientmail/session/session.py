@@ -1,24 +1,15 @@
-"""``Session``, the main entry point. It validates calls and delegates them to a ``Worker``."""
+"""``Session``, the main entry point. It validates calls, and delegates them."""
 
-import gc
-import sys
-import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import replace
-from functools import cached_property, partial
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from types import MappingProxyType, TracebackType
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self
 
-from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.rate_factor import MEASURED
 from gradientmail.backend.base import Backend
-from gradientmail.errors import SessionClosed, TrainingIncomplete
-from gradientmail.events import Callback, LoopCaution, MomentumShortened, RateScaled, log_events
-from gradientmail.events.process import subscribe, unsubscribe
-from gradientmail.events.reporting import checked, in_words
+from gradientmail.events import Callback, log_events
+from gradientmail.events.reporting import checked
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.layout import MAX_ROUND
 from gradientmail.mailbox.base import Mailbox
@@ -30,29 +21,19 @@ from gradientmail.node.arguments import (
     refusing_run_options,
     values_of,
 )
-from gradientmail.node.causes import SIGNAL_STATUS, UNCLOSED, Cause, is_effect_of_signal
+from gradientmail.node.causes import UNCLOSED
 from gradientmail.node.learner.length import ALMOST
-from gradientmail.node.states import CLOSED, REFUSALS, SessionState
+from gradientmail.node.states import REFUSALS, SessionState
 from gradientmail.node.syncer.run_creation import Counting
 from gradientmail.session import loader_readers
 from gradientmail.session.data.loader_shard import ShardOptions
 from gradientmail.session.data.loaders import checked_deal
-from gradientmail.session.exit_hook import ExitHook
-from gradientmail.session.job.checks import check_job
-from gradientmail.session.job.description import Job
 from gradientmail.session.job.job_worker import JoinResult
-from gradientmail.session.job.plan import JobPlan
-from gradientmail.session.job.progress import JobProgress
-from gradientmail.session.lookup import run_id_in
+from gradientmail.session.lifecycle import Driver, Lifecycle
 from gradientmail.session.loop.loop_stopped import LoopStopped
-from gradientmail.session.main_worker import MainWorker
-from gradientmail.session.nan_recovery import on_nan
-from gradientmail.session.rank_workers import FollowerWorker, LeaderWorker
-from gradientmail.session.ranks.process_group import connect
+from gradientmail.session.ranks.process_group import has_ranks
 from gradientmail.session.worker import NOTHING_SAVED, SessionArguments, Worker
-from gradientmail.utils import child_processes, open_sessions, stop_signals
-from gradientmail.utils.loop_thread import is_background_thread
-from gradientmail.utils.open_sessions import OpenSession
+from gradientmail.utils import stop_signals
 from gradientmail.utils.systems import require_posix
 
 if TYPE_CHECKING:
@@ -146,25 +127,8 @@ class Session:
 
     """
 
-    _is_finalizing = staticmethod(sys.is_finalizing)  # by then, a module's globals may be None
-    _state = SessionState.UNJOINED
-    _plan: JobPlan | None = None
-    """The plan of a run that this session creates."""
-    _names: Mapping[int, str] = MappingProxyType({})
-    _holds_commit = False
-    _optimizer_kind: OptimizerKind | None = None
-    _has_told_of_rate = False
-    _entry: OpenSession | None = None
     _loop: "TrainingLoop | None" = None
-    _deferred: tuple[SessionArguments, object, frozenset[int]] | None = None
-    """The arguments of ``_join``, until a session with an optimizer is first used."""
     _epoch_loop: "EpochLoop | None" = None
-    _exit_hook: ExitHook | None = None
-    _has_block = False
-    _reset_state: Callable[[], None] | None = None
-    """Resets the optimizer's state after a NaN; None if the session has no optimizer."""
-    _failure: TrainingIncomplete | None = None
-    """The error of a failed job, until it is raised. The script may first save its model."""
 
     @refusing_run_options
     def __init__(
@@ -224,130 +188,41 @@ class Session:
             algorithm=algorithm,
             buffers="local" if buffers is None and optimizer is None else buffers,
             counting=Counting(),
-            names=self._names,
+            names={},
             callbacks=checked(callbacks),
             options=options,
         )
         signals = stop_signals.checked(stop_on)
-        self._model = model  # held so that no other object gets its id
         self._readers = loader_readers.LoaderReaders()
-        self._step: Callable[[Any], None]
+        self._lifecycle = Lifecycle(
+            arguments, group, signals, at_exit=self._end_at_exit, close_loop=self._close_loop
+        )
         if optimizer is None:
             if scheduler is not None or ema is not None:
                 raise TypeError("scheduler= and ema= need optimizer= too")
-            self._join(arguments, group, signals)
+            self._lifecycle.join(self._driver())
             return
-        from gradientmail.session.loop.training_loop import SessionCalls, TrainingLoop
+        from gradientmail.session.loop.training_loop import TrainingLoop
 
         check_algorithm(algorithm)
-        calls = SessionCalls(
-            worker=lambda: self._worker,
-            begin_job=self._begin_job,
-            has_joined=lambda: "_join_result" in vars(self),
-            may_have_run=self._may_have_run,
-            has_block=lambda: self._has_block,
-            rate_factor=lambda: self.rate_factor,
-            momentum_power=lambda: self.momentum_power,
-            open_shard=lambda loader, options: loader_readers.open_shard(
-                self._worker, loader, options
-            ),
-            note_batch=lambda batch, loader_shard: loader_readers.note_batch(
-                self._worker, batch, loader_shard
-            ),
-            leave=self._finish,
-            raise_failure=lambda: None if self._has_block else self._raise_failure(),
-        )
         self._loop = TrainingLoop(
-            calls,
-            model,
-            optimizer=optimizer,
-            scheduler=scheduler,
-            ema=ema,
-            ema_decay=ema_decay,
+            self._lifecycle, optimizer=optimizer, scheduler=scheduler, ema=ema, ema_decay=ema_decay
         )
-        self._optimizer_kind = self._loop.optimizer_kind
-        self._step = self._loop.report
-        self._reset_state = self._loop.reset_not_finite
-        self._deferred = arguments, group, signals
-        child_processes.shield(self._readers, signals)  # workers may start before the node joins
 
-    @cached_property
+    def _driver(self) -> Driver:
+        """Return what a session without an optimizer knows of its job. A trainer knows more."""
+        return Driver()
+
+    @property
     def _worker(self) -> Worker:
-        """``_join`` sets this attribute and the next. Reading one before that joins the run."""
-        self._join_deferred()
-        return self._worker
+        """The node's worker. With an optimizer, the first use joins the run."""
+        return self._lifecycle.worker if self._loop is None else self._loop.worker
 
-    @cached_property
+    @property
     def _join_result(self) -> JoinResult:
-        self._join_deferred()
-        return self._join_result
-
-    def _join_deferred(self) -> None:
-        loop = self._loop
-        if loop is None or self._deferred is None:
-            raise SessionClosed(CLOSED)
-        arguments, group, signals = self._deferred
-        self._plan = self._plan or loop.planner()
-        with loop.joining():
-            self._join(arguments, group or loop.default_group(), signals)
-
-    def _begin_job(self, plan: JobPlan, job: Job) -> JobProgress:
-        self._plan = plan
-        progress = JobProgress(self._worker, self._join_result, plan)
-        try:
-            check_job(progress, job)
-        except BaseException as error:
-            self._end(error)
-            raise
-        return progress
-
-    def _may_have_run(self) -> bool:
-        """Whether the mailbox holds a run. Ranks cannot agree on that before they have joined."""
-        return self._deferred is None or _has_ranks() or bool(run_id_in(self._deferred[0].mailbox))
-
-    def _join(self, arguments: SessionArguments, group: object, signals: frozenset[int]) -> None:
-        self._deferred = None
-        try:
-            subscribe(self, arguments.callbacks)
-            if self._reset_state is not None and arguments.options["recover_from_nan"]:
-                callbacks = (on_nan(self._reset_state), *arguments.callbacks)
-                arguments = replace(arguments, callbacks=callbacks, resets_state=True)
-            algorithm = arguments.algorithm
-            counting = arguments.counting
-            if self._plan is not None:
-                algorithm, counting = self._plan.for_new_run(algorithm)
-            counting = replace(counting, optimizer=self._optimizer_kind)
-            arguments = replace(arguments, algorithm=algorithm, counting=counting)
-            self._worker = _worker_for(arguments, group)
-            self._join_result = self._worker.join()
-            self._state = self._state.changed_to(SessionState.OPEN)
-            if self._loop is None:
-                self._step = self._worker.step
-            self._register(arguments.mailbox)
-            stop_signals.listen(self._worker.note_stop_signal, signals)
-            stop_signals.before_hangup(self._worker.note_stop_signal, self._worker.hang_up)
-        except BaseException as error:  # also Ctrl-C: the caller gets no session to close
-            self._end(error)
-            raise
-
-    def _register(self, address: object) -> None:
-        self._entry = OpenSession(
-            identity=self._worker.identity,
-            learner_id=self._join_result.learner_id,
-            address=address,
-            store=self._worker.store,
-            peers=self._worker.data_services.peers,
-            broadcast=self._worker.broadcast,
-            poll_interval=self._join_result.poll_interval,
-            is_stopping=lambda: self._state in REFUSALS or self.stopping,
-            give_way=lambda: self._end(
-                SessionClosed(REFUSALS[SessionState.REPLACED]), SessionState.REPLACED
-            ),
-            check_lease=self._worker.check_lease,
-            disown=lambda: self._refuse_from_now(SessionState.FORKED),
-        )
-        self._exit_hook = ExitHook(self._end_at_exit)
-        open_sessions.opened(self._entry)
+        if self._loop is not None:
+            self._loop.join()
+        return self._lifecycle.join_result
 
     # Training
 
@@ -372,7 +247,7 @@ class Session:
             RunConfigMismatch: on iterating, if the mailbox holds the finished run of another job.
 
         """
-        self._check_open()
+        self._lifecycle.check_open()
         return self._epochs_for("epochs").numbers(total)
 
     def shard[T](
@@ -407,8 +282,8 @@ class Session:
             RuntimeError: the session has another loop already.
 
         """
-        if self._state is not SessionState.ENDED_BY_LOOP:
-            self._check_open()
+        if not self._lifecycle.is_ended_by_loop:
+            self._lifecycle.check_open()
         options = ShardOptions(deal=checked_deal(deal), reshuffle=reshuffle)
         return self._epochs_for("shard").shard(loader, options, epochs, steps, accumulation)
 
@@ -437,7 +312,7 @@ class Session:
             RunConfigMismatch: on iterating, if the mailbox holds the finished run of another job.
 
         """
-        self._check_open()
+        self._lifecycle.check_open()
         loop = self._loop_for("steps")
         from gradientmail.session.loop.steps import step_numbers
 
@@ -481,9 +356,9 @@ class Session:
         """
 
         def is_stopping() -> bool:
-            if self._is_ended_by_loop:
+            if self._lifecycle.is_ended_by_loop:
                 return True
-            self._check_open()
+            self._lifecycle.check_open()
             return self.stopping
 
         options = ShardOptions(deal=checked_deal(deal), reshuffle=reshuffle)
@@ -522,11 +397,14 @@ class Session:
         """
         if type(samples) is not int or not 0 < samples <= MOST_SAMPLES:
             samples = self._checked_samples(samples)
-        if (loss is not None or metrics is not None) and not self._is_ended_by_loop:
+        if (loss is not None or metrics is not None) and not self._lifecycle.is_ended_by_loop:
             self._worker.note(numbers_of(loss, metrics))
             if loss is not None:
                 self._worker.data_services.first_batches.add_loss(loss)
-        self._step(samples)
+        if self._loop is not None:
+            self._loop.report(samples)
+        else:
+            self._lifecycle.step(samples or 0)
 
     def _checked_samples(self, samples: object) -> int | None:
         if samples is None and self._loop is not None:
@@ -549,7 +427,7 @@ class Session:
         round_number = self.rounds_seen if commit is None else commit
         if type(round_number) is not int or not -1 <= round_number <= MAX_ROUND:
             raise ValueError(f"commit must be the round that gm.align has returned, not {commit!r}")
-        model = "commit" if commit is not None or self._holds_commit else "node"
+        model = "commit" if commit is not None or self._lifecycle.holds_commit else "node"
         evaluations = [
             Evaluation(name, value, self.learner_id, round_number, time.time(), model)
             for name, value in values_of(metrics).items()
@@ -610,13 +488,13 @@ class Session:
         self._note_progress_read()
         progress = self._worker.run_state.progress
         clock = None if self._loop is None else self._loop.clock
-        if clock is None or progress is None or self._state is not SessionState.OPEN:
+        if clock is None or progress is None or self._lifecycle.state is not SessionState.OPEN:
             return progress
         return max(progress, min(clock.progress.share, ALMOST))
 
     def _note_progress_read(self) -> None:
         if self._loop is not None:
-            self._loop.rate_watch.reads_progress = True
+            self._loop.rate_watch.note_progress_read()
 
     @property
     def rate_factor(self) -> float:
@@ -629,13 +507,7 @@ class Session:
         A loop that reads this value must apply it. If a loop never reads it, the merge of a
         fine-tuning job makes up for the missing factor.
         """
-        self._worker.note_rate_applied()
-        factor = self._worker.run_state.rate_factor
-        if factor != 1 and not self._has_told_of_rate:
-            self._has_told_of_rate = True
-            option = self.algorithm.rate_factor
-            self._worker.emit(RateScaled(factor=option if isinstance(option, float) else None))
-        return factor
+        return self._lifecycle.rates.factor(self._worker, self.algorithm)
 
     @property
     def momentum_power(self) -> float:
@@ -645,11 +517,7 @@ class Session:
         number of nodes, rounded to 1, 2, 3, 4, 6 or 9. With a number, it is that number's square.
         A session with an ``optimizer`` applies it, as do the trainers' callbacks.
         """
-        power = self._worker.run_state.momentum_power
-        if power != 1 and not self._has_told_of_rate and self.algorithm.rate_factor == MEASURED:
-            self._has_told_of_rate = True
-            self._worker.emit(MomentumShortened())
-        return power
+        return self._lifecycle.rates.power(self._worker, self.algorithm)
 
     @property
     def stopping(self) -> bool:
@@ -691,9 +559,9 @@ class Session:
             SessionClosed: a session without ``optimizer`` has been closed.
 
         """
-        if self._loop is not None and self._state in _WITHOUT_STEPS:
+        if self._loop is not None and self._lifecycle.state in _WITHOUT_STEPS:
             return {}
-        self._check_open()
+        self._lifecycle.check_open()
         if self._loop is not None:
             self._loop.count_step()
         return self._worker.save()
@@ -713,12 +581,12 @@ class Session:
             SessionClosed: the session has been closed.
 
         """
-        self._check_open()
+        self._lifecycle.check_open()
         if self._loop is None:
             self._worker.restore(state)
             return
         is_empty = isinstance(state, Mapping) and not state
-        if is_empty and not _has_ranks():  # of several ranks, only the first knows
+        if is_empty and not has_ranks():  # of several ranks, only the first knows
             return
         if not self._worker.run_state.is_finished:
             self._worker.restore(NOTHING_SAVED if is_empty else state)
@@ -740,11 +608,11 @@ class Session:
             SessionClosed: the session has been closed.
 
         """
-        if not self._is_ended_by_loop:
-            self._check_open()
+        if not self._lifecycle.is_ended_by_loop:
+            self._lifecycle.check_open()
             self._worker.end_run(waits=True)
             if self._loop is not None:
-                self._loop.has_ended_run = True
+                self._loop.note_end_run()
 
     def close(self) -> None:
         """Leave the run: wait for this node's rounds in flight, then load the newest commit.
@@ -767,107 +635,27 @@ class Session:
             MailboxRefused, OSError: the store refuses to return the newest commits.
 
         """
-        self._close()
-        self._raise_failure()
-
-    def _close(self, cause: Cause | None = None) -> None:
-        if self._state is SessionState.FORKED:
-            self._check_open()
-        if self._state not in REFUSALS:
+        lifecycle = self._lifecycle
+        if lifecycle.state is SessionState.FORKED:
+            lifecycle.check_open()
+        if lifecycle.state not in REFUSALS:
             self._worker.check_closable()
-            self._leave(cause)
+            if self._loop is None:
+                lifecycle.leave(SessionState.CLOSED)
+            else:
+                self._loop.close_session()
+        self._close_loop()
+        lifecycle.raise_failure()
+
+    def _close_loop(self) -> None:
         if self._loop is not None:
             self._loop.close()
 
-    def _raise_failure(self) -> None:
-        """If the job has failed, raise its error, but only once."""
-        failure = self._failure
-        if failure is not None:
-            self._failure = None
-            self._end(None)
-            raise failure
-
-    def _finish(self) -> None:
-        """Close from inside the loop, whose body may still report to the session."""
-        self._refuse_from_now(SessionState.ENDED_BY_LOOP)
-        self._leave()
-
-    def _leave(self, cause: Cause | None = None) -> None:
-        try:
-            if self._loop is not None and not self._is_ended_by_loop:
-                self._loop.end()  # calls ``_finish`` if the loop has reached its end
-                if self._is_ended_by_loop:
-                    return
-            worker = self._worker
-            self._refuse_from_now(SessionState.CLOSED)
-            self._holds_commit, self._failure = worker.close(cause)
-        except BaseException as error:
-            self._end(error)
-            self._exit_if_preempted(error)
-            raise
-        self._end(None)
-
-    def _end(
-        self,
-        error: BaseException | None,
-        state: SessionState = SessionState.CLOSED,
-        *,
-        unclosed: Cause | None = None,
-    ) -> None:
-        """Leave at once, unless the worker has left already."""
-        self._refuse_from_now(state)
-        open_sessions.closed(self._entry)
-        unsubscribe(self)
-        child_processes.release(self._readers)
-        if error is not None and not isinstance(error, SystemExit | GeneratorExit):
-            self._failure = None  # the script has an error to deal with
-        if self._exit_hook is not None and self._failure is None:
-            self._exit_hook.cancel()
-        self._entry = None
-        self._model = None  # the session outlives its block
-        self._deferred = None
-        if self._loop is not None and (error is not None or not self._is_ended_by_loop):
-            self._loop.close()
-        if "_worker" not in vars(self):
-            return
-        try:
-            self._worker.abort(error, unclosed=unclosed)
-        finally:
-            stop_signals.forget(self._worker.note_stop_signal)
-
-    def _exit_if_preempted(self, error: BaseException | None) -> None:
-        """If ``error`` has followed a stop signal, exit with that signal's status instead."""
-        has_joined = "_join_result" in vars(self)
-        if error and is_effect_of_signal(error) and has_joined and self.stop_signal:
-            detail = f"the script has failed after a stop signal, with {in_words(error)}"
-            advice = "It exits with the signal's status, and its last steps are not merged"
-            self._worker.emit(LoopCaution(subject="signal", detail=detail, advice=advice))
-            raise SystemExit(SIGNAL_STATUS + self.stop_signal) from error
-
     def _end_at_exit(self, error: BaseException | None) -> None:
-        """Do what a ``with`` block would have done. ``error`` is what ends the program, if any."""
-        loop = self._loop
-        if self._state is SessionState.OPEN:
-            cause = UNCLOSED if loop is None else loop.cause_at_exit
-            if error is None and loop is not None and loop.is_as_left():
-                self._close(cause)
-            else:
-                self._end(error, unclosed=cause if error is None else None)
-            gc.collect()  # free the buffers of cancelled calls while their classes exist
-            self._exit_if_preempted(error)
-        self._raise_failure()
-
-    @property
-    def _is_ended_by_loop(self) -> bool:
-        return self._state is SessionState.ENDED_BY_LOOP
-
-    def _refuse_from_now(self, state: SessionState) -> None:
-        self._state = self._state.changed_to(state)
-        self._step = _ignore if self._is_ended_by_loop else partial(_refuse, self._state)
-
-    def _check_open(self) -> None:
-        if self._state in REFUSALS:
-            raise SessionClosed(REFUSALS[self._state])
+        if error is None and self._loop is not None:
+            self._loop.end_at_exit()
+        else:
+            self._lifecycle.end(error, unclosed=UNCLOSED if error is None else None)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -878,8 +666,7 @@ class Session:
 
     def __enter__(self) -> Self:
         """Return the session; ``SessionClosed`` if it is closed."""
-        self._check_open()
-        self._has_block = True
+        self._lifecycle.enter_block()
         return self
 
     def __exit__(
@@ -889,48 +676,17 @@ class Session:
         trace: TracebackType | None,
     ) -> bool | None:
         """Close; if the body raised, leave at once without publishing or waiting."""
-        if isinstance(error, LoopStopped) and self._is_ended_by_loop:
+        if isinstance(error, LoopStopped) and self._lifecycle.is_ended_by_loop:
             self.close()
             return not error.code
         if kind is None:
             self.close()
         else:
-            self._abandon(error)
-            self._exit_if_preempted(error)
+            self._lifecycle.abandon(error)
+            self._lifecycle.exit_if_preempted(error)
         return None
-
-    def _abandon(self, error: BaseException | None) -> None:
-        if self._is_finalizing() or self._state is SessionState.FORKED:
-            return  # Python closes a suspended generator after the exit hooks
-        if is_background_thread():  # the garbage collector closes a generator on any thread
-            threading.Thread(target=self._end, args=(error,), daemon=True).start()
-        else:
-            self._end(error)
 
 
 def worker_of(session: Session) -> Worker:
     """Return the ``Worker`` behind ``session``, for the trainers' callbacks."""
     return session._worker  # noqa: SLF001
-
-
-def _worker_for(arguments: SessionArguments, group: object) -> Worker:
-    leader, follower = connect(arguments.model, group, arguments.buffers, arguments.callbacks)
-    if leader is not None:
-        return LeaderWorker(arguments, leader)
-    return MainWorker(arguments) if follower is None else FollowerWorker(arguments, follower)
-
-
-def _has_ranks() -> bool:
-    """Whether this process is one of several in a ``torch.distributed`` job."""
-    dist = sys.modules.get("torch.distributed")
-    return bool(
-        dist and dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-    )
-
-
-def _ignore(_samples: int) -> None:
-    pass
-
-
-def _refuse(state: SessionState, _samples: int) -> NoReturn:
-    raise SessionClosed(REFUSALS[state])

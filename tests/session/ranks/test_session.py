@@ -311,7 +311,7 @@ def in_two_groups(folder):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("node", "shard"))["shard"]
     with gm.Session(fully_shard(net(dist.get_rank() // 2), mesh=mesh), folder, **QUICK) as session:
         dist.barrier()
-        return session.learner_id, values(session._model).tolist()
+        return session.learner_id, values(session._lifecycle.model).tolist()
 
 
 @pytest.mark.full_size

@@ -15,6 +15,7 @@ from gradientmail.session.job.checks import check_job
 from gradientmail.session.job.description import Job
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
+from gradientmail.session.lifecycle import Driver
 from gradientmail.session.session import Session
 
 type TotalSamples = Literal["trainer"] | int | None
@@ -41,14 +42,10 @@ class PlannedSession(Session):
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
 
-        ``names`` is as in ``SessionArguments``. A callback that applies ``momentum_power`` passes
-        the ``optimizer_kind``. ``describe`` is called once the model holds the run's weights, so
-        that a finished run can refuse a different job. ``reset_state`` is called after a NaN.
+        ``describe`` is called once the model holds the run's weights, so that a finished run can
+        refuse a different job. The other arguments are as in ``Driver``.
         """
-        self._names = names or {}
-        self._optimizer_kind = optimizer_kind
-        self._plan = plan
-        self._reset_state = reset_state
+        self._given_driver = Driver(plan, names or {}, optimizer_kind, reset_state)
         super().__init__(model, mailbox, **options)
         try:
             self.job = JobProgress(self._worker, self._join_result, plan)
@@ -56,6 +53,9 @@ class PlannedSession(Session):
         except BaseException as error:  # the caller gets no session to close
             self.abandon(error)
             raise
+
+    def _driver(self) -> Driver:
+        return self._given_driver
 
     def count_step(self, counted: int, loss: object) -> None:
         """In a node of one process, count a step whose batches hold this many samples."""
@@ -78,16 +78,16 @@ class PlannedSession(Session):
 
     def abandon(self, error: BaseException | None = None) -> None:
         """Leave the run at once, without publishing. The model stays as it is."""
-        self._abandon(error)
+        self._lifecycle.abandon(error)
 
     @property
     def holds_commit(self) -> bool:
         """Whether the session has closed with the run's last commit in the model."""
-        return self._holds_commit
+        return self._lifecycle.holds_commit
 
     def note_weights(self, *, are_commit: bool) -> None:
         """Record whether a closed session's next evaluations are of the last commit."""
-        self._holds_commit = are_commit
+        self._lifecycle.note_weights(are_commit=are_commit)
 
 
 def with_total(options: Mapping[str, Any], total_samples: TotalSamples) -> dict[str, Any]:

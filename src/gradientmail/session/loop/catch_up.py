@@ -1,8 +1,8 @@
 """Advances a script's schedulers and EMA over the steps and epochs that other nodes have made."""
 
+from gradientmail.session.loop.script import Script
 from gradientmail.session.loop.step_pattern import StepPattern
 from gradientmail.session.loop.timeline import Timeline
-from gradientmail.session.loop.training_loop import TrainingLoop
 
 AHEAD = 0.05
 """A checkpoint may be ahead of its run by this fraction of the job, or by an epoch."""
@@ -17,9 +17,9 @@ class CatchUp:
     schedulers in one step.
     """
 
-    def __init__(self, loop: TrainingLoop, pattern: StepPattern, start: int, origin: int) -> None:
+    def __init__(self, script: Script, pattern: StepPattern, start: int, origin: int) -> None:
         """The script's loop begins at iteration ``start``, and its step 0 is at ``origin``."""
-        self._loop = loop
+        self._script = script
         self._pattern = pattern
         self._start = start
         self._origin = origin
@@ -37,7 +37,7 @@ class CatchUp:
     def join_at(self, iteration: int) -> None:
         """Skip from the start of the script's loop to where the run is."""
         if iteration != self._start:
-            self._restored = self._loop.schedulers.positions()
+            self._restored = self._script.schedulers.positions()
             self._joined_at = iteration
             self.skip(self._start, iteration)
 
@@ -54,19 +54,19 @@ class CatchUp:
 
         ``counts_epochs`` is False if the script goes through all epochs itself.
         """
-        loop = self._loop
+        script = self._script
         usual = self._pattern.usual
-        if not self.is_pending or (usual is None and loop.schedulers):
+        if not self.is_pending or (usual is None and script.schedulers):
             return
         steps = sum(self._steps_between(timeline, *span) for span in self._spans)
-        if loop.ema is not None:
-            loop.ema.advance(steps)
+        if script.ema is not None:
+            script.ema.advance(steps)
         if usual is not None:
             moves = [pace * steps if pace else self._epochs for pace in usual.moves]
             for index, position in enumerate(self._restored or ()):
                 if usual.moves[index] or counts_epochs:
                     moves[index] -= self._checkpointed(timeline, position, usual.moves[index])
-            loop.schedulers.advance(moves)
+            script.schedulers.advance(moves)
         self._spans.clear()
         self._epochs = 0
         self._restored = None

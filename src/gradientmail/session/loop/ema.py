@@ -5,7 +5,7 @@ If the weights θ stay the same for k updates with decay d, the average a become
 """
 
 import math
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,7 +16,7 @@ from gradientmail.backend.statistics import is_running_statistic
 from gradientmail.backend.torch.not_finite import is_finite
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local, resharding
-from gradientmail.events import AverageNotUpdated, Event
+from gradientmail.events import AverageNotUpdated, Callback
 from gradientmail.events.reporting import logger
 
 WATCHED_STEPS = 128
@@ -29,9 +29,7 @@ class MovingAverage:
     The script still updates the EMA after its own steps.
     """
 
-    def __init__(
-        self, model: nn.Module, average: Any, decay: float | None, emit: Callable[[Event], None]
-    ) -> None:
+    def __init__(self, model: nn.Module, average: Any, decay: float | None, emit: Callback) -> None:
         """Raise ``TypeError`` or ``ValueError`` unless ``average`` matches ``model``."""
         if decay is None or not 0 <= decay <= 1:
             raise ValueError(f"ema= needs ema_decay=, from 0 to 1 for each step, not {decay!r}")

@@ -80,27 +80,29 @@ class EpochCounter:
         loop = self._loop
         if loop.clock is not None:
             return loop.clock
-        if loop.length is None:
-            raise RuntimeError(cautions.NO_LENGTH)
         data = reader.describe(is_lasting=reader in self._lasting)
-        clock = LoopClock(loop, loop.length, data, skips_epochs=self.hands_out)
+        clock = loop.start_clock(data, skips_epochs=self.hands_out)
         if not self.hands_out:
             self._epoch = clock.timeline.epoch_of(clock.progress.start)
             missed = clock.timeline.epoch_of(clock.position) - self._epoch
             self._epoch += min(missed, 0)
             if missed > 1 and not clock.is_over:
-                loop.caution(cautions.epochs_acted_out(missed))
+                loop.script.caution(cautions.epochs_acted_out(missed))
         return clock
 
     # The numbers of Session.epochs
 
     def numbers(self, length: LoopLength) -> Iterator[int]:
-        """Yield the epochs that the run has not completed, and in any case the last one."""
+        """Return the epochs that the run has not completed, and in any case the last one."""
+        self.hands_out = True
+        return self._numbers(length)
+
+    def _numbers(self, length: LoopLength) -> Iterator[int]:
         loop = self._loop
         self.end_pass()  # of an earlier call, as in a notebook's cell that is run again
         epoch = self._first_epoch(length.span)
         while not loop.is_released:
-            if loop.session.has_joined() and loop.session.worker().run_state.is_interrupted:
+            if loop.lifecycle.has_joined and loop.worker.run_state.is_interrupted:
                 self.leave()
                 return
             self._epoch = epoch
@@ -114,8 +116,8 @@ class EpochCounter:
             finally:
                 self._epoch = None
             if not loop.is_released:
-                epoch = self._epoch_after(epoch, last=length.span.stop - 1)
-        loop.session.raise_failure()
+                epoch = self._end_epoch(epoch, last=length.span.stop - 1)
+        loop.raise_failure()
 
     def _first_epoch(self, span: range) -> int:
         """Return the epoch that the run is in. Joins it, unless that would create it too soon."""
@@ -125,8 +127,8 @@ class EpochCounter:
         if reader is not None and (len(self.readers) == 1 or loop.clock is not None):
             clock = self.clock_for(reader)
             epoch = span.stop if clock.is_over else clock.timeline.epoch_of(clock.position)
-        elif reader is not None or loop.session.may_have_run():
-            run_state = loop.session.worker().run_state
+        elif reader is not None or loop.lifecycle.may_have_run():
+            run_state = loop.worker.run_state
             share = run_state.progress or 0.0
             if reader is not None and reader.options.name and not run_state.is_finished:
                 share = OwnData(reader.options.name, run_state.loops, share).done
@@ -136,8 +138,14 @@ class EpochCounter:
             self._missed = epoch - span.start
         return epoch
 
-    def _epoch_after(self, epoch: int, last: int) -> int:
-        """End ``epoch``, and return the next one that the run has not completed."""
+    def _end_epoch(self, epoch: int, last: int) -> int:
+        """End ``epoch`` when the script asks for the next one, and return that one's number.
+
+        1. End the training pass, and return the batches that the script has not trained on.
+        2. If the script keeps leaving its passes at the same batch, count that as an epoch.
+        3. After the last epoch, close the session, unless the end of its pass has done so.
+        4. Leave out the epochs that other nodes have completed meanwhile.
+        """
         clock = self._loop.clock
         if clock is None:
             raise RuntimeError(cautions.NO_SHARDED_LOADER)
@@ -145,7 +153,7 @@ class EpochCounter:
         if not self._is_trained and not self._loop.is_idle:  # a scaler may skip all of its steps
             clock.add_batches(self._untrained, are_skipped_steps=True)
         self._untrained = 0
-        self.end_epoch(clock)
+        self.learn_cap(clock)
         if epoch == last:
             self.finish(clock)
         following = max(epoch + 1, min(self._epoch_of_run(clock), last))
@@ -176,16 +184,16 @@ class EpochCounter:
         self.end_pass()
         epoch = self._epoch or 0
         if self._is_trained:
-            self.end_epoch(clock)
+            self.learn_cap(clock)
             epoch = self._epoch = epoch + 1
             self._is_trained = False
         if self._untrained > cautions.FEW_BATCHES:
-            loop.caution(cautions.EVALUATION_SHARDED)
+            loop.script.caution(cautions.EVALUATION_SHARDED)
         self._untrained = 0
         if self._leading is not None and self._leading is not reader:
             self._leading.close()
         self._leading = reader
-        moves = clock.begin_pass()
+        moves = clock.begin_pass(reader.count)
         clock.progress.refresh(clock.position)
         self._check_epoch(clock, moves)
         if not clock.progress.is_ended:
@@ -207,13 +215,13 @@ class EpochCounter:
         if not self.hands_out:
             timeline = clock.timeline
             steps = math.ceil(timeline.epoch_length / clock.pattern.accumulation)
-            nodes = max(loop.session.worker().run_state.live, 2)
+            nodes = max(loop.worker.run_state.live, 2)
             if steps < nodes and timeline.stop > timeline.epoch_length:
-                loop.caution(cautions.epochs_too_short(steps))
+                loop.script.caution(cautions.epochs_too_short(steps))
         elif usual is not None and previous is not None and previous.is_complete:
             paces = zip(usual.moves, moves, strict=True)
             if any(not pace and between != 1 for pace, between in paces):
-                loop.caution(cautions.IRREGULAR_SCHEDULER)
+                loop.script.caution(cautions.IRREGULAR_SCHEDULER)
 
     def end_pass(self) -> None:
         """End the current pass, which the script may have left early, or not have trained on."""
@@ -227,7 +235,7 @@ class EpochCounter:
         elif current.is_complete:
             self._untrained = current.iterations
 
-    def end_epoch(self, clock: LoopClock) -> None:
+    def learn_cap(self, clock: LoopClock) -> None:
         """Shorten all epochs once the script has left two in a row after as many batches."""
         clock.progress.refresh(clock.position)
         first = self._left_early
@@ -243,14 +251,14 @@ class EpochCounter:
             clock.forfeit_to(min(clock.timeline.start_of(second.epoch + 1), clock.timeline.stop))
         elif second.iterations != clock.timeline.epoch_length:
             clock.progress.set_cap(second.iterations / second.batches, first.epoch, clock.position)
-            self._loop.caution(cautions.epochs_capped(second.iterations, second.batches))
+            self._loop.script.caution(cautions.epochs_capped(second.iterations, second.batches))
 
     # Leaving
 
     def finish(self, clock: LoopClock) -> None:
         """Close the session at the job's end."""
         clock.count_step()  # the script may have stepped after its last pass
-        clock.finish()
+        self._loop.finish()
         self._loop.release()
 
     def leave(self) -> None:
@@ -259,7 +267,7 @@ class EpochCounter:
         After a signal the program exits. So does a loop that counts its own epochs, which would
         otherwise checkpoint the remaining ones as done.
         """
-        signal = self._loop.session.worker().run_state.signal
+        signal = self._loop.worker.run_state.signal
         self.end_pass()
         self._loop.leave()
         if signal or not self.hands_out:

@@ -37,9 +37,7 @@ class EpochLoop:
         """The values of ``TrainingLoop.mode`` in which the script begins its training passes."""
         self._steps_outside = 0
         self._has_second_pass = False
-        loop.on_repeated_step = self._count_step_outside
-        loop.before_close = self._before_close
-        loop.on_release.callback(self._close_readers)
+        loop.follow(self)
 
     def numbers(self, total: object) -> Iterator[int]:
         """Check the argument of ``Session.epochs``, and return its numbers."""
@@ -47,7 +45,6 @@ class EpochLoop:
         if self._loop.length is not None and not self._counter.hands_out:
             raise TypeError("the loop has a length already: give it only to session.epochs")
         self._loop.set_length(length, self._counter.plan)
-        self._counter.hands_out = True
         return self._counter.numbers(length)
 
     def shard[T](
@@ -66,13 +63,13 @@ class EpochLoop:
             accumulation = checked_count("accumulation", accumulation)
         same = (each for each in counter.readers if each.loader is loader)
         reader = next((each for each in same if each.options == options), None)
-        reader = reader or BatchReader(loader, options, accumulation, loop.session)
+        reader = reader or BatchReader(loader, options, accumulation, loop)
         if (length := _length_of(epochs, steps, accumulation)) is not None:
             if counter.hands_out:
                 raise TypeError("session.epochs has the length already: leave it out of shard")
             loop.set_length(length, counter.plan)
         counter.add(reader)
-        loop.has_loader = True
+        loop.note_loader()
         return ShardedLoader(reader, self._iterate)
 
     def _iterate[T](self, reader: BatchReader[T]) -> Pass[T]:
@@ -81,11 +78,12 @@ class EpochLoop:
         if loop.is_released or loop.length is None:
             yield from reader.loader
             return None
-        is_training = loop.mode() in self._training_modes
+        is_training = loop.script.mode() in self._training_modes
         if is_training and self._is_beside_training(reader):
             return (yield from self._accompany(reader))
         may_train = loop.length.unit != "iterations" and self._counter.may_train()
-        loop.has_begun |= may_train
+        if may_train:
+            loop.note_begun()
         if is_training and may_train:
             return (yield from self._train(self._counter.begin_pass(reader)))
         return (yield from self._evaluate(reader, may_train=may_train))
@@ -101,8 +99,7 @@ class EpochLoop:
     def _accompany[T](self, reader: BatchReader[T]) -> Pass[T]:
         """Yield this node's next ``len(loader)`` batches."""
         loop = self._loop
-        reader.is_companion = True
-        reader.begin_pass()
+        reader.begin_pass(is_companion=True)
         for _ in range(len(reader.loader)):
             batch = reader.draw(is_idle=loop.is_idle or loop.is_released)
             reader.count()
@@ -111,14 +108,14 @@ class EpochLoop:
     def _evaluate[T](self, reader: BatchReader[T], *, may_train: bool) -> Pass[T]:
         """Yield the whole loader. If the script trains after all, go on as a training pass."""
         loop = self._loop
-        mode = loop.mode()
+        mode = loop.script.mode()
         if may_train and not self._counter.hands_out:  # join, so that it sees the run's weights
             self._counter.clock_for(reader)
-        fired = loop.hooks.fired
+        fired = loop.script.hooks.fired
         batches = iter(reader.loader)
         for drawn, batch in enumerate(batches, 1):
             yield batch
-            if may_train and loop.hooks.fired > fired and not loop.is_released:
+            if may_train and loop.script.hooks.fired > fired and not loop.is_released:
                 self._training_modes.add(mode)
                 current = self._counter.begin_pass(reader)
                 current.take_over(batches, drawn)
@@ -140,11 +137,11 @@ class EpochLoop:
                     if other is None or other.is_live or other.iterations:
                         return (yield from self._iterate(current.reader))
                     current = other  # it was only a look at one batch
-                    current.is_live = True
+                    current.set_live(True)
                 current.end_iteration()
         finally:
-            current.is_live = False
-        current.is_complete = True
+            current.set_live(False)
+        current.complete()
         has_rest = clock.count.open and clock.pattern.rest is Rest.STEPPED
         may_step = has_rest or self._has_second_pass
         is_done = current.is_last and current.has_trained and not may_step
@@ -155,10 +152,10 @@ class EpochLoop:
 
     def _may_leave(self, current: TrainingPass) -> bool:
         """If the script goes on with the rest of its epoch, it must have made a step in it."""
-        exits = not self._counter.hands_out or self._loop.session.worker().run_state.signal
+        exits = not self._counter.hands_out or self._loop.worker.run_state.signal
         return bool(exits or (current.steps and not current.clock.count.open))
 
-    def _count_step_outside(self) -> None:
+    def note_repeated_step(self) -> None:
         """Count the pending step before the optimizer makes another outside a training pass."""
         clock = self._loop.clock
         current = self._counter.current
@@ -169,9 +166,9 @@ class EpochLoop:
         self._steps_outside += 1
         if self._steps_outside == MANY_STEPS:
             self._has_second_pass = True
-            self._loop.caution(cautions.SECOND_PASS)
+            self._loop.script.caution(cautions.SECOND_PASS)
 
-    def _before_close(self) -> None:
+    def before_close(self) -> None:
         """End the last pass. A script that has made none still learns how far the run is."""
         counter = self._counter
         reader = counter.longest_reader()
@@ -182,9 +179,10 @@ class EpochLoop:
             counter.clock_for(reader)
         counter.end_pass()
         if self._loop.clock is not None:
-            counter.end_epoch(self._loop.clock)
+            counter.learn_cap(self._loop.clock)
 
-    def _close_readers(self) -> None:
+    def release(self) -> None:
+        """Return the data that this node holds, and restore the loaders."""
         for reader in self._counter.readers:
             reader.close()
 

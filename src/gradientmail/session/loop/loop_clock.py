@@ -13,13 +13,14 @@ from collections.abc import Callable
 from gradientmail.errors import SessionClosed
 from gradientmail.events import NodeStoppedEarly, StoppedEarly
 from gradientmail.session.job.checks import SMALL_GAP
+from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop import cautions
 from gradientmail.session.loop.catch_up import CatchUp
 from gradientmail.session.loop.loop_progress import LoopData, LoopProgress
+from gradientmail.session.loop.script import Script
 from gradientmail.session.loop.step_count import StepCount
 from gradientmail.session.loop.step_pattern import Step, StepPattern
 from gradientmail.session.loop.timeline import LoopLength, Rest, Timeline
-from gradientmail.session.loop.training_loop import TrainingLoop
 
 PROBES = 3
 """It takes this many steps to learn how a script steps its schedulers."""
@@ -33,21 +34,26 @@ class LoopClock:
     """
 
     def __init__(
-        self, loop: TrainingLoop, length: LoopLength, data: LoopData, *, skips_epochs: bool = False
+        self,
+        script: Script,
+        job: JobProgress,
+        length: LoopLength,
+        data: LoopData,
+        *,
+        skips_epochs: bool,
     ) -> None:
-        """Join the run, check that it is this job's, and move to where it is.
+        """Move to where the run is.
 
         With ``skips_epochs``, the script gets only the epochs that the run has not completed.
         """
-        self._loop = loop
+        self._script = script
         self._has_epochs = length.unit != "iterations"
         self._skips_epochs = skips_epochs
-        self.pattern = StepPattern(data.accumulation, has_schedulers=bool(loop.schedulers))
-        self.progress = LoopProgress(loop, length, data, self.pattern)
+        self.pattern = StepPattern(data.accumulation, has_schedulers=bool(script.schedulers))
+        self.progress = LoopProgress(job, length, data, self.pattern)
         self.count = StepCount(self.pattern)
         self.has_finished = False
-        self.before_count: Callable[[], None] = lambda: None
-        """Called before the session counts a step."""
+        self._count_batches: Callable[[], None] = lambda: None
         self._is_in_iteration = False
         self._has_stepped = False
         self._is_first_step = True
@@ -57,14 +63,14 @@ class LoopClock:
         self.position = self._first_position(start)
         """The iterations that the script has made or skipped."""
         self.joined_at = self.position
-        self.catch_up = CatchUp(loop, self.pattern, start, self._origin)
+        self.catch_up = CatchUp(script, self.pattern, start, self._origin)
         self.catch_up.join_at(self.position)
-        self.count.completed = self._steps_before(self.position)
-        loop.is_idle = self.is_stale
+        self.count.add_steps(self._steps_before(self.position))
+        self.is_idle = self.is_stale
+        """Whether the optimizers step with a learning rate of 0."""
         if not self._has_epochs:
-            self._apply_skips()
-        loop.schedulers.watch()
-        loop.clock = self
+            self._catch_up()
+        script.schedulers.watch()
 
     def _first_position(self, start: int) -> int:
         stop = self.timeline.stop
@@ -74,7 +80,7 @@ class LoopClock:
             return start
         if self._has_epochs:
             return done
-        if done < stop and self._loop.schedulers:  # idle steps use up step numbers
+        if done < stop and self._script.schedulers:  # idle steps use up step numbers
             return max(done - PROBES * self.pattern.accumulation, min(start, done))
         return min(done, stop - 1)
 
@@ -106,22 +112,22 @@ class LoopClock:
     @property
     def has_moved_schedulers(self) -> bool:
         """Whether the script has stepped a scheduler since its last optimizer step."""
-        return bool(self.count.open) and any(self._loop.schedulers.moves())
+        return bool(self.count.open) and any(self._script.schedulers.moves())
 
     @property
     def global_step(self) -> int:
         """The optimizer steps that one machine would have made by now."""
-        has_stepped = self._has_stepped or bool(self._loop.hooks.stepped)
+        has_stepped = self._has_stepped or bool(self._script.hooks.stepped)
         if not self._has_epochs:
             return self._steps_before(self.position - (self._is_in_iteration and not has_stepped))
-        if self._loop.is_idle or self.has_finished:
+        if self.is_idle or self.has_finished:
             return self.count.completed
         return self.count.at(is_in_iteration=self._is_in_iteration, has_stepped=has_stepped)
 
     @property
     def is_stale(self) -> bool:
         """Whether the learning rate is not yet the one for this position."""
-        return self.catch_up.is_pending and bool(self._loop.schedulers)
+        return self.catch_up.is_pending and bool(self._script.schedulers)
 
     def _steps_before(self, iteration: int) -> int:
         before = self.pattern.steps_before
@@ -133,133 +139,146 @@ class LoopClock:
 
     def begin_iteration(self, *, is_idle: bool = False) -> None:
         """Count the iteration that the script is about to make, and decide whether it is idle."""
-        loop = self._loop
-        if loop.is_released:
+        script = self._script
+        if script.is_released:
             raise SessionClosed("this loop's session is closed")
         if not self.count.open:
-            loop.is_idle = is_idle or self.is_stale or self.is_over
-            loop.schedulers.watch(is_trial=loop.is_idle)
+            self.is_idle = is_idle or self.is_stale or self.is_over
+            script.schedulers.watch(is_trial=self.is_idle)
         usual = self.pattern.usual
-        loop.schedulers.allow_step(usual.moves if usual else None)
-        loop.hooks.begin_iteration()
+        script.schedulers.allow_step(usual.moves if usual else None)
+        script.hooks.begin_iteration()
         self._is_in_iteration = True
-        self.count.open += 1
-        if not loop.is_idle:
+        self.count.add_iterations(1)
+        if not self.is_idle:
             self.position += 1
             self.progress.add(1)
         elif not self._has_epochs:
             self._move_to(self.position + 1)
 
-    def end_iteration(self, *, is_overdue: bool = False) -> bool:
-        """Return whether the iteration has completed an optimizer step, and count that step.
+    def end_iteration(
+        self, skip_limit: Callable[[], int] | None = None, *, is_overdue: bool = False
+    ) -> bool:
+        """Complete a step of the loop, if the iteration has made one. Returns whether it has.
 
-        It ``is_overdue`` if the script has left its pass in it, and may have ended the epoch since.
+        Both kinds of loop call this when the script asks for its next batch or step number:
+
+        1. Ask the hooks whether an optimizer has stepped. If not, the script is accumulating.
+        2. Report the step to the run, which loads commits and takes a snapshot if one is due.
+        3. Learn from it how many batches and scheduler steps one of the script's steps has.
+        4. Skip the steps that other nodes have made, up to the iteration ``skip_limit()``.
+        5. Advance the schedulers and the EMA over all that was skipped.
+
+        The iteration ``is_overdue`` if the script has left its pass in it, and may have ended the
+        epoch since.
         """
         if not self._is_in_iteration:
             return False
-        self._loop.hooks.end_iteration()
-        self.count_step()
+        self._script.hooks.end_iteration()
+        self.count_step()  # ``Session.state_dict`` may have done this earlier in the iteration
         self._is_in_iteration = False
-        has_stepped = self._has_stepped
+        if not self._has_stepped:
+            return False
         self._has_stepped = False
-        if has_stepped:
-            self._end_step(is_overdue=is_overdue)
-        return has_stepped
+        self._learn_from_step(is_overdue=is_overdue)
+        if skip_limit is not None and self.position < self.progress.done:
+            self._skip(skip_limit())
+        self._catch_up()
+        return True
 
     def add_batches(self, batches: int, *, are_skipped_steps: bool = False) -> None:
         """Count batches that the script has trained on outside ``begin_iteration``."""
         self.position += batches
         self.progress.add(batches)
         if are_skipped_steps:
-            self.count.open += batches
+            self.count.add_iterations(batches)
             self.count.end_pass()
 
     def take_back(self, iterations: int) -> None:
         """Undo the last ``iterations``, since the script has not trained on their batches."""
-        self.count.open -= iterations
-        if not self._loop.is_idle:
+        self.count.add_iterations(-iterations)
+        if not self.is_idle:
             self.position -= iterations
             self.progress.add(-iterations)
 
     def count_step(self) -> None:
         """If an optimizer has stepped, report it to the session, which syncs if a round is due."""
-        loop = self._loop
-        if loop.is_released or self.has_finished or not loop.hooks.take_step():
+        script = self._script
+        if script.is_released or self.has_finished or not script.hooks.take_step():
             return
-        reported = loop.take_reported()
+        reported = script.hooks.take_reported()
         if self._is_in_iteration:
             self._has_stepped = True
         else:  # between two passes
             if self.count.carried:
                 self._note_step_on_rest()
-            self.count.end_step(is_idle=loop.is_idle)
-        if not loop.is_idle:
-            if loop.ema is not None:
-                loop.ema.end_step()
-            self.before_count()
+            self.count.end_step(is_idle=self.is_idle)
+        if not self.is_idle:
+            if script.ema is not None:
+                script.ema.end_step()
+            self._count_batches()
             self.progress.count_step(self.position, reported)
-        elif loop.ema is not None:
-            loop.ema.advance(-1)  # the script has updated it in a step that is not one
+        elif script.ema is not None:
+            script.ema.advance(-1)  # the script has updated it in a step that is not one
 
-    def _end_step(self, *, is_overdue: bool) -> None:
-        loop = self._loop
+    def _learn_from_step(self, *, is_overdue: bool) -> None:
+        script = self._script
         count = self.count
         pattern = self.pattern
-        step = Step(count.open, loop.schedulers.take_moves())
+        step = Step(count.open, script.schedulers.take_moves())
         if step == pattern.usual:  # the common case
-            count.end_step(is_idle=loop.is_idle)
+            count.end_step(is_idle=self.is_idle)
             pattern.observe(step, is_evidence=True)
         elif is_overdue:
-            count.end_step(is_idle=loop.is_idle)
-            if loop.is_idle and pattern.usual is not None:  # redo what belongs to the epoch
+            count.end_step(is_idle=self.is_idle)
+            if self.is_idle and pattern.usual is not None:  # redo what belongs to the epoch
                 paces = zip(step.moves, pattern.usual.moves, strict=True)
-                loop.schedulers.advance([0 if pace else moves for moves, pace in paces])
+                script.schedulers.advance([0 if pace else moves for moves, pace in paces])
         else:
             self._end_unusual_step(step)
         self._is_first_step = False
-        self._apply_skips()
 
     def _end_unusual_step(self, step: Step) -> None:
-        loop = self._loop
+        script = self._script
         count = self.count
         pattern = self.pattern
         ends_epoch = self._has_epochs and self.position == self._epoch_start(self.position)
-        is_rest = ends_epoch and not loop.is_idle and count.open < count.previous
+        is_rest = ends_epoch and not self.is_idle and count.open < count.previous
         if is_rest and count.open < pattern.accumulation:
             self._note_step_on_rest()
         elif count.carried and count.carried + count.open == pattern.accumulation:
-            pattern.rest = Rest.CARRIED
+            pattern.note_rest(Rest.CARRIED)
         is_only_step = self.timeline.epoch_length < 2 * step.iterations
         is_evidence = not is_rest if count.previous else is_only_step and not self._is_first_step
         knew_accumulation = pattern.knows_accumulation
         if is_evidence:
-            is_evidence = not loop.hooks.was_overflow()
+            is_evidence = not script.hooks.was_overflow()
             self._check_pace(step, is_evidence=is_evidence)
-        count.end_step(is_idle=loop.is_idle)
+        count.end_step(is_idle=self.is_idle)
         pattern.observe(step, is_evidence=is_evidence)
         if pattern.knows_accumulation and not knew_accumulation:
-            count.completed = max(self._steps_before(self.position), count.own)
+            count.add_steps(max(self._steps_before(self.position), count.own) - count.completed)
 
     def _check_pace(self, step: Step, *, is_evidence: bool) -> None:
         """Warn if the script steps a scheduler in some ordinary steps, but not in others."""
         usual = self.pattern.usual
         is_ordinary = is_evidence and usual is not None and step.iterations == usual.iterations
         if is_ordinary and self.position < (1 - SMALL_GAP) * self.timeline.stop:
-            self._loop.caution(cautions.IRREGULAR_SCHEDULER)
+            self._script.caution(cautions.IRREGULAR_SCHEDULER)
 
     def _note_step_on_rest(self) -> None:
         pattern = self.pattern
         if pattern.rest is not Rest.STEPPED and pattern.accumulation > 1:
-            pattern.rest = Rest.STEPPED
+            pattern.note_rest(Rest.STEPPED)
             if pattern.usual is not None and any(pattern.usual.moves):
-                self._loop.caution(cautions.accumulation_unstated(pattern.accumulation))
+                self._script.caution(cautions.accumulation_unstated(pattern.accumulation))
 
     def _epoch_start(self, iteration: int) -> int:
         return self.timeline.start_of(self.timeline.epoch_of(iteration))
 
     # Skipping
 
-    def skip(self, limit: int) -> None:
+    def _skip(self, limit: int) -> None:
         """Skip the whole steps that other nodes have made, up to iteration ``limit`` at most."""
         done = self.progress.done
         may_skip = self.pattern.holds or done >= self.timeline.stop
@@ -274,13 +293,13 @@ class LoopClock:
         if not self.progress.is_shared:
             self.progress.add(max(iteration - self.done, 0))
         self._move_to(iteration)
-        self._apply_skips()
+        self._catch_up()
 
     def skip_to_epoch(self, epoch: int) -> None:
         """Move on to the start of ``epoch``, if the run has reached it."""
         if self.timeline.start_of(epoch) <= self.done:
             self.skip_to(min(self.timeline.start_of(epoch), self.timeline.stop))
-        self._apply_skips()
+        self._catch_up()
 
     def forfeit_to(self, iteration: int) -> None:
         """Move on to ``iteration`` over iterations that nobody makes, so that no schedule moves."""
@@ -289,63 +308,76 @@ class LoopClock:
             self.position = iteration
 
     def _move_to(self, iteration: int) -> None:
-        self.count.completed += self._steps_before(iteration) - self._steps_before(self.position)
+        self.count.add_steps(self._steps_before(iteration) - self._steps_before(self.position))
         self.catch_up.skip(self.position, iteration)
         self.position = iteration
 
-    def _apply_skips(self) -> None:
+    def _catch_up(self) -> None:
         # Within epochs, a late node's first steps show how many batches a step has.
         if self.catch_up.is_pending and (self.pattern.knows_accumulation or not self._has_epochs):
             self.catch_up.apply(self.timeline, counts_epochs=self._skips_epochs)
 
     # Passes over a loader
 
-    def begin_pass(self) -> tuple[int, ...]:
-        """Begin to train on a loader. Returns the schedulers' moves since the last pass."""
+    def begin_pass(self, count_batches: Callable[[], None]) -> tuple[int, ...]:
+        """Begin to train on a loader. Returns the schedulers' moves since the last pass.
+
+        ``count_batches`` is called before each step is reported, to record the data that it used.
+        """
         self.count_step()  # the script may have stepped on an epoch's last gradients
-        return self._loop.schedulers.take_moves()
+        self._count_batches = count_batches
+        return self._script.schedulers.take_moves()
 
     def end_pass(self) -> None:
         """Watch what the script does until its next pass."""
-        loop = self._loop
-        loop.schedulers.take_moves()
-        if loop.is_idle:
-            self.count.open = 0
+        script = self._script
+        script.schedulers.take_moves()
+        if self.is_idle:
+            self.count.add_iterations(-self.count.open)
         self.count.end_pass()
-        loop.is_idle = self.is_stale
-        loop.schedulers.watch()
+        self.is_idle = self.is_stale
+        script.schedulers.watch()
 
     # Leaving
 
-    def end(self) -> None:
-        """Count what is left when the script closes the session, which may be an early stop."""
-        loop = self._loop
+    def end(self) -> bool:
+        """Count what is left when the script closes the session. Returns whether the job is done.
+
+        If it is not, the script has stopped early.
+        """
         self.end_iteration()
         self.count_step()
-        if self.has_finished or loop.is_released:
-            return
-        worker = loop.session.worker()
+        if self.has_finished or self._script.is_released:
+            return False
         if self.position >= self.timeline.stop:  # it has left its last pass by break
-            self.finish()
-        elif self.count.own and not worker.run_state.stopping:
+            return True
+        worker = self.progress.worker
+        if self.count.own and not worker.run_state.stopping:
             worker.stop_early()
             event = NodeStoppedEarly if worker.run_state.live > 1 else StoppedEarly
             worker.emit(event(progress=self.done / self.timeline.stop))
         elif not worker.run_state.stopping:
-            loop.caution(cautions.left_untrained(self.done / self.timeline.stop))
+            self._script.caution(cautions.left_untrained(self.done / self.timeline.stop))
+        return False
 
-    def finish(self) -> None:
-        """Close the session at the job's end, so that the model holds the run's result."""
-        loop = self._loop
-        if self.has_finished or loop.is_released:
-            return
+    def finish(self) -> bool:
+        """Count the rest of the job as done. Returns False if the loop had ended before."""
+        script = self._script
+        if self.has_finished or script.is_released:
+            return False
         if not self.is_over:
             self.progress.add(self.timeline.stop - self.done)
         if not self._is_in_iteration:  # otherwise the script has yet to step its schedulers
-            self.skip(self.timeline.stop)
-            self._apply_skips()
-        if loop.ema is not None:
-            loop.ema.settle()
-        self.before_count()
+            self._skip(self.timeline.stop)
+            self._catch_up()
+        if script.ema is not None:
+            script.ema.settle()
+        self._count_batches()
         self.has_finished = True
         self.progress.finish()
+        return True
+
+    def freeze(self) -> None:
+        """Keep further steps from changing the model, including its running statistics."""
+        self.is_idle = True
+        self._script.freeze()

@@ -9,10 +9,10 @@ from gradientmail.exchange.records import LoopState
 from gradientmail.node.outcome import NEARLY_ALL
 from gradientmail.node.states import StopReason
 from gradientmail.session.job.plan import JobPlan
+from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop.own_data import OwnData, name_in_records
 from gradientmail.session.loop.step_pattern import StepPattern
 from gradientmail.session.loop.timeline import LoopLength, Rest, Timeline
-from gradientmail.session.loop.training_loop import TrainingLoop
 
 
 class LoopData(NamedTuple):
@@ -52,18 +52,17 @@ class LoopProgress:
     """
 
     def __init__(
-        self, loop: TrainingLoop, length: LoopLength, data: LoopData, pattern: StepPattern
+        self, job: JobProgress, length: LoopLength, data: LoopData, pattern: StepPattern
     ) -> None:
-        """Join the run. Raises ``RunConfigMismatch`` if it is the finished run of another job."""
-        self._loop = loop
+        """Call it right after joining."""
         self._pattern = pattern
         self.timeline, self.start = Timeline.of(length, data.batches, data.accumulation or 1)
-        plan = plan_of(length, data)
-        self._job = loop.session.begin_job(plan, loop.describe_job(length, data.samples))
-        self._worker = loop.session.worker()
-        self._job_samples = plan.samples
-        self._run_state = self._worker.run_state
-        self.is_ended = self._run_state.stop_reason is StopReason.ENDED
+        self._job = job
+        self.worker = job.worker
+        self._job_samples = job.plan.samples
+        self.run_state = job.worker.run_state
+        """The run's state as of the last step or pass."""
+        self.is_ended = self.run_state.stop_reason is StopReason.ENDED
         """Whether a node has ended the run before its length."""
         self._has_just_read = False
         self._reported: tuple[object, ...] = ()
@@ -73,7 +72,7 @@ class LoopProgress:
         self._may_hear_of_cap = length.unit != "iterations"
         self._own_data: OwnData | None = None
         if data.name and self.timeline.epochs:
-            self._own_data = OwnData(data.name, self._run_state.loops, self._job.share)
+            self._own_data = OwnData(data.name, self.run_state.loops, self._job.share)
         self.is_shared = False
         """Whether another node has been live at the same time as this one."""
         self.done = 0
@@ -87,10 +86,8 @@ class LoopProgress:
         self._hear_of_cap(position=0)
         if length.unit == "epochs":
             self.start = self.timeline.start_of(length.span.start)
-        for report in self._run_state.loops:
-            if pattern.stated is None and report.state.accumulation > 1:
-                pattern.accumulation = report.state.accumulation
-                pattern.rest = Rest(min(report.state.rest, max(Rest)))
+        for report in self.run_state.loops:
+            pattern.adopt(report.state.accumulation, Rest(min(report.state.rest, max(Rest))))
         one = self.timeline.start_of(1) if length.unit == "epochs" else 1
         run_start = self.timeline.iteration_at(self._job.first_share)
         self.origin = one if run_start and (length.span.start == 1 or run_start == one) else 0
@@ -104,19 +101,9 @@ class LoopProgress:
     @property
     def is_interrupted(self) -> bool:
         """Whether a signal or ``gradientmail stop`` asks this node to leave an unfinished run."""
-        run_state = self._run_state if self._has_just_read else self._worker.run_state
+        run_state = self.run_state if self._has_just_read else self.worker.run_state
         self._has_just_read = False
         return run_state.is_interrupted
-
-    @property
-    def rate_factor(self) -> float:
-        """The factor for the next step's learning rate, which changes only with a step."""
-        return self._run_state.rate_factor
-
-    @property
-    def momentum_power(self) -> float:
-        """The power for the next step's momentum, which changes only with a step."""
-        return self._run_state.momentum_power
 
     def add(self, iterations: int) -> None:
         """Count iterations of this node. A negative number subtracts them."""
@@ -125,7 +112,7 @@ class LoopProgress:
 
     def count_step(self, position: int, reported_samples: int | None = None) -> None:
         """Pass the iterations since the last step to the session, and ``refresh``."""
-        worker = self._worker
+        worker = self.worker
         job = self._job
         share = self._uncounted
         self._uncounted = 0.0
@@ -147,8 +134,8 @@ class LoopProgress:
     def _run_share(self) -> float:
         """Return the run's progress, including all that the nodes' loops have reported."""
         job = self._job
-        reported = max((report.run_samples for report in self._run_state.loops), default=0)
-        return max(job.share_at(self._run_state), reported / (job.total_samples or math.inf))
+        reported = max((report.run_samples for report in self.run_state.loops), default=0)
+        return max(job.share_at(self.run_state), reported / (job.total_samples or math.inf))
 
     @property
     def share(self) -> float:
@@ -157,7 +144,7 @@ class LoopProgress:
 
     def refresh(self, position: int) -> None:
         """Read the run's progress."""
-        self._run_state = run_state = self._worker.run_state
+        self.run_state = run_state = self.worker.run_state
         self._has_just_read = False
         self.is_ended = run_state.stop_reason is StopReason.ENDED
         if run_state.loops:
@@ -170,12 +157,10 @@ class LoopProgress:
 
     def _reported_iterations(self) -> int:
         own_data = self._own_data
-        share = self._job.share_at(self._run_state)
+        share = self._job.share_at(self.run_state)
         if self.is_ended:
-            share = self._job.committed_share(self._run_state)
-        elif (
-            own_data is not None and own_data.is_one_of_several and not self._run_state.is_finished
-        ):
+            share = self._job.committed_share(self.run_state)
+        elif own_data is not None and own_data.is_one_of_several and not self.run_state.is_finished:
             share = min(own_data.done, 1.0)
         return self.timeline.iteration_at(share)
 
@@ -191,7 +176,7 @@ class LoopProgress:
         if own_data is not None:
             done = max(own_data.done, 0)
             state = replace(state, data=own_data.name, done=done, own=max(own_data.own, 0))
-        self._worker.report_loop(state)
+        self.worker.report_loop(state)
 
     # The length of an epoch
 
@@ -218,13 +203,13 @@ class LoopProgress:
         self.done = min(self.done, self._reported_iterations())
 
     def _hear_of_cap(self, position: int) -> None:
-        for report in self._run_state.loops:
+        for report in self.run_state.loops:
             if self._may_hear_of_cap and report.state.cap < 1:
                 self.set_cap(report.state.cap, report.state.capped_since, position)
 
     def finish(self) -> None:
-        """Close the session, after counting what is left. End the run if it is about complete."""
-        worker = self._worker
+        """Count what is left before the session closes. End the run if it is about complete."""
+        worker = self.worker
         if self._own_data and self._own_data.is_one_of_several and self._own_data.is_last:
             self._own_data = None
             self._uncounted = 1 - self._run_share()
@@ -238,4 +223,3 @@ class LoopProgress:
             worker.await_others()
         elif not run_state.stopping and self._steps and is_complete:
             worker.end_job()
-        self._loop.session.leave()

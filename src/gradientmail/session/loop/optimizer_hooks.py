@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cache
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 import torch
@@ -13,6 +13,26 @@ from gradientmail.events import LoopCaution
 from gradientmail.session.loop import cautions
 from gradientmail.session.loop.rates import innermost, scale_rates
 from gradientmail.session.loop.replays import ReplayDetector
+
+
+class StepListener(Protocol):
+    """What the hooks call in each step of an optimizer that the session was given."""
+
+    def before_step(self, optimizer: object, is_repeated: bool) -> None:
+        """The step ``is_repeated`` if the optimizer's last one was not counted yet."""
+        ...
+
+    def rate_factor(self) -> float:
+        """Return the factor for this step's learning rate."""
+        ...
+
+    def momentum_power(self) -> float:
+        """Return the power for this step's momentum."""
+        ...
+
+    def after_step(self, optimizer: object) -> None:
+        """The optimizer has updated the weights."""
+        ...
 
 
 class OptimizerHooks:
@@ -26,17 +46,10 @@ class OptimizerHooks:
         self,
         model: torch.nn.Module,
         optimizers: Sequence[Any],
-        *,
-        before_step: Callable[[object, bool], None],
-        after_step: Callable[[object], None],
-        factor: Callable[[], float],
-        power: Callable[[], float],
+        listener: StepListener,
         warn: Callable[[LoopCaution], None],
     ) -> None:
-        """Register the hooks. ``before_step`` also gets whether the optimizer is in ``stepped``.
-
-        Raises ``TypeError`` if one of the ``optimizers`` does not support hooks.
-        """
+        """Register the hooks. Raises ``TypeError`` if an optimizer does not support them."""
         self.stepped = set[int]()
         """The ``id`` of each optimizer that has stepped since the last ``take_step``."""
         self.fired = 0
@@ -52,10 +65,10 @@ class OptimizerHooks:
         """Whether the script calls ``Session.step``."""
         self._found_inf: Any = None
         self._warn = warn
-        self._before_step = before_step
-        self._after_step = after_step
-        self._factor = torch.compiler.disable(factor)
-        self._power = torch.compiler.disable(power)
+        self._reported_samples: int | None = None
+        self._listener = listener
+        self._factor = torch.compiler.disable(listener.rate_factor)
+        self._power = torch.compiler.disable(listener.momentum_power)
         with ExitStack() as undo:
             for optimizer in map(innermost, optimizers):
                 self._register(optimizer, undo)
@@ -83,14 +96,26 @@ class OptimizerHooks:
 
     @torch.compiler.disable
     def _before(self, optimizer: object, *_: object) -> None:
-        self._before_step(optimizer, id(optimizer) in self.stepped)
+        self._listener.before_step(optimizer, id(optimizer) in self.stepped)
 
     @torch.compiler.disable
     def _after(self, optimizer: object, *_: object) -> None:
         self.stepped.add(id(optimizer))
         self.fired += 1
         self._found_inf = getattr(optimizer, "found_inf", None)
-        self._after_step(optimizer)
+        self._listener.after_step(optimizer)
+
+    def report(self, samples: int | None) -> None:
+        """Note that the script has called ``Session.step`` with these ``samples``."""
+        self.is_reported = True
+        if samples is not None:
+            self._reported_samples = (self._reported_samples or 0) + samples
+
+    def take_reported(self) -> int | None:
+        """Return the samples that the script has reported since the last call, if any."""
+        reported = self._reported_samples
+        self._reported_samples = None
+        return reported
 
     def was_overflow(self) -> bool:
         """Whether a ``GradScaler`` had a fused optimizer skip its last step. Waits for the GPU."""

@@ -31,6 +31,14 @@ class RateWatch:
         self._changed_by_hand = set[int]()
         """The optimizers whose rate the script has set before their last step."""
 
+    def note_step_read(self) -> None:
+        """Note that the script has read ``Session.global_step``."""
+        self.reads_step = True
+
+    def note_progress_read(self) -> None:
+        """Note that the script has read the run's progress."""
+        self.reads_progress = True
+
     def begin_pass(self, *, skips_epochs: bool) -> None:
         """Note that a new epoch begins. With ``skips_epochs``, the script may miss some."""
         self._has_passes = True

@@ -8,9 +8,10 @@ from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.data.parts import length_of
 from gradientmail.session.data.samplers import has_state, indexed_loader
 from gradientmail.session.data.streams import StreamShard
+from gradientmail.session.loader_readers import note_batch, open_shard
 from gradientmail.session.loop.batch_size import samples_or_one
 from gradientmail.session.loop.loop_progress import LoopData
-from gradientmail.session.loop.training_loop import SessionCalls
+from gradientmail.session.loop.training_loop import TrainingLoop
 
 _END: Any = object()
 
@@ -28,8 +29,7 @@ class ShardedLoader[T]:
         return self._iterate(self._reader)
 
     def __len__(self) -> int:
-        self._reader.length_reads += 1
-        return len(self._loader)
+        return self._reader.length_for_script()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_loader"), name)
@@ -54,7 +54,7 @@ class BatchReader[T]:
         loader: Iterable[T],
         options: ShardOptions,
         accumulation: int | None,
-        session: SessionCalls,
+        loop: TrainingLoop,
     ) -> None:
         if not length_of(loader):
             raise ValueError(
@@ -68,7 +68,7 @@ class BatchReader[T]:
         """How often the script has called ``len``."""
         self.is_companion = False
         """Whether the script reads it beside the loader whose passes are the epochs."""
-        self._session = session
+        self._loop = loop
         self._loader_shard: LoaderShard | None = None
         self._batches: Iterator[T] = iter(())
         self._drawn = 0
@@ -82,15 +82,22 @@ class BatchReader[T]:
         samples = max(round(_examples_in(self.loader) / batches), 1)
         return LoopData(batches, samples, self.accumulation, self.options.name, is_lasting)
 
-    def begin_pass(self) -> None:
+    def length_for_script(self) -> int:
+        """Return the loader's length, and note that the script has asked for it."""
+        self.length_reads += 1
+        return len(self.loader)
+
+    def begin_pass(self, *, is_companion: bool = False) -> None:
         """Restart the workers, so that they see the script's changes to its data set."""
+        self.is_companion |= is_companion
         if self._loader_shard is not None and self._loader_shard.is_dealt:
             self._batches = iter(())
 
     def draw(self, *, is_idle: bool) -> T:
         """Return the node's next batch or, for an idle step, one that uses up no data."""
         if not is_idle:
-            self._close_spares()
+            if self._spares is not None:
+                self._close_spares()
             batch = self._next_assigned()
             if batch is not _END:  # else the run has ended while a stream was fast-forwarded
                 return batch
@@ -138,13 +145,12 @@ class BatchReader[T]:
         self._loader_shard = None
 
     def _open_shard(self) -> LoaderShard:
-        self._loader_shard = self._loader_shard or self._session.open_shard(
-            self.loader, self.options
-        )
+        if self._loader_shard is None:
+            self._loader_shard = open_shard(self._loop.worker, self.loader, self.options)
         return self._loader_shard
 
     def _next_assigned(self) -> T:
-        loader_shard = self._open_shard()
+        loader_shard = self._loader_shard or self._open_shard()
         batch = next(self._batches, _END)
         if batch is _END:
             self.count()
@@ -154,7 +160,7 @@ class BatchReader[T]:
         if batch is not _END:
             self._drawn += 1
             self._uncounted += 1
-            self._session.note_batch(batch, loader_shard)
+            note_batch(self._loop.lifecycle.worker, batch, loader_shard)
         return batch
 
     def _unsharded(self) -> Generator[T]:

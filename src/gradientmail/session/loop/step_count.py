@@ -29,6 +29,14 @@ class StepCount:
             return self.completed + self._ended_steps()
         return self.completed + self._whole_steps(self.open - is_in_iteration)
 
+    def add_iterations(self, iterations: int) -> None:
+        """Count iterations of this node. A negative number takes them back."""
+        self.open += iterations
+
+    def add_steps(self, steps: int) -> None:
+        """Count steps of other nodes. A negative number takes them back."""
+        self.completed += steps
+
     def end_step(self, *, is_idle: bool) -> None:
         """Count the open iterations as a step."""
         if not is_idle:

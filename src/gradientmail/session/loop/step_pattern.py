@@ -49,6 +49,16 @@ class StepPattern:
         """Return the number of optimizer steps that one machine makes before ``iteration``."""
         return timeline.steps_before(iteration, self.accumulation, self.rest)
 
+    def adopt(self, accumulation: int, rest: Rest) -> None:
+        """Begin with what another node has learned, unless the script has stated it."""
+        if self.stated is None and accumulation > 1:
+            self.accumulation = accumulation
+            self.rest = rest
+
+    def note_rest(self, rest: Rest) -> None:
+        """Note what the script has done with the last batches of an epoch."""
+        self.rest = rest
+
     def observe(self, step: Step, *, is_evidence: bool) -> None:
         """Note a step. Unless it ``is_evidence``, it can only confirm the usual step."""
         if is_evidence and step != self.usual:

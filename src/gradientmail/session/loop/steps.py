@@ -1,10 +1,10 @@
 """Implements ``Session.steps``: yields step numbers, and skips those that other nodes make."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 
 from gradientmail.events.units import STEPS
 from gradientmail.session.data.generators import shift_global_seeds
-from gradientmail.session.loop.loop_clock import LoopClock
 from gradientmail.session.loop.loop_progress import LoopData, plan_of
 from gradientmail.session.loop.timeline import LoopLength, checked_count, checked_range
 from gradientmail.session.loop.training_loop import TrainingLoop
@@ -21,44 +21,44 @@ def step_numbers(
     intervals = every if isinstance(every, Iterable) else [every]
     intervals = [checked_count("every", interval) for interval in intervals]
     loop.set_length(length, lambda: plan_of(length, data))
-    return _numbers(loop, length, data, intervals)
+    return _numbers(loop, data, intervals)
 
 
-def _numbers(
-    loop: TrainingLoop, length: LoopLength, data: LoopData, intervals: Sequence[int]
-) -> Iterator[int]:
+def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Iterator[int]:
     """Yield this node's step numbers in increasing order, starting at the run's current step."""
-    clock = loop.clock or LoopClock(loop, length, data)
-    loop.has_begun = True
+    clock = loop.clock or loop.start_clock(data)
+    loop.note_begun()
     clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
     last = clock.timeline.stop - 1
-    run_state = loop.session.worker().run_state
+    run_state = loop.worker.run_state
     shift_global_seeds(run_state.seed + run_state.samples_seen)
     while clock.position <= last:
         if clock.progress.is_ended:
             clock.forfeit_to(last)
         step = clock.position
         if clock.progress.is_interrupted:
-            if not loop.session.has_block():  # otherwise the script may first save a checkpoint
+            if not loop.lifecycle.has_block:  # otherwise the script may first save a checkpoint
                 loop.leave()
             return
         is_complete = clock.progress.is_shared or clock.is_over
         clock.begin_iteration()
         if step == last and is_complete:  # the script may save before this step, or after it
-            clock.finish()
-            loop.freeze()
+            loop.finish()
+            clock.freeze()
         try:
             yield step
         except GeneratorExit:
             loop.note_left()
             raise
-        if clock.end_iteration():
-            clock.skip(min([last, *(_next_due(step + 1, every) for every in intervals)]))
-    clock.finish()
+        clock.end_iteration(partial(_next_required, step + 1, last, intervals))
+    loop.finish()
     loop.release()
-    loop.session.raise_failure()
+    loop.raise_failure()
 
 
-def _next_due(first: int, interval: int) -> int:
-    """Return the first step from ``first`` on where an interval divides it or ``step + 1``."""
-    return first + min(-first % interval, -(first + 1) % interval)
+def _next_required(first: int, last: int, intervals: Sequence[int]) -> int:
+    """Return the first step from ``first`` on that no node may skip.
+
+    That is the last one, or one where an interval divides ``step`` or ``step + 1``.
+    """
+    return min([last, *(first + min(-first % every, -(first + 1) % every) for every in intervals)])

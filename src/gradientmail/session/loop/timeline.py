@@ -33,6 +33,12 @@ class LoopLength(NamedTuple):
     unit: Literal["epochs", "steps", "iterations"]
     """``steps`` are optimizer steps in a loop over epochs; ``iterations``, of ``Session.steps``."""
 
+    def ends_like(self, other: "LoopLength") -> bool:
+        """Whether both have the same end, wherever they begin."""
+        return self._replace(span=range(self.span.stop)) == other._replace(
+            span=range(other.span.stop)
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeline:

@@ -1,4 +1,4 @@
-"""Counts the steps of a session that was given the optimizer.
+"""``TrainingLoop``: the state of the loop in a session that was given the optimizer.
 
 A hook only records that an optimizer has stepped. The step is counted, and commits are written,
 when the loop next calls the session. By then all optimizers have stepped, and the script has
@@ -6,216 +6,165 @@ clamped or averaged its weights and reported its loss.
 """
 
 import threading
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Protocol
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from gradientmail.backend.torch.not_finite import reset_not_finite
-from gradientmail.backend.torch.samples import sample_of
-from gradientmail.backend.torch.shards import local
-from gradientmail.events import Event, LoopCaution
-from gradientmail.node.causes import LEFT_EPOCH, LEFT_LOOP, UNCLOSED, Cause
-from gradientmail.session.data.contents import digest
-from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
-from gradientmail.session.job.description import Job
-from gradientmail.session.job.job_worker import JobWorker
+from gradientmail.events import Event
+from gradientmail.node.causes import LEFT_EPOCH, LEFT_LOOP, UNCLOSED
+from gradientmail.node.states import SessionState
 from gradientmail.session.job.plan import JobPlan
-from gradientmail.session.job.progress import JobProgress
+from gradientmail.session.lifecycle import Driver, Lifecycle
 from gradientmail.session.loop import cautions
 from gradientmail.session.loop.batch_size import samples_or_one
-from gradientmail.session.loop.ema import MovingAverage, statistics_of
-from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, trained_by
+from gradientmail.session.loop.loop_clock import LoopClock
+from gradientmail.session.loop.loop_progress import LoopData, plan_of
 from gradientmail.session.loop.rate_watch import RateWatch
-from gradientmail.session.loop.rates import kind_of
-from gradientmail.session.loop.schedulers import Schedulers
-from gradientmail.session.loop.settings import lasting_settings, model_settings, schedule_settings
+from gradientmail.session.loop.script import Script
 from gradientmail.session.loop.timeline import LoopLength
-
-if TYPE_CHECKING:
-    from gradientmail.session.loop.loop_clock import LoopClock
-
-STILL_AT_RATE_0 = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
-"""These optimizers leave the weights alone if their learning rate is 0. Others may not."""
+from gradientmail.session.worker import Worker
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SessionCalls:
-    """The functions through which a ``TrainingLoop`` uses its ``Session``, without importing it."""
+class Passes(Protocol):
+    """What a ``TrainingLoop`` tells the code that follows a script's passes over its loaders."""
 
-    worker: Callable[[], JobWorker]
-    """Returns the worker, and joins the run if that is still to do."""
-    begin_job: Callable[[JobPlan, Job], JobProgress]
-    """Joins the run, or creates it with this plan, and checks that it is this job's."""
-    has_joined: Callable[[], bool]
-    may_have_run: Callable[[], bool]
-    """False if the mailbox is known to hold no run yet."""
-    has_block: Callable[[], bool]
-    """Whether the script uses the session in a ``with`` block."""
-    rate_factor: Callable[[], float]
-    momentum_power: Callable[[], float]
-    open_shard: Callable[[object, ShardOptions], LoaderShard]
-    note_batch: Callable[[object, LoaderShard], None]
-    leave: Callable[[], None]
-    """Closes the session from inside its loop. The script may go on calling ``step``."""
-    raise_failure: Callable[[], None]
-    """Raises the error of a job that has failed, unless a ``with`` block will do so later."""
+    def note_repeated_step(self) -> None:
+        """An optimizer steps again before its last step was counted."""
+        ...
 
+    def before_close(self) -> None:
+        """The script closes the session before the loop does."""
+        ...
 
-def _nothing() -> None:
-    pass
+    def release(self) -> None:
+        """No more batches are sharded."""
+        ...
 
 
 class TrainingLoop:
     """The part of a ``Session`` that was given ``optimizer=``: it follows the script's loop.
 
-    It counts optimizer steps through hooks, scales the learning rate, and holds the script's
-    schedulers and EMA.
+    It owns the loop's state: its length, its clock, and how it has begun and ended. The loops over
+    epochs and over steps change that state only through its methods.
     """
 
-    def __init__(
-        self,
-        session: SessionCalls,
-        model: object,
-        *,
-        optimizer: object,
-        scheduler: object,
-        ema: object,
-        ema_decay: float | None,
-    ) -> None:
-        """Check these arguments of ``Session``, and hook the optimizers."""
-        if not isinstance(model, nn.Module):
-            raise TypeError(
-                f"optimizer= is for a torch.nn.Module. With a {type(model).__name__}, call "
-                "session.step after every optimizer step"
-            )
-        if not _listed(optimizer):
-            raise ValueError("optimizer= is an empty list")
-        self.session = session
-        self.optimizer_kind = kind_of(_listed(optimizer))
-        self._model = model
-        self._trained_modules = [module for module in model.modules() if _trains(module)]
-        self.schedulers = Schedulers(_listed(scheduler))
-        self.ema = None if ema is None else MovingAverage(model, ema, ema_decay, self.emit)
-        self.rate_watch = RateWatch(self.schedulers, self.caution)
+    def __init__(self, lifecycle: Lifecycle, **script: Any) -> None:
+        """``script`` holds the arguments of ``Session`` that ``Script`` takes."""
+        self.lifecycle = lifecycle
         self.length: LoopLength | None = None
-        self.planner: Callable[[], JobPlan | None] = lambda: None
-        """Returns the plan for a run that is created now."""
         self.clock: LoopClock | None = None
-        self.has_loader = False
-        """Whether the script has called ``Session.shard``."""
-        self.has_begun = False
-        """Whether it has asked for a step number, or for a batch that it may train on."""
-        self.is_idle = False
-        """Whether the optimizers step with a learning rate of 0."""
-        self.is_released = False
-        self.has_ended_run = False
-        self.on_repeated_step: Callable[[], None] = _nothing
-        """Called if an optimizer steps again before its last step was counted."""
-        self.before_close: Callable[[], None] = _nothing
-        """Called if the script closes the session before the loop does."""
-        self.on_release = ExitStack()
-        self._kept: list[tuple[Tensor, Tensor]] = []
-        self.cause_at_exit: Cause = UNCLOSED
-        """Why the node leaves if the program exits now, as far as that is known."""
+        """None until the loop has joined with its length."""
+        self._planner: Callable[[], JobPlan | None] = lambda: None
+        self._passes: Passes | None = None
+        self._has_loader = False
+        self._has_begun = False
+        self._has_ended_run = False
+        self._cause_at_exit = UNCLOSED
         self._left_with: Tensor | None = None
         """A sample of the weights, if the script has left its loop early."""
-        self._cautions = set[str]()
         self._factor_in_use: float | None = None
         self._power_in_use = 1.0
-        self._reported_samples: int | None = None
         self._drawn_samples = 0
         self._has_drawn = False
         """Whether the training thread has drawn a batch since the last counted step."""
         self._thread = threading.get_ident()
-        self.hooks = OptimizerHooks(
-            model,
-            _listed(optimizer),
-            before_step=self._before_step,
-            after_step=self._after_step,
-            factor=self._factor,
-            power=self._power,
-            warn=self.caution,
+        self.script = Script(lifecycle.model, **script, listener=self, emit=self._emit)
+        self.rate_watch = RateWatch(self.script.schedulers, self.script.caution)
+        lifecycle.defer()
+
+    # Joining
+
+    @property
+    def worker(self) -> Worker:
+        """The node's worker. The first use joins the run."""
+        self.join()
+        return self.lifecycle.worker
+
+    def join(self, plan: JobPlan | None = None) -> None:
+        """Join the run unless that is done. A new run gets ``plan``, or the loop's plan so far."""
+        if not self.lifecycle.may_join:
+            return
+        script = self.script
+        driver = Driver(
+            plan=plan or self._planner(),
+            optimizer_kind=script.optimizer_kind,
+            reset_state=script.reset_not_finite,
+            group=script.default_group(),
         )
+        with script.joining():
+            self.lifecycle.join(driver)
+        if self.lifecycle.worker.run_state.rounds_seen >= 0:  # it may follow a backward pass
+            script.drop_gradients()
 
-    # The script and its job
+    def start_clock(self, data: LoopData, *, skips_epochs: bool = False) -> LoopClock:
+        """Join the run, check that it is this job's, and move to where it is."""
+        length = self.length
+        if length is None:
+            raise RuntimeError(cautions.NO_LENGTH)
+        plan = plan_of(length, data)
+        description = self.script.describe_job(length, data.samples)
+        self.join(plan)
+        job = self.lifecycle.begin_job(plan, description)
+        self.clock = LoopClock(self.script, job, length, data, skips_epochs=skips_epochs)
+        return self.clock
 
-    def default_group(self) -> object:
-        """Return the process group of the model's DDP wrapper; None unless it has several ranks."""
-        for module in self._model.modules():
-            if isinstance(module, nn.parallel.DistributedDataParallel):
-                group: Any = module.process_group
-                return group if group.size() > 1 else None
-        return None
+    def _emit(self, event: Event) -> None:
+        self.worker.emit(event)
 
-    def mode(self) -> tuple[bool, bool]:
-        """Return whether gradients are enabled, and whether the model is in training mode."""
-        return torch.is_grad_enabled(), any(module.training for module in self._trained_modules)
+    # What the script states
 
     def set_length(self, length: LoopLength, planner: Callable[[], JobPlan | None]) -> None:
-        """Give the loop its length. Stating the same one again continues the loop."""
+        """Give the loop its length. Stating the same one again continues the loop.
+
+        ``planner`` returns the plan for a run that is created before the clock has started.
+        """
         earlier = self.length
-        if earlier is None and not self.has_begun:
+        if earlier is None and not self._has_begun:
             self.length = length
-            self.planner = planner
-        elif earlier is None or (earlier.span.stop, earlier.unit) != (
-            length.span.stop,
-            length.unit,
-        ):
+            self._planner = planner
+        elif earlier is None or not earlier.ends_like(length):
             raise RuntimeError(
                 "a session has one loop of one length, which it must get before the first step. "
                 "For another stage of training, use another session and another mailbox"
             )
 
-    def describe_job(self, length: LoopLength, batch_size: int) -> Job:
-        """Return the settings that are the same at each start of this job.
+    def follow(self, passes: Passes) -> None:
+        """Keep ``passes`` informed from now on."""
+        self._passes = passes
 
-        A script that resumes from a later step may have built its optimizer from the checkpoint.
-        """
-        settings = model_settings(self._model)
-        if length.span.start <= 1:
-            settings |= lasting_settings(self.hooks.optimizers)
-        settings["schedulers"] = str([type(each).__name__ for each in self.schedulers.all])
-        if length.unit == "epochs":
-            settings["loop.epochs"] = str(length.span.stop)
-        compared = schedule_settings(self.schedulers.all)
-        if length.unit != "epochs":
-            compared[f"schedule.{length.unit}"] = str(length.span.stop)
-        return Job(digest(repr(settings)), settings, batching=[batch_size], compared=compared)
+    def note_loader(self) -> None:
+        """Note that the script has called ``Session.shard``."""
+        self._has_loader = True
 
-    @contextmanager
-    def joining(self) -> Generator[None]:
-        """Wrap the loading of the run's weights, which may happen after a backward pass."""
-        with nullcontext() if self.ema is None else self.ema.following_join():
-            yield
-        if (
-            self.session.worker().run_state.rounds_seen >= 0
-        ):  # the gradients are of replaced weights
-            self._model.zero_grad(set_to_none=False)
-        self.hooks.begin_iteration()
+    def note_begun(self) -> None:
+        """Note that the script has asked for a step number, or for a batch to train on."""
+        self._has_begun = True
 
-    def emit(self, event: Event) -> None:
-        """Send an event to the node's callbacks."""
-        self.session.worker().emit(event)
-
-    def caution(self, caution: LoopCaution) -> None:
-        """Warn once of each subject."""
-        if caution.subject not in self._cautions:
-            self._cautions.add(caution.subject)
-            self.emit(caution)
+    def note_end_run(self) -> None:
+        """Note that the script has called ``Session.end_run``."""
+        self._has_ended_run = True
 
     # Counting steps
 
     @property
+    def is_idle(self) -> bool:
+        """Whether the optimizers step with a learning rate of 0."""
+        return self.clock is not None and self.clock.is_idle
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the loop has ended, so that no more steps are counted."""
+        return self.script.is_released
+
+    @property
     def global_step(self) -> int:
         """The value of ``Session.global_step``."""
-        self.rate_watch.reads_step = True
+        self.rate_watch.note_step_read()
         if self.clock is not None:
             return self.clock.global_step
-        if self.has_begun and self.length is None:
+        if self._has_begun and self.length is None:
             raise RuntimeError(
                 "session.global_step needs a loop over session.epochs or session.steps. Otherwise "
                 "use session.progress or session.samples_seen"
@@ -226,26 +175,21 @@ class TrainingLoop:
         """Count the pending step, if there is one."""
         if self.clock is not None:
             self.clock.count_step()
-        elif self.length is None and self.hooks.take_step():
-            reported = self.take_reported()
+        elif self.length is None and self.script.hooks.take_step():
+            reported = self.script.hooks.take_reported()
             drawn = self._drawn_samples
             self._drawn_samples = 0
             self._has_drawn = False
-            self.session.worker().step(max(drawn, 1) if reported is None else reported)
+            self.worker.step(max(drawn, 1) if reported is None else reported)
 
     def report(self, samples: int | None) -> None:
         """Record the ``samples`` that the script passed to ``Session.step``."""
-        if samples is not None:
-            self._reported_samples = (self._reported_samples or 0) + samples
-        self.hooks.is_reported = True
+        if self.lifecycle.is_ended_by_loop:
+            return
+        self.lifecycle.check_open()
+        self.script.hooks.report(samples)
         if self.length is None:
-            self._end_unplanned_iteration()
-
-    def take_reported(self) -> int | None:
-        """The samples that the script has reported since the last call, if any."""
-        reported = self._reported_samples
-        self._reported_samples = None
-        return reported
+            self._end_iteration_without_clock()
 
     def counted[T](self, batches: Iterator[T], loader: Iterable[T]) -> Iterator[T]:
         """Yield the ``batches`` of ``Session.batches``, and count the steps between them."""
@@ -256,10 +200,10 @@ class TrainingLoop:
             yield batch
             if self.length is not None or not is_training_thread:
                 continue
-            if self.hooks.is_reported:  # then that call marks the end of an iteration
+            if self.script.hooks.is_reported:  # then that call marks the end of an iteration
                 self.count_step()
             else:
-                self._end_unplanned_iteration()
+                self._end_iteration_without_clock()
         while self.length is not None and not self.is_released:  # repeat until the loop's end
             is_empty = True
             for batch in loader:
@@ -270,68 +214,62 @@ class TrainingLoop:
             if is_empty:
                 return
 
-    def _end_unplanned_iteration(self) -> None:
-        self.hooks.end_iteration()
+    def _end_iteration_without_clock(self) -> None:
+        self.script.hooks.end_iteration()
         self.count_step()
-        self.hooks.begin_iteration()
+        self.script.hooks.begin_iteration()
 
-    # The optimizers' hooks
+    # As the optimizers' ``StepListener``
 
-    def _factor(self) -> float:
-        if self.is_released:
+    def rate_factor(self) -> float:
+        """Return the factor for this step's learning rate."""
+        clock = self.clock
+        if self.script.is_released:
             return 1.0
-        if self.is_idle:
+        if clock is not None and clock.is_idle:
             return 0.0
-        if self.clock is None or self.clock.progress.rate_factor != self._factor_in_use:
-            self._factor_in_use = self.session.rate_factor()  # this also reports it as applied
+        if clock is None or clock.progress.run_state.rate_factor != self._factor_in_use:
+            lifecycle = self.lifecycle
+            self._factor_in_use = lifecycle.rates.factor(self.worker, lifecycle.algorithm)
         return self._factor_in_use or 0.0
 
-    def _power(self) -> float:
-        if self.is_released or self.is_idle:
+    def momentum_power(self) -> float:
+        """Return the power for this step's momentum."""
+        clock = self.clock
+        if self.script.is_released or (clock is not None and clock.is_idle):
             return 1.0
-        if self.clock is None or self.clock.progress.momentum_power != self._power_in_use:
-            self._power_in_use = self.session.momentum_power()
+        if clock is None or clock.progress.run_state.momentum_power != self._power_in_use:
+            self._power_in_use = self.lifecycle.rates.power(self.worker, self.lifecycle.algorithm)
         return self._power_in_use
 
-    def _before_step(self, optimizer: object, is_repeated: bool) -> None:
-        if self.is_released:
-            if self.session.has_joined():
-                self.caution(cautions.TRAINS_AFTER_END)
+    def before_step(self, optimizer: object, is_repeated: bool) -> None:
+        """Check that the loop expects a step now."""
+        script = self.script
+        if script.is_released:
+            if self.lifecycle.has_joined:
+                script.caution(cautions.TRAINS_AFTER_END)
         elif self.length is not None:
-            if not self.has_begun:
+            if not self._has_begun:
                 raise RuntimeError(f"the optimizer steps, but {cautions.NO_SHARDED_LOADER}")
-            if is_repeated:
-                self.on_repeated_step()
-            else:
+            if not is_repeated:
                 self.rate_watch.before_step(optimizer, is_idle=self.is_idle)
-        elif self.has_loader:
+            elif self._passes is not None:
+                self._passes.note_repeated_step()
+        elif self._has_loader:
             raise RuntimeError(f"the optimizer steps, but {cautions.NO_LENGTH}")
-        elif self.schedulers.all or self.ema is not None:
+        elif script.schedulers.all or script.ema is not None:
             raise RuntimeError(
                 "scheduler= and ema= need a loop over session.epochs or session.steps"
             )
         elif is_repeated and not self._has_drawn:  # several updates on one batch are one step
             self.count_step()
-        self.has_begun = True
+        self._has_begun = True
 
-    def _after_step(self, optimizer: object) -> None:
+    def after_step(self, optimizer: object) -> None:
+        """Note the step's learning rate. In the last iteration of a shared run, undo the step."""
         self.rate_watch.after_step(optimizer)
-        for tensor, kept in self._kept:
-            tensor.copy_(kept)
-
-    def reset_not_finite(self) -> None:
-        """After a NaN, reset what the restored parameters leave spoiled."""
-        reset_not_finite(self._model, self.hooks.optimizers)
-        if self.ema is not None:
-            self.ema.reset_not_finite()
-
-    def freeze(self) -> None:
-        """Keep further steps from changing the model, including its running statistics."""
-        self.is_idle = True
-        others = [each for each in self.hooks.optimizers if type(each) not in STILL_AT_RATE_0]
-        weights = (weight for weight in trained_by(others) if weight.requires_grad)
-        tensors = (local(each).data for each in (*statistics_of(self._model), *weights))
-        self._kept = [(tensor, tensor.to("cpu", copy=True)) for tensor in tensors]
+        if self.lifecycle.state is SessionState.ENDED_BY_LOOP:
+            self.script.undo_step()
 
     # Leaving
 
@@ -341,59 +279,69 @@ class TrainingLoop:
         Without a ``with`` block, nothing says which. So the session closes now only if the script
         has called ``end_run``, and otherwise at the program's exit.
         """
-        if self.is_released or self.session.has_block() or not self.session.has_joined():
+        lifecycle = self.lifecycle
+        if self.is_released or lifecycle.has_block or not lifecycle.has_joined:
             return
-        if self.session.worker().broadcast is not None or threading.get_ident() != self._thread:
+        if self.worker.broadcast is not None or threading.get_ident() != self._thread:
             return  # the other ranks, or the training thread, may be anywhere
-        if self.has_ended_run:
-            self.end()
+        if self._has_ended_run:
+            self._count_rest()
             self.leave()
         elif is_inside_pass:
-            self.cause_at_exit = LEFT_EPOCH
+            self._cause_at_exit = LEFT_EPOCH
         else:
-            self.cause_at_exit = LEFT_LOOP
-            self._left_with = sample_of(trained_by(self.hooks.optimizers))
+            self._cause_at_exit = LEFT_LOOP
+            self._left_with = self.script.sample_weights()
 
-    def is_as_left(self) -> bool:
-        """Whether the script has left its loop early, and has not changed the weights since."""
-        if self._left_with is None:
-            return False
-        return torch.equal(self._left_with, sample_of(trained_by(self.hooks.optimizers)))
-
-    def end(self) -> None:
-        """Count the last step, since the script closes the session."""
-        self.before_close()
-        if self.clock is None:
-            self.count_step()
-        else:
-            self.clock.end()
+    def finish(self) -> None:
+        """Close the session at the job's end, so that the model holds the run's result."""
+        if self.clock is not None and self.clock.finish():
+            self.lifecycle.leave(SessionState.ENDED_BY_LOOP)
 
     def leave(self) -> None:
-        """Close the session before the job's end."""
-        self.session.leave()
+        """Close the session from inside the loop, before the job's end."""
+        if not self.lifecycle.is_ended_by_loop:
+            self.lifecycle.leave(SessionState.ENDED_BY_LOOP)
         self.release()
+
+    def raise_failure(self) -> None:
+        """Raise the error of a job that has failed, unless a ``with`` block will do so later."""
+        if not self.lifecycle.has_block:
+            self.lifecycle.raise_failure()
+
+    def close_session(self, *, at_exit: bool = False) -> None:
+        """Count what is left, and close the session, because the script does so or exits."""
+        try:
+            self._count_rest()
+        except BaseException as error:
+            self.lifecycle.end(error)
+            raise
+        if not self.lifecycle.is_ended_by_loop:
+            self.lifecycle.leave(SessionState.CLOSED, self._cause_at_exit if at_exit else None)
+
+    def end_at_exit(self) -> None:
+        """Close if the script has left its loop, and has not changed the weights since."""
+        left_with = self._left_with
+        if left_with is not None and torch.equal(left_with, self.script.sample_weights()):
+            self.close_session(at_exit=True)
+        else:
+            self.lifecycle.end(None, unclosed=self._cause_at_exit)
+
+    def _count_rest(self) -> None:
+        if self._passes is not None:
+            self._passes.before_close()
+        if self.clock is None:
+            self.count_step()
+        elif self.clock.end():
+            self.finish()
 
     def release(self) -> None:
         """Stop counting steps, and release the model. Until ``close``, a further step warns."""
-        self.is_released = True
-        self.on_release.close()
-        self._model = nn.Module()
-        self._trained_modules.clear()
-        self._kept.clear()
-        self.schedulers.clear()
-        self.ema = None
+        self.script.release()
+        if self._passes is not None:
+            self._passes.release()
 
     def close(self) -> None:
         """Release the loop, and unhook the optimizers."""
-        self.hooks.remove()
+        self.script.hooks.remove()
         self.release()
-
-
-def _trains(module: nn.Module) -> bool:
-    return any(parameter.requires_grad for parameter in module.parameters(recurse=False))
-
-
-def _listed(value: object) -> list[Any]:
-    if isinstance(value, (list, tuple)):
-        return list(value)
-    return [] if value is None else [value]

@@ -1,6 +1,6 @@
 """One pass over a sharded loader, in which the node trains on its share of an epoch."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from gradientmail.session.loop import cautions
@@ -30,7 +30,7 @@ class TrainingPass:
         """Whether the script has read the pass to its end."""
         self.is_shortened = clock.position > clock.timeline.start_of(epoch)
         """Whether other nodes have trained on a part of the epoch."""
-        self.is_missed = clock.is_over or self._end <= clock.joined_at
+        self.is_missed = clock.is_over or self._end() <= clock.joined_at
         """Whether the epoch has nothing left for this node to train on."""
         self.iterations = 0
         self.steps = 0
@@ -38,12 +38,10 @@ class TrainingPass:
         self._real_steps = 0
         self._is_in_iteration = False
         self._length_reads = reader.length_reads
-        clock.before_count = reader.count
         reader.begin_pass()
         if self.is_missed:
-            loop.schedulers.ignore_next_metric()
+            loop.script.schedulers.ignore_next_metric()
 
-    @property
     def _end(self) -> int:
         timeline = self.clock.timeline
         return min(timeline.start_of(self.epoch + 1), timeline.stop)
@@ -51,20 +49,28 @@ class TrainingPass:
     @property
     def is_last(self) -> bool:
         """Whether this is the job's last epoch."""
-        return self._end == self.clock.timeline.stop
+        return self._end() == self.clock.timeline.stop
 
     @property
     def has_trained(self) -> bool:
         """Whether the script has made an optimizer step, or has tried to."""
-        if self.steps or (self._is_in_iteration and self._loop.hooks.stepped):
+        if self.steps or (self._is_in_iteration and self._loop.script.hooks.stepped):
             return True
         accumulates = self.batches < (self.clock.pattern.stated or 0)
         return self.is_complete and (accumulates or self.clock.has_moved_schedulers)
 
+    def set_live(self, is_live: bool) -> None:
+        """Note that the script has dropped the pass's iterator, or goes on with another."""
+        self.is_live = is_live
+
+    def complete(self) -> None:
+        """Note that the script has read the pass to its end."""
+        self.is_complete = True
+
     def take_over(self, batches: Iterator[Any], drawn: int) -> None:
         """Continue a pass of the plain loader, after the script's first step in it."""
         self.steps = 1
-        if not self._loop.is_idle:
+        if not self.clock.is_idle:
             self.reader.continue_from(batches, drawn)
             self.clock.add_batches(drawn)
             self.iterations = self._real_iterations = drawn
@@ -80,7 +86,7 @@ class TrainingPass:
             return True
         if self.steps and not pending and (self.is_missed or clock.is_over):
             return True
-        if self.is_missed or clock.position < self._end:
+        if self.is_missed or clock.position < self._end():
             return False
         if not self.is_shortened:  # a script that caps its epochs ends them itself
             return clock.progress.cap is None or self.is_last
@@ -92,25 +98,27 @@ class TrainingPass:
         """Begin an iteration, and return its batch."""
         self.clock.begin_iteration(is_idle=self.is_missed)
         self._is_in_iteration = True
-        return self.reader.draw(is_idle=self._loop.is_idle)
+        return self.reader.draw(is_idle=self.clock.is_idle)
 
     def end_iteration(self) -> None:
         """Count the iteration. After a step, skip what the other nodes have done meanwhile."""
         clock = self.clock
-        if not self._count_iteration() or self.is_missed:
-            return
-        if clock.progress.cap and self._real_iterations > clock.timeline.epoch_length:
+        has_passed_cap = self._real_iterations >= clock.timeline.epoch_length and not clock.is_idle
+        if clock.progress.cap and has_passed_cap:
             clock.progress.set_cap(None, self.epoch, clock.position)
-        self.is_shortened |= clock.position > self._end  # a cap has moved the epoch's end
-        if (position := clock.position) < clock.progress.done:
-            clock.skip(self._end)
-            self.is_shortened |= clock.position > position
-        if self.is_shortened and self._end - clock.position < clock.pattern.accumulation:
-            clock.skip_to(self._end)  # the script cannot tell that its last step is a partial one
+        position = clock.position
+        if not self._count_iteration(None if self.is_missed else self._end) or self.is_missed:
+            return
+        # A cap that the node has just heard of may have moved the epoch's end.
+        self.is_shortened |= clock.position > min(position, self._end())
+        if self.is_shortened and self._end() - clock.position < clock.pattern.accumulation:
+            clock.skip_to(self._end())  # the script cannot tell that its last step is a partial one
 
-    def _count_iteration(self, *, is_overdue: bool = False) -> bool:
-        is_real = not self._loop.is_idle
-        has_stepped = self.clock.end_iteration(is_overdue=is_overdue)
+    def _count_iteration(
+        self, skip_limit: Callable[[], int] | None = None, *, is_overdue: bool = False
+    ) -> bool:
+        is_real = not self.clock.is_idle
+        has_stepped = self.clock.end_iteration(skip_limit, is_overdue=is_overdue)
         self._is_in_iteration = False
         self.iterations += 1
         self._real_iterations += is_real
@@ -129,7 +137,7 @@ class TrainingPass:
         if not has_trained:
             untrained = clock.count.open
         clock.take_back(untrained)
-        if not self._loop.is_idle:
+        if not self.clock.is_idle:
             self.reader.put_back(untrained, restarts=not has_trained)
         self._check_length_reads()
         self.reader.end_pass()
@@ -141,4 +149,4 @@ class TrainingPass:
         reads = self.reader.length_reads - self._length_reads
         is_short = self._real_steps and self.is_shortened and not self._loop.rate_watch.reads_step
         if is_short and reads > max(self.iterations / 2, 2):
-            self._loop.caution(cautions.pass_is_shorter(self.iterations, self.batches))
+            self._loop.script.caution(cautions.pass_is_shorter(self.iterations, self.batches))

@@ -74,6 +74,12 @@ def _members(model: Any, group: object) -> tuple[list[int], Any] | None:
     return sorted(mesh.mesh.flatten().tolist()), dist.group.WORLD
 
 
+def has_ranks() -> bool:
+    """Whether this process is one of several in a ``torch.distributed`` job."""
+    dist = _distributed()
+    return dist is not None and dist.get_world_size() > 1
+
+
 def _distributed() -> Any:
     """``torch.distributed`` if this process has a default process group, else None."""
     dist = sys.modules.get("torch.distributed")
