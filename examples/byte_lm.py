@@ -143,7 +143,7 @@ def train(
         warmup = min(own_steps / WARMUP, 1)  # a node that joins late has a new optimizer too
         decay = 0.55 + 0.45 * math.cos(math.pi * step / total)
         optimizer.param_groups[0]["lr"] = LEARNING_RATE * warmup * decay
-        loss = model(draw(text, BATCH, torch.default_generator))  # a session reseeds it
+        loss = model(draw(text, BATCH, torch.default_generator))  # it differs between nodes
         optimizer.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -175,7 +175,9 @@ def learn_together(options: Options, pipe: Connection) -> None:
             bar.progress.participants = len(event.learners)
 
     settings = {"lease_every": 2.0, "lease_timeout": 8.0, "callbacks": (notice,)}
-    with gm.Session(model, options.mailbox, optimizer=optimizer, **settings) as session:
+    with gm.Session(
+        model, options.mailbox, optimizer=optimizer, manual_lr=True, **settings
+    ) as session:
         train(model, optimizer, session, steps_of_run(options, session), bar.show_step)
 
 

@@ -256,6 +256,7 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
         trained,
         options.mailbox,
         optimizer=list(optimizers.values()),
+        manual_lr=True,
         algorithm=gm.DiLoCo.auto(total_samples=tokens),
         learner_id=options.name,
         stop_on=(signal.SIGTERM, signal.SIGHUP),

@@ -36,7 +36,7 @@ SESSION_DEFAULTS = {
 NODE_OPTIONS = sorted(
     SESSION_DEFAULTS.keys()
     - {"algorithm", "buffers", "callbacks", "group", "learner_id", "stop_on"}
-    - {"optimizer", "scheduler", "ema", "ema_decay"}
+    - {"optimizer", "scheduler", "ema", "ema_decay", "manual_lr"}
 )
 """The keywords of ``Session`` that ``--set`` takes. The others come from flags or the trainer."""
 BACKENDS = [name for name in backends.__all__ if name.removesuffix("Backend") not in ("", name)]

@@ -219,7 +219,7 @@ class LearnerMissing(OfLearner):
         return f"{who}: {self.why}"
 
 
-@event_class(WARNING)
+@event_class(INFO)
 class TrainsAlone(Event):
     """This node has seen no other node since the run began."""
 

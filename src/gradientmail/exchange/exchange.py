@@ -186,11 +186,14 @@ class Exchange:
 
     async def start(self, slot: int, own: Start) -> Start | None:
         """Store ``own`` if ``slot`` is free. Return what the slot holds; None if it is damaged."""
-        key = layout.start_key(slot)
-        if await self.mailbox.put_if_absent(key, own.to_bytes()):
+        if await self.mailbox.put_if_absent(layout.start_key(slot), own.to_bytes()):
             return own
+        return await self.stored_start(slot)
+
+    async def stored_start(self, slot: int) -> Start | None:
+        """Return what ``slot`` holds; None if it is free or damaged."""
         with suppress(ProtocolError):
-            return Start.from_bytes(await self._read_small(key) or b"")
+            return Start.from_bytes(await self._read_small(layout.start_key(slot)) or b"")
         return None
 
     async def put_snapshot(self, record: SnapshotRecord) -> bool:

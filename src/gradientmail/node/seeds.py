@@ -1,15 +1,26 @@
-"""Decides whether a node may reuse a checkpoint's seed, which only one live node may have.
+"""Chooses the seed of a run's creator, and decides whether a node may reuse a checkpoint's seed.
 
 Two nodes with one seed would read the same batches. That happens if both resume from one folder, or
 if a checkpoint is copied to another machine.
 """
 
+import sys
 from contextlib import suppress
+from random import Random
 
 from gradientmail.errors import GradientMailError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import Manifest
+from gradientmail.node.learner.learner import SEED_BITS
 from gradientmail.node.syncer.polling.run_poller import RunPoller
+
+
+def seed_of_creator(manifest: Manifest) -> int:
+    """Return a seed that depends only on the script's own, so that a lone node is reproducible."""
+    torch = sys.modules.get("torch")
+    parts = [ref.sha256 for ref in manifest.init], torch and torch.initial_seed()
+    return Random(repr(parts)).getrandbits(SEED_BITS)
 
 
 async def claim_seed(

@@ -21,11 +21,7 @@ from gradientmail.utils.open_sessions import Peers
 
 
 class DataService(Protocol):
-    """A background task that records in the mailbox which data has been committed."""
-
-    async def run(self) -> None:
-        """Run until the node ends."""
-        ...
+    """A service that has something left to do in the mailbox when its node leaves."""
 
     async def close(self) -> None:
         """Write the final state. No more commits will arrive."""
@@ -60,14 +56,14 @@ class DataServices:
     ) -> Self:
         """Create and start the services. ``own`` is this process's part of the model."""
         units = PendingUnits(node, thread.notify)
-        coordinator = ShardCoordinator(node.syncer, node.shared_state, Random(), thread.notify)
-        tasks = (units, coordinator)
-        for task in tasks:
+        random = Random(node.learner.seed)
+        coordinator = ShardCoordinator(node.syncer, node.shared_state, random, thread.notify)
+        for task in (units, coordinator):
             thread.submit(task.run())
         comparison = StartComparison(node.syncer, thread, own, emit, has_resumed)
         idle = None if has_ranks else units.idle
         peers = Peers(is_ending=node.shared_state.will_stop, has_read=units.add, idle=idle)
-        return cls(comparison.first_batches, coordinator, peers, tasks)
+        return cls(comparison.first_batches, coordinator, peers, (units, coordinator, comparison))
 
     async def settle(self) -> None:
         """Let each task write its final state."""

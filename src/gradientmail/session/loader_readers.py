@@ -6,6 +6,7 @@ from dataclasses import replace
 from weakref import WeakKeyDictionary
 
 from gradientmail.events import LoopCaution
+from gradientmail.node.learner.learner import RunState
 from gradientmail.session.data.assignments import Assignments, StepCounter
 from gradientmail.session.data.contents import example_hashes
 from gradientmail.session.data.generators import shift_global_seeds
@@ -31,9 +32,7 @@ def open_shard(
 ) -> LoaderShard:
     """Begin to read ``loader``, on all ranks. Only a trainer passes its ``accumulation``."""
     run_state = worker.run_state
-    shift_global_seeds(
-        run_state.seed + run_state.samples_seen
-    )  # a node that resumes has its old seed
+    shift_seeds(run_state)
     reader = Reader(
         coordinator=worker.data_services.coordinator,
         broadcast=worker.broadcast,
@@ -48,6 +47,12 @@ def open_shard(
         is_too_late=run_state.is_finished,
     )
     return shard_for(loader, reader, options)
+
+
+def shift_seeds(run_state: RunState) -> None:
+    """Give this node other random numbers than the run's creator, which keeps the script's own."""
+    if not run_state.keeps_seeds:
+        shift_global_seeds(run_state.seed + run_state.samples_seen)  # a restart has its old seed
 
 
 def _has_run_ended(worker: Worker) -> bool:

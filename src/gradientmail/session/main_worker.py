@@ -35,7 +35,7 @@ from gradientmail.node.causes import (
 from gradientmail.node.departures import DepartureReporter, DepartureWriter
 from gradientmail.node.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
 from gradientmail.node.diagnostics.model import model_warnings
-from gradientmail.node.diagnostics.optimizers import OptimizerWatch
+from gradientmail.node.diagnostics.optimizers import OptimizerWatch, StepCheck
 from gradientmail.node.diagnostics.progress import MeanSpeeds
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.learner.learner import Learner, RunState
@@ -43,7 +43,7 @@ from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.outcome import Outcome, outcome_of
 from gradientmail.node.rescue import Rescue
 from gradientmail.node.running_node import Executors
-from gradientmail.node.seeds import claim_seed
+from gradientmail.node.seeds import claim_seed, seed_of_creator
 from gradientmail.node.states import CLOSED, StopReason
 from gradientmail.node.syncer.memory.scratch.machine import cores, spare_cores
 from gradientmail.node.syncer.settings import Settings
@@ -52,7 +52,7 @@ from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.comparison import NodeSettings, compare_while_training
 from gradientmail.session.job.job_worker import JoinResult
 from gradientmail.session.nan_recovery import NanCounter
-from gradientmail.session.ranks.process_group import suggest_group
+from gradientmail.session.ranks.process_group import has_ranks, suggest_group
 from gradientmail.session.worker import NOTHING_SAVED, Ending, SessionArguments, Worker
 from gradientmail.utils import open_sessions
 from gradientmail.utils.clock import at_once, inline
@@ -116,6 +116,9 @@ class MainWorker(Worker):
         )
         node = at_once(joining)
         self._node = node
+        run = node.syncer.context.run
+        if joiner.has_created:
+            node.learner.keep_seeds(seed_of_creator(run.manifest))
         self._speeds = MeanSpeeds(node.shared_state)
         self._departure_writer = DepartureWriter(node.syncer, node.shared_state)
         self._rescue = Rescue(node.checkpoint, node.syncer.settings, self._emit.unless_blocked)
@@ -131,19 +134,30 @@ class MainWorker(Worker):
             has_resumed=lambda: self._has_resumed,
             has_ranks=self._leader is not None,
         )
-        run = node.syncer.context.run
         if joiner.has_created and run.averaged and arguments.buffers is None:
             logger.info('the new run averages the statistics of batch norm, unless buffers="local"')
         for event in model_warnings(self.parameters, run, arguments.buffers):
             node.shared_state.emit(event)
         self._optimizers = OptimizerWatch(
-            self.identity, arguments.names, node.shared_state.emit, self.data_services.first_batches
+            self.identity,
+            arguments.names,
+            node.shared_state.emit,
+            self.data_services.first_batches,
+            self._replica_check(),
         )
         settings = node.syncer.settings
         manifest = run.manifest
         return JoinResult(
             settings.learner, run.algorithm, settings.steady_poll, manifest.unit, manifest.samples
         )
+
+    def _replica_check(self) -> StepCheck | None:
+        """Return a check that no rank outside this node trains the same replica of the model."""
+        if self._leader is not None or not has_ranks():
+            return None
+        from gradientmail.session.ranks.replicas import ReplicaCheck
+
+        return ReplicaCheck(self.syncer.exchange.run_id, self.shared_state.fail).observe
 
     def _start(self, arguments: SessionArguments) -> Joiner:
         """Check the arguments, bind the model, and start the background thread."""

@@ -67,10 +67,14 @@ class Session:
             applies ``rate_factor`` and ``momentum_power`` to all parameter groups.
         scheduler: a learning-rate scheduler, or a list of them. Keep calling its ``step``, after
             each optimizer step or once per epoch. The session adds what the other nodes have done.
+            A scheduler that is no ``LRScheduler`` must be stepped with the number of the epoch.
         ema: an exponential moving average of the model: a module, a list of tensors in the order
             of its parameters, or a function that returns that list. Keep updating it. The session
             adds the other nodes' steps.
         ema_decay: the decay of ``ema`` in one update, such as 0.999.
+        manual_lr: states that the script sets its learning rate from the run's step: from
+            ``global_step``, ``progress`` or the numbers of ``steps``. Without it, a script that
+            sets its rate in every step gets a warning.
         algorithm: the run's options. Default: those of the existing run. A new run gets
             ``DiLoCo.auto()``.
         learner_id: 1 to 64 characters from ``a-z``, ``0-9`` and ``-``, unique among the run's live
@@ -140,6 +144,7 @@ class Session:
         scheduler: object = None,
         ema: object = None,
         ema_decay: float | None = None,
+        manual_lr: bool = False,
         algorithm: DiLoCo | None = None,
         learner_id: str | None = None,
         poll_interval: float | None = None,
@@ -206,7 +211,12 @@ class Session:
 
         check_algorithm(algorithm)
         self._loop = TrainingLoop(
-            self._lifecycle, optimizer=optimizer, scheduler=scheduler, ema=ema, ema_decay=ema_decay
+            self._lifecycle,
+            optimizer=optimizer,
+            manual_lr=manual_lr,
+            scheduler=scheduler,
+            ema=ema,
+            ema_decay=ema_decay,
         )
 
     def _driver(self) -> Driver:
@@ -226,7 +236,7 @@ class Session:
 
     # Training
 
-    def epochs(self, total: int | range) -> Iterator[int]:
+    def epochs(self, total: int | range, *, max_steps: int | None = None) -> Iterator[int]:
         """Yield epoch numbers like ``range(total)``, leaving out those that the run has completed.
 
         In each epoch, train on one pass over a loader from ``shard``. A script that resumes needs
@@ -240,15 +250,18 @@ class Session:
 
         Args:
             total: the number of epochs, or the script's own range, such as ``range(1, 11)``.
+            max_steps: a limit on the optimizer steps of all nodes together. The epoch in which it
+                is reached is the last one. With gradient accumulation, also pass ``accumulation``
+                to ``shard``.
 
         Raises:
-            ValueError, TypeError: the session has no ``optimizer``, or ``total`` is invalid.
+            ValueError, TypeError: the session has no ``optimizer``, or an argument is invalid.
             RuntimeError: the session has another loop already.
             RunConfigMismatch: on iterating, if the mailbox holds the finished run of another job.
 
         """
         self._lifecycle.check_open()
-        return self._epochs_for("epochs").numbers(total)
+        return self._epochs_for("epochs").numbers(total, max_steps)
 
     def shard[T](
         self,
@@ -273,7 +286,7 @@ class Session:
                 each epoch that it has missed, and ``gradientmail stop`` leaves the ``with`` block.
             steps: in place of ``epochs``, the number of optimizer steps, or such a range.
             accumulation: the batches in an optimizer step, if the script also steps on an epoch's
-                last, fewer batches. ``steps`` needs it. Default: it is measured.
+                last, fewer batches. ``steps`` and ``max_steps`` need it. Default: it is measured.
             deal: as in ``batches``. Each named data set is read for all the epochs.
             reshuffle: as in ``batches``.
 
@@ -293,7 +306,7 @@ class Session:
         """Yield step numbers like ``range(total)``, skipping those that other nodes take.
 
         Call it before any other use of the session, since it sets a new run's length. The
-        global generators of Python, NumPy and PyTorch are shifted by ``seed``, so that random
+        global generators of Python, NumPy and PyTorch are shifted as in ``batches``, so that random
         batches differ between nodes. The loop ends early if the node is asked to stop.
 
         Every node gets the last step number. With several nodes, the session closes before that
@@ -338,8 +351,8 @@ class Session:
         Nodes that have the same data shard it dynamically, so that each example is read once per
         epoch. A node that joins or restarts continues after the data that is already committed. Two
         loaders with the same order stay matched while you read them in lockstep, so you can zip
-        them. The global generators of Python, NumPy and PyTorch are shifted by ``seed``. In a
-        group, all ranks call it.
+        them. The global generators of Python, NumPy and PyTorch are shifted by ``seed``, except on
+        the node that has created the run. In a group, all ranks call it.
 
         Args:
             loader: a ``DataLoader``, a sequence of batches, or any other iterable of batches.
@@ -466,15 +479,15 @@ class Session:
     @property
     def samples_seen(self) -> int:
         """The number of samples, from all nodes, in the commits that the model has loaded."""
-        self._note_progress_read()
         return self._worker.run_state.samples_seen
 
     @property
     def seed(self) -> int:
-        """A seed for unsharded data, which differs between nodes and after each fresh start.
+        """A seed for unsharded data, which differs between nodes and after each restart.
 
-        It is below 2³¹, and the same on all ranks of a group. ``load_state_dict`` restores it,
-        unless another live node has saved or loaded the same seed.
+        It is below 2³¹, and the same on all ranks of a group. On the node that creates the run, it
+        follows from the initial weights and PyTorch's seed. ``load_state_dict`` restores it, unless
+        another live node has saved or loaded the same seed.
         """
         return self._worker.run_state.seed
 
@@ -485,16 +498,11 @@ class Session:
         Base your learning-rate schedule on it, so that it is also correct on a node that joins
         late. It is 1 in a run that was ended early.
         """
-        self._note_progress_read()
         progress = self._worker.run_state.progress
         clock = None if self._loop is None else self._loop.clock
         if clock is None or progress is None or self._lifecycle.state is not SessionState.OPEN:
             return progress
         return max(progress, min(clock.progress.share, ALMOST))
-
-    def _note_progress_read(self) -> None:
-        if self._loop is not None:
-            self._loop.rate_watch.note_progress_read()
 
     @property
     def rate_factor(self) -> float:

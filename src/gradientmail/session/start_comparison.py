@@ -6,9 +6,15 @@ from dataclasses import replace
 from functools import partial
 
 from gradientmail.backend.base import Parameters
-from gradientmail.events import Callback
+from gradientmail.events import Callback, SameBatches
 from gradientmail.exchange.records import Start
-from gradientmail.node.diagnostics.same_batches import Description, FirstBatches, compare
+from gradientmail.node.diagnostics.same_batches import (
+    FEW_LOSSES,
+    Description,
+    FirstBatches,
+    compare,
+    compare_with_later,
+)
 from gradientmail.node.syncer.syncer import Syncer
 from gradientmail.utils.loop_thread import LoopThread
 
@@ -33,13 +39,14 @@ class StartComparison:
         self._emit = emit
         self._has_resumed = has_resumed
         self._has_warned = False
+        self._short: Start | None = None
+        """This node's description of a few steps, until it has made enough for a full one."""
         self.first_batches = FirstBatches(own, self._begin)
 
     def _begin(self, described: Description) -> None:
         syncer = self._syncer
         has_resumed = self._has_resumed()
         cursor = self.first_batches.cursor
-        advice = self.first_batches.advice
 
         def counts(other: str) -> bool:  # a node that resumes may repeat its earlier process
             return not has_resumed or syncer.poller.roster.lives(other)
@@ -50,9 +57,18 @@ class StartComparison:
             own = Start(
                 syncer.settings.learner, described.digest, finite, described.examples, cursor
             )
-            event = await compare(syncer.exchange, own, counts)
-            if event and not self._has_warned:
-                self._has_warned = True
-                self._emit(replace(event, advice=advice))
+            if described.losses:
+                self._short = own if len(finite) == FEW_LOSSES else None
+            self._warn(await compare(syncer.exchange, own, counts))
 
         self._thread.notify(partial(syncer.advise, work))
+
+    async def close(self) -> None:
+        """At the end of a short job, look for a node that has described its start later."""
+        if self._short is not None and not self._has_warned:
+            self._warn(await compare_with_later(self._syncer.exchange, self._short))
+
+    def _warn(self, event: SameBatches | None) -> None:
+        if event and not self._has_warned:
+            self._has_warned = True
+            self._emit(replace(event, advice=self.first_batches.advice))

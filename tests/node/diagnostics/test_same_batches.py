@@ -10,7 +10,7 @@ from gradientmail.events import SameBatches
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import FIRST_LOSSES, Start
-from gradientmail.node.diagnostics.same_batches import SLOTS, are_alike, compare
+from gradientmail.node.diagnostics.same_batches import FEW_LOSSES, SLOTS, are_alike, compare
 
 
 def start(curve, noise, seed):
@@ -25,6 +25,18 @@ def test_a_common_curve_is_no_sign_of_common_batches():
             starts = [start(curve, noise, seed) for seed in range(5)]
             assert not any(are_alike(*pair) for pair in combinations(starts, 2))
     assert are_alike(start(curves[0], 0.1, 0), start(curves[-1], 0.3, 0))
+
+
+def test_nor_is_it_in_a_short_job():
+    def short(*arguments):
+        return Start("a", losses=start(*arguments).losses[:FEW_LOSSES])
+
+    curves = lambda n: 5 * 0.9**n, lambda n: n % 2, lambda n: n % 10, math.sin, lambda n: 1.0
+    for curve in curves:
+        for noise in (0, 0.01, 1):
+            starts = [short(curve, noise, seed) for seed in range(12)]
+            assert not any(are_alike(*pair) for pair in combinations(starts, 2))
+    assert are_alike(short(curves[0], 0.3, 0), short(curves[-1], 0.3, 0))
 
 
 def test_the_mailbox_keeps_few_starts_and_a_damaged_one_is_passed_over():

@@ -1,5 +1,6 @@
 """Copies a few elements of PyTorch tensors, to see later how they have changed."""
 
+import hashlib
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -31,3 +32,11 @@ def samples_of(tensors: Sequence[Tensor]) -> list[Tensor]:
 def sample_of(tensors: Sequence[Tensor]) -> Tensor:
     """Return ``samples_of`` the tensors as one vector."""
     return torch.cat(samples_of(tensors) or [torch.empty(0, device="cpu")])
+
+
+def fingerprint_of(tensors: Sequence[Tensor]) -> str:
+    """Return a hash of ``sample_of`` the tensors; empty if that is all zeros, or not finite."""
+    sample = sample_of(tensors)
+    if not (sample.any() and sample.float().isfinite().all()):
+        return ""
+    return hashlib.sha256(repr(sample.tolist()).encode()).hexdigest()[:32]

@@ -15,7 +15,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.session import Session
 
-FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay"}
+FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay", "manual_lr"}
 """The arguments of ``Session`` that a callback does not accept as options."""
 
 

@@ -10,7 +10,8 @@ the iteration of another thread's step.
 
 import sys
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,9 @@ from gradientmail.node.diagnostics.same_batches import FirstBatches
 
 if TYPE_CHECKING:
     from gradientmail.node.diagnostics.weight_copies import CopyDetector
+
+type StepCheck = Callable[[Sequence[Any]], bool]
+"""Gets the model's trained parameters after a step. Returns whether it needs another step."""
 
 _watches: list[weakref.ref["OptimizerWatch"]] = []
 
@@ -36,6 +40,7 @@ class OptimizerWatch:
         names: Mapping[int, str],
         emit: Callable[[Event], None],
         first_batches: FirstBatches,
+        check: StepCheck | None = None,
     ) -> None:
         """``exchanged`` has the ``id`` of each of the model's parameters; ``names``, of others."""
         self.exchanged = exchanged
@@ -43,11 +48,18 @@ class OptimizerWatch:
         self._names = names
         self._emit = emit
         self._first_batches = first_batches
+        self._check = check
         self._optimizer_id: int | None = None
         self._copies: CopyDetector | None = None
         if "torch.optim.optimizer" in sys.modules:
             _install_hook()
             _watches.append(weakref.ref(self, _watches.remove))
+
+    @property
+    def is_observing(self) -> bool:
+        """Whether anything is left to find out from the optimizer's steps."""
+        observes_copies = self._copies is not None and self._copies.is_observing
+        return self._check is not None or observes_copies or self._first_batches.wants_norms
 
     def examine(self, optimizer: Any, watches: list["OptimizerWatch"]) -> None:
         """If ``optimizer`` trains this model, name its parameters that no session exchanges."""
@@ -77,6 +89,17 @@ class OptimizerWatch:
                 self._emit(OptimizerKeepsWeights(optimizer=type(optimizer).__name__))
         except Exception:  # its state may hold anything, and training must go on
             copies.is_observing = False
+
+    def run_check(self, optimizer: Any) -> None:
+        """Pass the step that ``optimizer`` has made to the ``StepCheck``, while that needs one."""
+        check = self._check
+        if check is None or id(optimizer) != self._optimizer_id:
+            return
+        self._check = None
+        trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        with suppress(Exception):  # training must go on
+            if check([tensor for tensor in trained if id(tensor) in self.exchanged]):
+                self._check = check
 
     def note_gradient(self, optimizer: Any) -> None:
         """Pass on the norm of the last dense gradient matrix, which varies with the loss."""
@@ -114,5 +137,7 @@ def _check(optimizer: Any) -> None:
     for watch in watches:
         if watch.is_waiting:
             watch.examine(optimizer, watches)
-        watch.note_gradient(optimizer)
-        watch.check_copies(optimizer)
+        if watch.is_observing:
+            watch.run_check(optimizer)
+            watch.note_gradient(optimizer)
+            watch.check_copies(optimizer)

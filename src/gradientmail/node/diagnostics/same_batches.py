@@ -1,6 +1,6 @@
 """Finds nodes (learners) that train on the same examples, however far apart they have started.
 
-Each node describes its first batches once, by their digest and by their losses: a batch that is
+Each node describes its first batches by their digest and by their losses: a batch that is
 hard for a young model is hard for an older one too. Hashes of its first examples also show the same
 data in another order. If a training loop shows neither, gradient norms stand in for its losses.
 """
@@ -22,6 +22,10 @@ NEIGHBORS = 4
 """A loss is compared with the mean of this many steps on either side."""
 SIGMAS = 5.0
 """Two series of losses are alike if their correlation is this many standard errors above 0."""
+FEW_LOSSES = 40
+"""A loop that shows no examples also describes this many steps, in case its job is short."""
+STRONG = 0.8
+"""So few losses are alike if their correlation exceeds this, and 3.5 standard errors."""
 OVERLAP = 0.05
 """Two learners read the same examples if this share of the first ones are common to both."""
 
@@ -70,8 +74,7 @@ class FirstBatches:
         if self.is_open:
             self._losses.append(self._own.add_number(None, loss))
             self.is_open = len(self._losses) < FIRST_LOSSES
-            if not self.is_open:
-                self._send(Description(losses=list(map(self._own.readable, self._losses))))
+            self._send_if_due(self._losses)
 
     @property
     def wants_norms(self) -> bool:
@@ -81,8 +84,11 @@ class FirstBatches:
     def add_norm(self, norm: object) -> None:
         """Note the norm of a step's gradient. Call it while ``wants_norms``."""
         self._norms.append(self._own.add_number(None, norm))
-        if len(self._norms) == FIRST_LOSSES:
-            self._send(Description(losses=list(map(self._own.readable, self._norms))))
+        self._send_if_due(self._norms)
+
+    def _send_if_due(self, series: list[Any]) -> None:
+        if len(series) == FIRST_LOSSES or (len(series) == FEW_LOSSES and not self._examples):
+            self._send(Description(losses=list(map(self._own.readable, series))))
 
     def add_digest(self, digest: str) -> None:
         """Describe the batches by their contents. Augmented ones show only in the losses."""
@@ -93,26 +99,42 @@ class FirstBatches:
 async def compare(
     exchange: Exchange, own: Start, counts: Callable[[str], bool] = lambda _: True
 ) -> SameBatches | None:
-    """Store ``own`` in the first free slot, unless an earlier slot holds the same batches.
+    """Store ``own`` in the first free slot, and return a warning if one before it is alike.
 
     Another learner's slot is passed over unless that learner ``counts``.
     """
+    warning = None
     for slot in range(SLOTS):
         other = await exchange.start(slot, own)
         if other is None or _kind(other) != _kind(own):
             continue
         if other.cursor == own.cursor != "":  # that start stands for all who share its cursor
-            return None
+            break
         if other == own or are_alike(own, other):
             if other.learner == own.learner:
-                return None
-            if counts(other.learner):
-                return SameBatches(learner=own.learner, other=other.learner)
+                break
+            if warning is None and counts(other.learner):
+                warning = SameBatches(learner=own.learner, other=other.learner)
+                if len(own.losses) != FEW_LOSSES:  # else the other node looks for this one too
+                    break
+    return warning
+
+
+async def compare_with_later(exchange: Exchange, own: Start) -> SameBatches | None:
+    """Return a warning if a node that has described its start after this one is alike."""
+    has_passed_own = False
+    for slot in range(SLOTS):
+        other = await exchange.stored_start(slot)
+        if other is None:
+            break
+        if has_passed_own and other.learner != own.learner and are_alike(own, other):
+            return SameBatches(learner=own.learner, other=other.learner)
+        has_passed_own |= other == own
     return None
 
 
-def _kind(start: Start) -> tuple[bool, bool]:
-    return bool(start.digest), bool(start.examples)
+def _kind(start: Start) -> tuple[bool, bool, bool]:
+    return bool(start.digest), bool(start.examples), len(start.losses) == FEW_LOSSES
 
 
 def _overlap(own: Sequence[int], other: Sequence[int]) -> bool:
@@ -129,13 +151,15 @@ def are_alike(own: Start, other: Start) -> bool:
     """
     if own.examples and other.examples:
         return _overlap(own.examples, other.examples)
-    if not len(own.losses) == len(other.losses) == FIRST_LOSSES:
+    if len(own.losses) != len(other.losses) or len(own.losses) not in (FEW_LOSSES, FIRST_LOSSES):
         return own.digest == other.digest != ""
     a = _ups_and_downs(own.losses)
     b = _ups_and_downs(other.losses)
     lags = range(1, len(a) // 2)
     shared = sum(math.sumprod(a[k:], a[:-k]) * math.sumprod(b[k:], b[:-k]) for k in lags)
-    return math.sumprod(a, b) > SIGMAS * math.sqrt((1 + 2 * max(shared, 0.0)) / len(a))
+    error = math.sqrt((1 + 2 * max(shared, 0.0)) / len(a))
+    least = max(STRONG, 3.5 * error) if len(own.losses) == FEW_LOSSES else SIGMAS * error
+    return math.sumprod(a, b) > least
 
 
 def _ups_and_downs(losses: Sequence[float]) -> list[float]:

@@ -46,6 +46,8 @@ class RunState(NamedTuple):
     rate_factor: float = 1.0
     momentum_power: float = 1.0
     loops: tuple[LoopReport, ...] = ()
+    keeps_seeds: bool = False
+    """Whether the script's random generators are left alone, as on the node that made the run."""
 
     @property
     def stopping(self) -> bool:
@@ -106,6 +108,7 @@ class Learner:
         self._cpu_time = cpu_time
         self._blocks = blocks
         self.seed = secrets.randbits(SEED_BITS)
+        self._keeps_seeds = False
         self.counts = shared_state.counts
         self.step_time = StepTime()
         carry = run.carry(carry)
@@ -146,6 +149,11 @@ class Learner:
     def signal(self) -> int | None:
         """The ``stop_on`` signal that was received, if any."""
         return self._shared_state.signal
+
+    def keep_seeds(self, seed: int) -> None:
+        """Use this ``seed``, and leave the script's own random generators alone."""
+        self.seed = seed
+        self._keeps_seeds = True
 
     # Every step
 
@@ -228,6 +236,7 @@ class Learner:
             rate_factor=self.snapshots.rate_factor.at(self.counts.step),
             loops=shared_state.loops,
             momentum_power=self.snapshots.rate_factor.momentum_power,
+            keeps_seeds=self._keeps_seeds,
         )
 
     def steps_to_count(self) -> float:

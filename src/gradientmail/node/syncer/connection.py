@@ -207,7 +207,7 @@ class NodeConnection:
         error = LearnerReplaced(
             f"a newer session has joined this run as {learner!r}, so this one stops publishing. "
             "Stop this session, or give each session a unique learner_id (sessions in one process "
-            "share the default id)"
+            "share the default id). Ranks that train one model together need group="
         )
         self._fall_silent(error)
         return False

@@ -66,6 +66,9 @@ def _refuse_other_job(progress: JobProgress, job: Job) -> None:
     async def has_a_nodes_length(mailbox: Mailbox) -> bool:
         """Whether the job plans what a node of the run would plan with the same batching."""
         recorded = await recorded_jobs(mailbox)
+        epochs = job.settings.get("loop.epochs")
+        if epochs and any(other.settings.get("loop.epochs") == epochs for other in recorded):
+            return True  # each node may have data of its own, and of any size
         if plans := {other.steps for other in recorded if other.batching == job.batching}:
             return job.steps in plans or _has_the_runs_length(progress)
         if any(job.differs_only_in_accumulation(other) for other in recorded):

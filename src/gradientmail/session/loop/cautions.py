@@ -21,16 +21,16 @@ FEWER_BATCHES = (
 
 OWN_COUNTER = LoopCaution(
     subject="counter",
-    detail="the script sets the learning rate in each step, but has not asked the session which "
-    "step it is. Its own counters see only this node's steps, so with several nodes the schedule "
-    "would stop short",
-    advice="Compute the learning rate from session.global_step or session.progress",
+    detail="the script sets the learning rate in each step. Its own counters see only this node's "
+    "steps, so a schedule that follows one would stop short on several nodes",
+    advice="Compute the rate from session.global_step or session.progress, and state that with "
+    "gm.Session(..., manual_lr=True)",
 )
 UNKNOWN_SCHEDULER = LoopCaution(
     subject="scheduler",
     detail="the learning rate follows a scheduler that the session was not given. With several "
     "nodes it would see only this node's steps and epochs, so the schedule would stop short",
-    advice="Pass it to gm.Session as scheduler=",
+    advice="Pass it to gm.Session as scheduler=, or manual_lr=True if it reads the run's step",
 )
 UNKNOWN_OPTIMIZER = LoopCaution(
     subject="optimizer",
@@ -58,6 +58,13 @@ SECOND_PASS = LoopCaution(
     "not share those steps: each would make all of them",
     advice="Count each pass as an epoch of its own, or join the data sets in a ConcatDataset",
 )
+LEFT_EPOCH = LoopCaution(
+    subject="left epoch",
+    detail="the script has left an epoch before the end of its loader. A limit that counts only "
+    "this node's steps or batches lets each of several nodes make all of them",
+    advice="For a limit on the job's steps, use session.epochs(epochs, max_steps=N). For shorter "
+    "epochs, give the loader that length, as with RandomSampler(data, num_samples=N)",
+)
 TRAINS_AFTER_END = LoopCaution(
     subject="after the end",
     detail="the script trains on after the length that it gave the session, so its model is no "
@@ -74,6 +81,14 @@ def accumulation_unstated(accumulation: int) -> LoopCaution:
         "step usually has. A node that skips them does not see that, so its scheduler would fall "
         "behind by one step in each epoch",
         advice=f"Pass accumulation={accumulation} to session.shard",
+    )
+
+
+def accumulation_needed(accumulation: int) -> ValueError:
+    """The script has a limit on its steps, and has not said how many batches each has."""
+    return ValueError(
+        f"max_steps counts optimizer steps, and the script makes one every {accumulation} batches. "
+        f"Pass accumulation={accumulation} to session.shard, and use a new mailbox"
     )
 
 
@@ -100,25 +115,14 @@ def epochs_too_short(steps: int) -> LoopCaution:
     )
 
 
-def epochs_capped(cap: int, batches: int) -> LoopCaution:
-    """The script leaves each pass after ``cap`` of its ``batches``."""
-    return LoopCaution(
-        subject="capped epochs",
-        detail=f"the script leaves each epoch early, after {cap} of {batches} batches, so the run "
-        "now counts that many as an epoch. A node learns this limit only by reaching it twice, "
-        "which may be too late with many nodes or few epochs",
-        advice="Give the loader that length instead, as with RandomSampler(data, num_samples=N)",
-    )
-
-
 def pass_is_shorter(own: int, batches: int) -> LoopCaution:
     """The script reads ``len(loader)`` in most iterations of a pass that had ``own`` batches."""
     return LoopCaution(
         subject="length",
         detail=f"the script uses len(loader) while it trains. That is {batches}, the whole epoch, "
         f"but this node had {own} of those batches, so its index never reaches the end",
-        advice="Put what belongs to the end of an epoch after the loop over the loader, and show "
-        "the progress with session.global_step",
+        advice="Put what belongs to the end of an epoch after the loop over the loader. If the "
+        "script only prints that length, nothing is wrong; read it once, before the loop",
     )
 
 

@@ -6,7 +6,8 @@ with a learning rate of 0.
 """
 
 import math
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
@@ -15,6 +16,7 @@ from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import DIGITS
 from gradientmail.session.loop import cautions
 from gradientmail.session.loop.loop_clock import LoopClock
+from gradientmail.session.loop.loop_numbers import LoopNumbers
 from gradientmail.session.loop.loop_progress import LoopData, plan_of
 from gradientmail.session.loop.loop_stopped import LoopStopped
 from gradientmail.session.loop.own_data import OwnData
@@ -95,12 +97,12 @@ class EpochCounter:
     def numbers(self, length: LoopLength) -> Iterator[int]:
         """Return the epochs that the run has not completed, and in any case the last one."""
         self.hands_out = True
-        return self._numbers(length)
+        return LoopNumbers(partial(self._numbers, length))
 
-    def _numbers(self, length: LoopLength) -> Iterator[int]:
+    def _numbers(self, length: LoopLength) -> Generator[int]:
         loop = self._loop
         self.end_pass()  # of an earlier call, as in a notebook's cell that is run again
-        epoch = self._first_epoch(length.span)
+        epoch = self._first_epoch(length)
         while not loop.is_released:
             if loop.lifecycle.has_joined and loop.worker.run_state.is_interrupted:
                 self.leave()
@@ -116,29 +118,39 @@ class EpochCounter:
             finally:
                 self._epoch = None
             if not loop.is_released:
-                epoch = self._end_epoch(epoch, last=length.span.stop - 1)
+                epoch = self._end_epoch(epoch)
         loop.raise_failure()
 
-    def _first_epoch(self, span: range) -> int:
-        """Return the epoch that the run is in. Joins it, unless that would create it too soon."""
+    def _first_epoch(self, length: LoopLength) -> int:
+        """Return the epoch that the run is in. Joins it, unless that would create it too soon.
+
+        A scheduler that the session cannot advance is set at the end of the script's epoch. So such
+        a script first gets the epoch before, in which it makes one idle step.
+        """
         loop = self._loop
         reader = self.longest_reader()
+        span = length.span
         epoch = span.start
-        if reader is not None and (len(self.readers) == 1 or loop.clock is not None):
+        is_over = False
+        if reader is not None and (len(self.readers) == 1 or loop.clock or length.max_steps):
             clock = self.clock_for(reader)
-            epoch = span.stop if clock.is_over else clock.timeline.epoch_of(clock.position)
-        elif reader is not None or loop.lifecycle.may_have_run():
+            is_over = clock.is_over
+            epoch = clock.timeline.epoch_of(clock.timeline.stop - 1 if is_over else clock.position)
+        elif not length.max_steps and (reader is not None or loop.lifecycle.may_have_run()):
             run_state = loop.worker.run_state
             share = run_state.progress or 0.0
             if reader is not None and reader.options.name and not run_state.is_finished:
                 share = OwnData(reader.options.name, run_state.loops, share).done
             epoch = max(math.floor(round(share * span.stop, DIGITS)), span.start)
+            is_over = run_state.is_finished
         epoch = min(epoch, span.stop - 1)
         if self._leading is None:
+            if loop.script.schedulers.has_foreign and epoch > span.start and not is_over:
+                epoch -= 1
             self._missed = epoch - span.start
         return epoch
 
-    def _end_epoch(self, epoch: int, last: int) -> int:
+    def _end_epoch(self, epoch: int) -> int:
         """End ``epoch`` when the script asks for the next one, and return that one's number.
 
         1. End the training pass, and return the batches that the script has not trained on.
@@ -154,7 +166,8 @@ class EpochCounter:
             clock.add_batches(self._untrained, are_skipped_steps=True)
         self._untrained = 0
         self.learn_cap(clock)
-        if epoch == last:
+        last = clock.timeline.epoch_of(clock.timeline.stop - 1)
+        if epoch >= last:
             self.finish(clock)
         following = max(epoch + 1, min(self._epoch_of_run(clock), last))
         self._missed += following - epoch - 1
@@ -202,7 +215,8 @@ class EpochCounter:
             clock.skip_to_epoch(reached)
         self._missed = 0
         clock.progress.use_loader(len(reader.loader), reader.options.name, clock.position)
-        loop.rate_watch.begin_pass(skips_epochs=self.hands_out)
+        if loop.rate_watch is not None:
+            loop.rate_watch.begin_pass(skips_epochs=self.hands_out)
         self.current = TrainingPass(loop, clock, reader, epoch)
         return self.current
 
@@ -236,12 +250,16 @@ class EpochCounter:
             self._untrained = current.iterations
 
     def learn_cap(self, clock: LoopClock) -> None:
-        """Shorten all epochs once the script has left two in a row after as many batches."""
+        """Warn of a pass that was left early. After two of equal length, shorten all epochs."""
         clock.progress.refresh(clock.position)
         first = self._left_early
         second = self._previous
         is_early = second and not second.is_complete and second.iterations < second.batches
         self._left_early = second if is_early else None
+        loop = self._loop
+        is_stated = loop.has_ended_run or (loop.length is not None and loop.length.max_steps)
+        if is_early and clock.position < clock.timeline.stop and not is_stated:
+            loop.script.caution(cautions.LEFT_EPOCH)
         if first is None or second is None or first is second or not is_early:
             return
         if clock.is_in_last_epoch:  # the script has reached its own limit on the global step
@@ -251,7 +269,6 @@ class EpochCounter:
             clock.forfeit_to(min(clock.timeline.start_of(second.epoch + 1), clock.timeline.stop))
         elif second.iterations != clock.timeline.epoch_length:
             clock.progress.set_cap(second.iterations / second.batches, first.epoch, clock.position)
-            self._loop.script.caution(cautions.epochs_capped(second.iterations, second.batches))
 
     # Leaving
 

@@ -2,7 +2,8 @@
 
 Each epoch has one *training pass*, in which a loader yields this node's share of the epoch. Any
 other pass, such as an evaluation, yields the whole loader and changes nothing in the run. A pass
-is an evaluation if the epoch has been trained, or if it begins without gradients or in eval mode.
+is an evaluation if the epoch has been trained, or if it begins without gradients, or in eval mode
+after the model was in training mode.
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -33,15 +34,23 @@ class EpochLoop:
     def __init__(self, loop: TrainingLoop) -> None:
         self._loop = loop
         self._counter = EpochCounter(loop)
-        self._training_modes = {(True, True)}
-        """The values of ``TrainingLoop.mode`` in which the script begins its training passes."""
+        _, is_in_training_mode = loop.script.mode()
+        self._training_modes = {(True, True), (True, is_in_training_mode)}
+        """The values of ``Script.mode`` in which the script begins its training passes."""
+        self._has_trained_in_eval_mode = False
         self._steps_outside = 0
         self._has_second_pass = False
         loop.follow(self)
 
-    def numbers(self, total: object) -> Iterator[int]:
-        """Check the argument of ``Session.epochs``, and return its numbers."""
-        length = LoopLength(checked_range("total", total), "epochs")
+    def numbers(self, total: object, max_steps: object) -> Iterator[int]:
+        """Check the arguments of ``Session.epochs``, and return its numbers."""
+        limit = None if max_steps is None else checked_count("max_steps", max_steps)
+        length = LoopLength(checked_range("total", total), "epochs", limit)
+        if limit and length.span.start:
+            raise ValueError(
+                f"with max_steps, pass the number of epochs, not {total!r}. A script that resumes "
+                "begins with the epoch that the run is in"
+            )
         if self._loop.length is not None and not self._counter.hands_out:
             raise TypeError("the loop has a length already: give it only to session.epochs")
         self._loop.set_length(length, self._counter.plan)
@@ -78,7 +87,10 @@ class EpochLoop:
         if loop.is_released or loop.length is None:
             yield from reader.loader
             return None
-        is_training = loop.script.mode() in self._training_modes
+        mode = loop.script.mode()
+        if mode == (True, True) and not self._has_trained_in_eval_mode:
+            self._training_modes = {mode}
+        is_training = mode in self._training_modes
         if is_training and self._is_beside_training(reader):
             return (yield from self._accompany(reader))
         may_train = loop.length.unit != "iterations" and self._counter.may_train()
@@ -117,6 +129,7 @@ class EpochLoop:
             yield batch
             if may_train and loop.script.hooks.fired > fired and not loop.is_released:
                 self._training_modes.add(mode)
+                self._has_trained_in_eval_mode = True
                 current = self._counter.begin_pass(reader)
                 current.take_over(batches, drawn)
                 return (yield from self._train(current))
@@ -139,6 +152,9 @@ class EpochLoop:
                     current = other  # it was only a look at one batch
                     current.set_live(True)
                 current.end_iteration()
+        except GeneratorExit:
+            self._finish_at_limit(current)
+            raise
         finally:
             current.set_live(False)
         current.complete()
@@ -149,6 +165,16 @@ class EpochLoop:
         if is_done:
             counter.finish(clock)
         return cautions.FEWER_BATCHES if current.is_shortened else None
+
+    def _finish_at_limit(self, current: TrainingPass) -> None:
+        """Close the session if the script leaves its pass after the last of its ``max_steps``."""
+        loop = self._loop
+        clock = current.clock
+        is_limited = loop.length is not None and loop.length.max_steps
+        is_last_step = clock.position >= clock.timeline.stop and loop.script.hooks.stepped
+        if is_limited and is_last_step and loop.may_close_alone():
+            self._counter.end_pass()
+            self._counter.finish(clock)
 
     def _may_leave(self, current: TrainingPass) -> bool:
         """If the script goes on with the rest of its epoch, it must have made a step in it."""

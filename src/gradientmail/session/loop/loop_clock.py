@@ -49,6 +49,7 @@ class LoopClock:
         self._script = script
         self._has_epochs = length.unit != "iterations"
         self._skips_epochs = skips_epochs
+        self._needs_accumulation = length.max_steps is not None and data.accumulation is None
         self.pattern = StepPattern(data.accumulation, has_schedulers=bool(script.schedulers))
         self.progress = LoopProgress(job, length, data, self.pattern)
         self.count = StepCount(self.pattern)
@@ -256,6 +257,8 @@ class LoopClock:
             self._check_pace(step, is_evidence=is_evidence)
         count.end_step(is_idle=self.is_idle)
         pattern.observe(step, is_evidence=is_evidence)
+        if self._needs_accumulation and pattern.accumulation > 1:
+            raise cautions.accumulation_needed(pattern.accumulation)
         if pattern.knows_accumulation and not knew_accumulation:
             count.add_steps(max(self._steps_before(self.position), count.own) - count.completed)
 

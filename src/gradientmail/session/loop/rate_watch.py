@@ -1,6 +1,7 @@
 """Detects a learning-rate schedule that the session was not given, and so cannot advance.
 
-Such a rate is right on one node. On several, it follows only the node's own share of the steps.
+Such a rate is right on one node. On several, it follows only the node's own share of the steps,
+unless the script computes it from the run's step. A script states that with ``manual_lr=True``.
 """
 
 from collections.abc import Callable
@@ -20,10 +21,6 @@ class RateWatch:
     def __init__(self, schedulers: Schedulers, warn: Callable[[LoopCaution], None]) -> None:
         self._schedulers = schedulers
         self._warn = warn
-        self.reads_step = False
-        """Whether the script has asked the session for the run's step."""
-        self.reads_progress = False
-        self._has_passes = False
         self._skips_epochs = False
         self._last: dict[int, tuple[object, list[int]]] = {}
         """By the optimizer's ``id``, its rate and the schedulers' positions at its last step."""
@@ -31,17 +28,8 @@ class RateWatch:
         self._changed_by_hand = set[int]()
         """The optimizers whose rate the script has set before their last step."""
 
-    def note_step_read(self) -> None:
-        """Note that the script has read ``Session.global_step``."""
-        self.reads_step = True
-
-    def note_progress_read(self) -> None:
-        """Note that the script has read the run's progress."""
-        self.reads_progress = True
-
     def begin_pass(self, *, skips_epochs: bool) -> None:
         """Note that a new epoch begins. With ``skips_epochs``, the script may miss some."""
-        self._has_passes = True
         self._skips_epochs = skips_epochs
         self._stepped_in_pass.clear()
 
@@ -56,14 +44,14 @@ class RateWatch:
         self._stepped_in_pass.add(key)
         was_changed = key in self._changed_by_hand
         self._changed_by_hand.discard(key)
-        if rate == last_rate or is_idle or self.reads_progress:
+        if rate == last_rate or is_idle:
             return
         if not self._schedulers.steers(optimizer) and _has_scheduler(optimizer):
             if is_within_pass or self._skips_epochs:
                 self._warn(cautions.UNKNOWN_SCHEDULER)
-        elif is_within_pass and self._has_passes and positions == last_positions:
+        elif is_within_pass and positions == last_positions:
             self._changed_by_hand.add(key)
-            if was_changed and not self.reads_step:  # once may be a plateau
+            if was_changed:  # once may be a plateau
                 self._warn(cautions.OWN_COUNTER)
 
     def after_step(self, optimizer: Any) -> None:

@@ -38,11 +38,13 @@ class Schedulers:
     """
 
     def __init__(self, given: Iterable[Any]) -> None:
-        """Raise ``TypeError`` for an object that is no scheduler of PyTorch or DeepSpeed."""
+        """Raise ``TypeError`` for an object that is no scheduler."""
         found = [_unwrapped(scheduler) for scheduler in given]
         self.all = found
         self._plateaus = [each for each in found if isinstance(each, ReduceLROnPlateau)]
-        self._counting = [each for each in found if not isinstance(each, ReduceLROnPlateau)]
+        self._counting = [each for each in found if position_of(each) is not None]
+        self.has_foreign = len(self._plateaus) + len(self._counting) < len(found)
+        """Whether one cannot be advanced, so that only the script can set its rate."""
         self._cycles = [
             each for each in enumerate(self._counting) if isinstance(each[1], OneCycleLR)
         ]
@@ -157,9 +159,11 @@ def _unwrapped(given: Any) -> Any:
     scheduler = given
     if position_of(given) is None:
         scheduler = getattr(given, "scheduler", given)  # Accelerate wraps it
-    if position_of(scheduler) is None and not isinstance(scheduler, ReduceLROnPlateau):
+    is_known = position_of(scheduler) is not None or isinstance(scheduler, ReduceLROnPlateau)
+    is_foreign = not isinstance(scheduler, LRScheduler) and hasattr(scheduler, "optimizer")
+    if not (is_known or is_foreign):
         raise TypeError(
-            "scheduler must be a torch LRScheduler that counts its steps, not a "
+            "scheduler must be a learning-rate scheduler that counts its steps, not a "
             f"{type(given).__name__}. If it chains other schedulers, pass a list of those. "
             "Leave out a schedule that the script computes from its epoch or its step number"
         )

@@ -89,6 +89,9 @@ class Script:
         compared = schedule_settings(self.schedulers.all)
         if length.unit != "epochs":
             compared[f"schedule.{length.unit}"] = str(length.span.stop)
+        elif length.max_steps:
+            del settings["loop.epochs"]  # scripts derive it from the limit and their batch size
+            compared["schedule.steps"] = str(length.max_steps)
         return Job(digest(repr(settings)), settings, batching=[batch_size], compared=compared)
 
     @contextmanager

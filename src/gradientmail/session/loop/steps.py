@@ -1,10 +1,11 @@
 """Implements ``Session.steps``: yields step numbers, and skips those that other nodes make."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import partial
 
 from gradientmail.events.units import STEPS
-from gradientmail.session.data.generators import shift_global_seeds
+from gradientmail.session.loader_readers import shift_seeds
+from gradientmail.session.loop.loop_numbers import LoopNumbers
 from gradientmail.session.loop.loop_progress import LoopData, plan_of
 from gradientmail.session.loop.timeline import LoopLength, checked_count, checked_range
 from gradientmail.session.loop.training_loop import TrainingLoop
@@ -21,17 +22,20 @@ def step_numbers(
     intervals = every if isinstance(every, Iterable) else [every]
     intervals = [checked_count("every", interval) for interval in intervals]
     loop.set_length(length, lambda: plan_of(length, data))
-    return _numbers(loop, data, intervals)
+    return LoopNumbers(partial(_numbers, loop, data, intervals))
 
 
-def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Iterator[int]:
+def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Generator[int]:
     """Yield this node's step numbers in increasing order, starting at the run's current step."""
-    clock = loop.clock or loop.start_clock(data)
+    if loop.is_released:
+        return
+    clock = loop.clock
+    if clock is None:
+        clock = loop.start_clock(data)
+        shift_seeds(loop.worker.run_state)
     loop.note_begun()
     clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
     last = clock.timeline.stop - 1
-    run_state = loop.worker.run_state
-    shift_global_seeds(run_state.seed + run_state.samples_seen)
     while clock.position <= last:
         if clock.progress.is_ended:
             clock.forfeit_to(last)

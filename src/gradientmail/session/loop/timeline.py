@@ -32,6 +32,8 @@ class LoopLength(NamedTuple):
     """The numbers that the script has yet to go through."""
     unit: Literal["epochs", "steps", "iterations"]
     """``steps`` are optimizer steps in a loop over epochs; ``iterations``, of ``Session.steps``."""
+    max_steps: int | None = None
+    """A limit on the optimizer steps in the ``epochs``."""
 
     def ends_like(self, other: "LoopLength") -> bool:
         """Whether both have the same end, wherever they begin."""
@@ -61,8 +63,6 @@ class Timeline:
     def of(cls, length: LoopLength, batches: int, accumulation: int) -> tuple[Self, int]:
         """Return the timeline of a loop with ``batches`` in an epoch, and where the loop starts."""
         span = length.span
-        if length.unit == "epochs":
-            return cls(epoch_length=batches, epochs=span.stop), span.start * batches
         if length.unit == "iterations":
             return cls(epoch_length=span.stop, iterations=span.stop), span.start
 
@@ -70,7 +70,12 @@ class Timeline:
             epochs, rest = divmod(steps, math.ceil(batches / accumulation))
             return epochs * batches + rest * accumulation
 
-        return cls(epoch_length=batches, iterations=batches_in(span.stop)), batches_in(span.start)
+        if length.unit == "steps":
+            timeline = cls(epoch_length=batches, iterations=batches_in(span.stop))
+            return timeline, batches_in(span.start)
+        if length.max_steps and batches_in(length.max_steps) < span.stop * batches:
+            return cls(epoch_length=batches, iterations=batches_in(length.max_steps)), 0
+        return cls(epoch_length=batches, epochs=span.stop), span.start * batches
 
     @property
     def stop(self) -> int:

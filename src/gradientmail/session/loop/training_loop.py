@@ -50,8 +50,10 @@ class TrainingLoop:
     epochs and over steps change that state only through its methods.
     """
 
-    def __init__(self, lifecycle: Lifecycle, **script: Any) -> None:
+    def __init__(self, lifecycle: Lifecycle, *, manual_lr: bool, **script: Any) -> None:
         """``script`` holds the arguments of ``Session`` that ``Script`` takes."""
+        if not isinstance(manual_lr, bool):
+            raise TypeError(f"manual_lr must be True or False, not {manual_lr!r}")
         self.lifecycle = lifecycle
         self.length: LoopLength | None = None
         self.clock: LoopClock | None = None
@@ -60,7 +62,7 @@ class TrainingLoop:
         self._passes: Passes | None = None
         self._has_loader = False
         self._has_begun = False
-        self._has_ended_run = False
+        self.has_ended_run = False
         self._cause_at_exit = UNCLOSED
         self._left_with: Tensor | None = None
         """A sample of the weights, if the script has left its loop early."""
@@ -71,7 +73,10 @@ class TrainingLoop:
         """Whether the training thread has drawn a batch since the last counted step."""
         self._thread = threading.get_ident()
         self.script = Script(lifecycle.model, **script, listener=self, emit=self._emit)
-        self.rate_watch = RateWatch(self.script.schedulers, self.script.caution)
+        self.rate_watch = (
+            None if manual_lr else RateWatch(self.script.schedulers, self.script.caution)
+        )
+        """None if the script has stated that its learning rate follows the run."""
         lifecycle.defer()
 
     # Joining
@@ -141,10 +146,12 @@ class TrainingLoop:
     def note_begun(self) -> None:
         """Note that the script has asked for a step number, or for a batch to train on."""
         self._has_begun = True
+        self._cause_at_exit = UNCLOSED  # it may continue a loop that it has left
+        self._left_with = None
 
     def note_end_run(self) -> None:
         """Note that the script has called ``Session.end_run``."""
-        self._has_ended_run = True
+        self.has_ended_run = True
 
     # Counting steps
 
@@ -161,7 +168,6 @@ class TrainingLoop:
     @property
     def global_step(self) -> int:
         """The value of ``Session.global_step``."""
-        self.rate_watch.note_step_read()
         if self.clock is not None:
             return self.clock.global_step
         if self._has_begun and self.length is None:
@@ -251,10 +257,11 @@ class TrainingLoop:
         elif self.length is not None:
             if not self._has_begun:
                 raise RuntimeError(f"the optimizer steps, but {cautions.NO_SHARDED_LOADER}")
-            if not is_repeated:
-                self.rate_watch.before_step(optimizer, is_idle=self.is_idle)
-            elif self._passes is not None:
+            if is_repeated and self._passes is not None:
                 self._passes.note_repeated_step()
+            elif self.rate_watch is not None and not is_repeated:
+                is_idle = self.clock is not None and self.clock.is_idle
+                self.rate_watch.before_step(optimizer, is_idle=is_idle)
         elif self._has_loader:
             raise RuntimeError(f"the optimizer steps, but {cautions.NO_LENGTH}")
         elif script.schedulers.all or script.ema is not None:
@@ -267,11 +274,18 @@ class TrainingLoop:
 
     def after_step(self, optimizer: object) -> None:
         """Note the step's learning rate. In the last iteration of a shared run, undo the step."""
-        self.rate_watch.after_step(optimizer)
+        if self.rate_watch is not None:
+            self.rate_watch.after_step(optimizer)
         if self.lifecycle.state is SessionState.ENDED_BY_LOOP:
             self.script.undo_step()
 
     # Leaving
+
+    def may_close_alone(self) -> bool:
+        """Whether the session is open, and needs no other rank or thread to close."""
+        if self.is_released or not self.lifecycle.has_joined:
+            return False
+        return self.worker.broadcast is None and threading.get_ident() == self._thread
 
     def note_left(self, *, is_inside_pass: bool = False) -> None:
         """Note that the script has left its loop, by ``break`` or by an exception.
@@ -279,12 +293,9 @@ class TrainingLoop:
         Without a ``with`` block, nothing says which. So the session closes now only if the script
         has called ``end_run``, and otherwise at the program's exit.
         """
-        lifecycle = self.lifecycle
-        if self.is_released or lifecycle.has_block or not lifecycle.has_joined:
+        if self.lifecycle.has_block or not self.may_close_alone():
             return
-        if self.worker.broadcast is not None or threading.get_ident() != self._thread:
-            return  # the other ranks, or the training thread, may be anywhere
-        if self._has_ended_run:
+        if self.has_ended_run:
             self._count_rest()
             self.leave()
         elif is_inside_pass:
@@ -324,8 +335,10 @@ class TrainingLoop:
         left_with = self._left_with
         if left_with is not None and torch.equal(left_with, self.script.sample_weights()):
             self.close_session(at_exit=True)
-        else:
-            self.lifecycle.end(None, unclosed=self._cause_at_exit)
+            return
+        if self._cause_at_exit is LEFT_EPOCH and self.length and not self.length.max_steps:
+            self.script.caution(cautions.LEFT_EPOCH)
+        self.lifecycle.end(None, unclosed=self._cause_at_exit)
 
     def _count_rest(self) -> None:
         if self._passes is not None:

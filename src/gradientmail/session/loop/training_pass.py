@@ -145,8 +145,11 @@ class TrainingPass:
         return has_trained
 
     def _check_length_reads(self) -> None:
-        """Warn if the script seems to look for the last batch by ``len(loader)``."""
+        """Warn if the script may look for the last batch by ``len(loader)``.
+
+        With ``manual_lr``, its schedule is the likelier reason to read that length.
+        """
         reads = self.reader.length_reads - self._length_reads
-        is_short = self._real_steps and self.is_shortened and not self._loop.rate_watch.reads_step
+        is_short = self._real_steps and self.is_shortened and self._loop.rate_watch is not None
         if is_short and reads > max(self.iterations / 2, 2):
             self._loop.script.caution(cautions.pass_is_shorter(self.iterations, self.batches))

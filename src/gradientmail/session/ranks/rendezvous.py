@@ -53,9 +53,14 @@ class Members:
     """On the leader, the number of ranks with its host name."""
 
 
+def default_store() -> dist.Store:
+    """Return the key-value store of the default process group."""
+    return dist.distributed_c10d._get_default_store()  # noqa: SLF001
+
+
 def rendezvous(ranks: list[int], group: Any) -> Members:
     """Wait for all ``ranks``; ``TimeoutError`` after the timeout of ``group``."""
-    default = dist.distributed_c10d._get_default_store()  # noqa: SLF001
+    default = default_store()
     store = dist.PrefixStore(f"gradientmail/{'-'.join(map(str, ranks))}", default)
     rank = dist.get_rank()
     timeout = _timeout_of(group)

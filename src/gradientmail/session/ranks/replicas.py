@@ -1,0 +1,64 @@
+"""Detects ranks that train one replica of a model, although each has joined as a node of its own.
+
+That happens if a script averages its gradients itself, without a DDP wrapper, and passes no
+``group``. Such ranks have the same gradients after a step or, if they shard the optimizer, the same
+weights. Each rank leaves fingerprints of both in the store of the default process group. No
+collective call is made, since ranks that really are separate nodes do not step together.
+"""
+
+from collections.abc import Callable, Sequence
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from gradientmail.backend.torch.samples import fingerprint_of, sample_of
+from gradientmail.session.ranks.rendezvous import default_store
+
+MOST_STEPS = 32
+"""If this many steps leave the weights unchanged, the ranks are not compared."""
+
+
+class ReplicaCheck:
+    """Compares this rank's first update with those of the other ranks that train in its run."""
+
+    def __init__(self, run_id: str, fail: Callable[[Exception], None]) -> None:
+        """``fail`` gets the error if another rank trains the same replica."""
+        self._store = dist.PrefixStore(f"gradientmail/replicas/{run_id}", default_store())
+        self._fail = fail
+        self._steps = 0
+        self._weights: Tensor | None = None
+        self._own = set[str]()
+
+    def observe(self, parameters: Sequence[Tensor]) -> bool:
+        """Call this after each optimizer step, for as long as it returns True.
+
+        The fingerprints are compared one step after they are stored. By then, a rank that shares
+        this one's steps has stored its own, so all such ranks fail in the same step.
+        """
+        if self._own:
+            self._compare()
+            return False
+        self._steps += 1
+        before = self._weights
+        self._weights = sample_of(parameters)
+        if before is not None and not torch.equal(before, self._weights):
+            gradients = [each.grad for each in parameters if each.grad is not None]
+            self._own = {fingerprint_of(parameters), fingerprint_of(gradients)} - {""}
+            self._store.set(str(dist.get_rank()), " ".join(self._own))
+        return bool(self._own) or self._steps < MOST_STEPS
+
+    def _compare(self) -> None:
+        rank = dist.get_rank()
+        for other in range(dist.get_world_size()):
+            has_stored = other != rank and self._store.check([str(other)])
+            if has_stored and self._own & set(self._store.get(str(other)).decode().split()):
+                self._fail(
+                    ValueError(
+                        f"ranks {rank} and {other} make the same updates, but have joined as "
+                        "separate nodes. If they train one model together, pass "
+                        "group=torch.distributed.group.WORLD to the Session on every rank. If they "
+                        "are separate nodes, give them different batches"
+                    )
+                )
+                return
