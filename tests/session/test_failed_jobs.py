@@ -6,6 +6,8 @@ import math
 import os
 import shutil
 import signal
+import subprocess
+import sys
 import time
 from contextlib import nullcontext
 from pathlib import Path
@@ -345,3 +347,48 @@ def test_a_checkpoint_from_an_interrupted_step_has_the_scripts_own_settings():
     applied, saved = seen[1]
     assert applied == 0.02
     assert (saved["lr"], saved["betas"]) == (0.01, (0.9, 0.999))
+
+
+ENDS_WITH_OPEN_FILES = """
+import atexit, sys
+import pytest, torch
+import gradientmail as gm
+from tests.session.job.faults import IMPATIENT, Unreliable, leave_quickly
+
+leave_quickly(pytest.MonkeyPatch())
+log = open(sys.argv[1] + "/log", "w")
+atexit.register(log.write, "hook")
+store = Unreliable()
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+session = gm.Session(model, store, optimizer=optimizer, rescue_dir=sys.argv[1], **IMPATIENT)
+for step in session.steps(100):
+    store.strike("full")
+    model(torch.ones(2)).backward()
+    optimizer.step()
+    log.write(".")
+    if step == 49:
+        break
+"""
+
+
+def test_an_exit_with_an_error_status_still_runs_the_scripts_hooks_and_closes_its_files(tmp_path):
+    command = [sys.executable, "-c", ENDS_WITH_OPEN_FILES, tmp_path]
+    root = Path(__file__).parents[2]
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "TrainingIncomplete" in done.stderr.splitlines()[-1]
+    assert (tmp_path / "log").read_text() == 50 * "." + "hook"
+
+
+def test_a_job_without_a_length_fails_if_a_nan_has_cost_it_many_steps():
+    model = {"w": np.ones(3, "f")}
+    store = Unreliable()
+    algorithm = gm.DiLoCo(4, 1, flush_on_close=True)
+    session = gm.Session(model, store, algorithm=algorithm, **IMPATIENT)
+    store.strike("full")
+    for step in range(50):
+        model["w"] += 1 if step < 49 else math.nan
+        session.step(samples=1)
+    with pytest.raises(gm.TrainingIncomplete, match="lost 50 to a NaN"):
+        session.close()

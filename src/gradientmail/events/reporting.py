@@ -169,7 +169,9 @@ class EventLog:
         note = self._note_for(event)
         if note is None:
             return
-        is_shown = isinstance(event, SHOWN)
+        # A failed job may leave at the program's exit, and its error must stay the last line.
+        is_abrupt = isinstance(event, Closed) and not event.clean and event.reason == "incomplete"
+        is_shown = isinstance(event, SHOWN) and not is_abrupt
         if _terminal.level is not None:
             if (STORY if is_shown else event.level) >= _terminal.level:
                 text = str(event) if _terminal.level <= logging.INFO else _brief(event)

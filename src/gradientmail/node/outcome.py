@@ -56,6 +56,9 @@ class Holdings(NamedTuple):
     local_steps: int
     interval: int
     """The steps of one sync interval."""
+    made_steps: int = 0
+    discarded_steps: int = 0
+    """The steps among ``made_steps`` that were lost to a NaN."""
     has_had_fault: bool = False
     """Whether the store has failed, a NaN has occurred, or a round was never committed.
 
@@ -77,7 +80,8 @@ class Holdings(NamedTuple):
         if self.total is not None:
             held = f"{min(100 * self.committed // self.total, 100)}% of the job"
             local += f" ({self.local_samples / self.total:.0%} of the job)"
-        return f"the run held {held} when last seen, and this node has {local} in no commit"
+        lost = f" and has lost {self.discarded_steps} to a NaN" if self.discarded_steps else ""
+        return f"the run held {held} when last seen, and this node has {local} in no commit{lost}"
 
 
 def outcome_of(holdings: Holdings) -> Outcome:
@@ -88,10 +92,17 @@ def outcome_of(holdings: Holdings) -> Outcome:
         return Outcome.MERGED
     if _is_far_ahead(holdings):
         return Outcome.STRANDED
-    lacks_much = holdings.committed < NEARLY_ALL * (holdings.total or 0)
-    if holdings.is_at_end and lacks_much and not holdings.is_asked_to_stop:
+    if _is_short(holdings) and not holdings.is_asked_to_stop:
         return Outcome.SHORT
     return Outcome.MERGED
+
+
+def _is_short(holdings: Holdings) -> bool:
+    """Whether lost steps leave the job incomplete. Without a length, it is the node's steps."""
+    if holdings.total is not None:
+        return holdings.is_at_end and holdings.committed < NEARLY_ALL * holdings.total
+    is_much = holdings.discarded_steps > (1 - NEARLY_ALL) * holdings.made_steps
+    return is_much and holdings.discarded_steps > LAST_INTERVALS * holdings.interval
 
 
 def _is_far_ahead(holdings: Holdings) -> bool:

@@ -131,6 +131,8 @@ class RunningNode:
             local_samples=samples,
             local_steps=steps,
             interval=max(run.algorithm.sync_every, paced_interval),
+            made_steps=max(shared_state.counts.made()),
+            discarded_steps=shared_state.counts.discarded,
             has_had_fault=shared_state.has_had_fault,
             is_run_lost=self.syncer.connection.identity.is_lost,
             is_over=self._holds_result(),

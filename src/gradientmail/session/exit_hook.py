@@ -1,10 +1,12 @@
 """Calls a function when the program exits, with the exception that ends it."""
 
 import atexit
+import ctypes
 import logging
 import multiprocessing
 import os
 import sys
+import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,8 +18,8 @@ from gradientmail.errors import TrainingIncomplete
 class ExitHook:
     """Like ``atexit.register``, but it also runs in a child of ``multiprocessing``.
 
-    If the function raises ``TrainingIncomplete`` or ``SystemExit``, the process ends at once with
-    the matching status. Python itself would ignore the exception, and exit with 0.
+    If the function raises ``TrainingIncomplete`` or ``SystemExit``, the process ends with the
+    matching status. Python itself would ignore the exception, and exit with 0.
     """
 
     def __init__(self, call: Callable[[BaseException | None], None]) -> None:
@@ -40,15 +42,25 @@ class ExitHook:
             # A child runs this while its exception propagates; the main program, after printing it.
             self._call(sys.exception() or getattr(sys, "last_exc", None))
         except SystemExit as request:
-            _exit_now(request.code if isinstance(request.code, int) else 1)
+            _set_exit_status(request.code if isinstance(request.code, int) else 1)
         except TrainingIncomplete as error:
-            _exit_now(1, "".join(traceback.format_exception_only(error)))
+            _set_exit_status(1, "".join(traceback.format_exception_only(error)))
 
 
-def _exit_now(status: int, message: str = "") -> None:
-    logging.shutdown()
+def _set_exit_status(status: int, message: str = "") -> None:
+    """End the process with ``status``, once Python has run its other hooks and closed its files.
+
+    A child of ``multiprocessing`` would end by ``os._exit`` before then, so it exits now.
+    """
     for stream, text in ((sys.stdout, ""), (sys.stderr, message)):
         with suppress(Exception):  # it may be closed, or on a full disk
             stream.write(text)
             stream.flush()
+    is_shutting_down = not threading.main_thread().is_alive()
+    if is_shutting_down and multiprocessing.parent_process() is None:
+        with suppress(AttributeError, OSError):
+            library = ctypes.CDLL(None)  # C's exit handlers run after the interpreter has ended
+            if library["__cxa_atexit"](library["_exit"], ctypes.c_void_p(status), None) == 0:
+                return
+    logging.shutdown()
     os._exit(status)

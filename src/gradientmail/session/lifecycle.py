@@ -267,7 +267,8 @@ class Lifecycle:
         if error is None or not (self.has_joined and is_effect_of_signal(error)):
             return
         if stop_signal := self.worker.run_state.signal:
-            detail = f"the script has failed after a stop signal, with {in_words(error)}"
+            said = in_words(error).rstrip(". ")
+            detail = f"the script has failed after a stop signal, with {said}"
             advice = "It exits with the signal's status, and its last steps are not merged"
             self.worker.emit(LoopCaution(subject="signal", detail=detail, advice=advice))
             raise SystemExit(SIGNAL_STATUS + stop_signal) from error

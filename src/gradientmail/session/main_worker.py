@@ -545,14 +545,14 @@ class MainWorker(Worker):
         run = self.syncer.context.run
         steps = counts.step - counts.resumed_at
         speedup = speedup_of(shared_state.records, run.manifest, run.algorithm.total_samples)
-        reason = self._reason().value if self._failure is None else "incomplete"
+        reason = self._reason().value if clean else ""
         return Closed(
             learner=self.syncer.settings.learner,
             rounds_seen=shared_state.rounds_seen,
             clean=clean,
             merged_share=counts.merged_share(),
             steps=steps,
-            reason=reason if clean else "",
+            reason=reason if self._failure is None else "incomplete",
             progress=shared_state.length.committed_share(),
             samples_per_second=speed,
             own_samples_per_second=own_speed,

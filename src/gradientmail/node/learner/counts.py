@@ -49,6 +49,10 @@ class Counts:
         """The learner that saved the checkpoint, if it had another name."""
         self.in_transit = 0
         """The unmerged steps that fell into the ``USUAL_DELAY``, summed over the fragments."""
+        self.discarded = 0
+        """The steps that were lost because the parameters were not finite, as a mean."""
+        self.recovered_at = 0
+        """The step at which that has happened last."""
         self.restored = (0,) * fragments
         """By fragment, the unmerged steps that a checkpoint brought into this session."""
         self._dropped: tuple[tuple[int, int], ...] = ()
@@ -63,6 +67,13 @@ class Counts:
         """The steps and samples that no commit holds, as a mean over the fragments. Any thread."""
         steps, tokens = zip(*map(self.unmerged, range(len(self.fragments))), strict=True)
         return sum(steps) // len(steps), sum(tokens) // len(tokens)
+
+    def note_recovery(self, unmerged_before: int) -> None:
+        """Count what restoring the commits has discarded of this many steps, after a NaN."""
+        unmerged, _ = self.mean_unmerged()
+        if unmerged < unmerged_before:
+            self.discarded += unmerged_before - unmerged
+            self.recovered_at = self.step
 
     def merged(self) -> int:
         """The steps that commits have merged in this session, summed over the fragments."""

@@ -281,7 +281,9 @@ class Learner:
                 raise self.before_failing(shared_state.failure)
             if shared_state.repairs:
                 shared_state.has_had_fault = True
+                unmerged, _ = self.counts.mean_unmerged()
                 _work_off(shared_state.repairs, self.aligner.repair)
+                self.counts.note_recovery(unmerged)
             _work_off(shared_state.arrivals, self.aligner.align)
         except BaseException:  # also Ctrl-C, after which a notebook may train on
             shared_state.news = True
@@ -327,8 +329,10 @@ class Learner:
     def discard_steps(self) -> None:
         """Replace the model's weights by the last commits, and forget the steps that they lack."""
         self.settle()
+        unmerged, _ = self.counts.mean_unmerged()
         for fragment in range(len(self.counts.fragments)):
             self.counts.restart(fragment)
+        self.counts.note_recovery(unmerged)
 
     def release(self) -> None:
         """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""
