@@ -414,7 +414,8 @@ def test_nodes_that_read_one_stream_in_two_orders_are_told_and_dealt_ones_are_no
 
 def test_the_seeds_of_gpus_still_differ(monkeypatch):
     seeds = []
-    with node(gm.MemoryMailbox()) as session, monkeypatch.context() as patch:
+    node(store := gm.MemoryMailbox()).close()  # the run's creator keeps its seeds
+    with node(store) as session, monkeypatch.context() as patch:
         patch.setattr(torch.cuda, "is_initialized", lambda: True)
         patch.setattr(torch.cuda, "manual_seed", seeds.append)
         for own in (5, 6):

@@ -57,6 +57,10 @@ class Habits:
     """When it reads the training loader without training."""
     stop: str = one_of("never", "break", "end_run", "never", "never")
     """How it stops early, after three quarters of its loop."""
+    in_eval_mode: bool = one_of(False, False, True)
+    """Whether the model is in eval mode when the session is made, as after ``from_pretrained``."""
+    has_defaults: bool = one_of(False, True)
+    """Whether it trains with AdamW, and lets the run choose its update rule."""
     has_block: bool = one_of(True, False)
 
     # Where a second process comes in
@@ -207,7 +211,9 @@ class Process:
         self.model = nn.Linear(3, 1)
         nn.init.constant_(self.model.weight, 0.1)
         nn.init.zeros_(self.model.bias)
-        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=RATE)
+        self.model.train(not habits.in_eval_mode)
+        kind = torch.optim.AdamW if habits.has_defaults else torch.optim.SGD
+        self.optimizer = kind(self.model.parameters(), lr=RATE)
         self.scaler = torch.amp.GradScaler("cpu", enabled=bool(habits.skipped))
         self.by_step = self._step_schedulers()
         self.by_epoch = []
@@ -403,11 +409,12 @@ class Process:
         if looks == "peek" and looks in now:
             next(iter(loader))
         elif looks in now:
-            self.model.train(looks != "eval first")
-            is_known = looks == "eval first" or (looks == "afterwards" and not counts_epochs)
+            self.model.train(looks != "eval first" and not self.habits.in_eval_mode)
+            is_known = looks == "eval first" and not self.habits.in_eval_mode
+            is_known |= looks == "afterwards" and not counts_epochs
             with torch.set_grad_enabled(is_known):
                 self.evaluations.append(sorted(torch.cat(list(loader)).tolist()))
-            self.model.train()
+            self.model.train(not self.habits.in_eval_mode)
 
     # Steps
 
@@ -432,6 +439,8 @@ class Process:
 
             def note(optimizer, *_, repeat=repeat):
                 rate = optimizer.param_groups[0]["lr"]
+                if rate and habits.has_defaults:  # without the run's factor
+                    rate = optimizer.state_dict()["param_groups"][0]["lr"]
                 self.updates.append(Update(self.epoch, step, repeat, rate, *skips))
 
             with self.optimizer.register_step_pre_hook(note):  # it runs after the session's

@@ -12,12 +12,12 @@ def nothing(*_):
     pass
 
 
-def cautions_of(make, *, epochs=2, loop="epochs"):
+def cautions_of(make, *, epochs=2, loop="epochs", **options):
     """``make(optimizer)`` returns the given schedulers, and the calls after a step and an epoch."""
     script = Script()
     optimizer = script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.1)
     given, after_step, after_epoch = make(optimizer)
-    with script.session(gm.MemoryMailbox(), scheduler=given) as session:
+    with script.session(gm.MemoryMailbox(), scheduler=given, **options) as session:
         if loop == "steps":
             for step in session.steps(12):
                 script.step()
@@ -87,9 +87,8 @@ def warmup_by_hand_beside_a_scheduler(optimizer):
         (scheduler(is_given=False, per="epoch"), "epochs", 2, ["scheduler"]),
         (taking_turns, "epochs", 1, ["irregular scheduler"]),
         (every_other_epoch, "epochs", 2, ["irregular scheduler"]),
-        (by_hand(lambda session, _: session.global_step), "epochs", 2, []),
-        (by_hand(lambda session, _: 24 * session.progress), "epochs", 2, []),
-        (by_hand(lambda _, step: step), "steps", 1, []),
+        (by_hand(lambda session, _: session.global_step), "epochs", 2, ["counter"]),
+        (by_hand(lambda _, step: step), "steps", 1, ["counter"]),
         (by_epoch_number, "epochs", 3, []),
         (plateau_within_epochs, "epochs", 2, []),
         (scheduler(is_given=True, per="step"), "epochs", 3, []),
@@ -99,6 +98,14 @@ def warmup_by_hand_beside_a_scheduler(optimizer):
 )
 def test_a_rate_that_the_session_cannot_follow_is_reported(make, loop, epochs, subjects):
     assert cautions_of(make, epochs=epochs, loop=loop) == subjects
+
+
+@pytest.mark.parametrize("loop", ["epochs", "steps"])
+@pytest.mark.parametrize(
+    "make", [by_hand(lambda session, _: session.global_step), scheduler(is_given=False, per="step")]
+)
+def test_a_script_that_states_that_its_rate_follows_the_run_is_not_warned(make, loop):
+    assert cautions_of(make, loop=loop, manual_lr=True) == []
 
 
 @pytest.mark.parametrize("is_stated", [False, True])

@@ -34,21 +34,23 @@ FIRST_STEPS = 8
 
 def run_on(store, process, name, nodes=1):
     """Run the script as a node. A round waits for all ``nodes``, so they keep one pace."""
-    algorithm = gm.DiLoCo(
-        SYNC_EVERY if nodes > 1 else LONE_SYNC_EVERY,
-        fragments=1,
-        overlap_steps=0,
-        quorum_size=nodes,
-        flush_on_close=True,
-        outer_lr=1,  # with this outer step, a lone node's commits are its own weights
-        outer_momentum=0,
-        momentum_warmup=0,
-    )
+    pace = {
+        "sync_every": SYNC_EVERY if nodes > 1 else LONE_SYNC_EVERY,
+        "fragments": 1,
+        "overlap_steps": 0,
+        "quorum_size": nodes,
+    }
+    # With this outer step, a lone node's commits are its own weights, as they are by default.
+    plain_step = {"outer_lr": 1, "outer_momentum": 0, "momentum_warmup": 0}
+    algorithm = gm.DiLoCo(**pace, flush_on_close=True, **plain_step)
+    if process.habits.has_defaults:
+        algorithm = gm.DiLoCo.auto(**pace)
     session = gm.Session(
         process.model,
         store,
         optimizer=process.optimizer,
         scheduler=process.schedulers,
+        manual_lr=process.habits.schedule == "by hand",
         algorithm=algorithm,
         learner_id=name,
         callbacks=[process.events.append],
@@ -91,7 +93,7 @@ def check_node(habits, process):
 
 def check_cautions(habits, process):
     expected = {
-        "capped epochs": habits.is_capped,
+        "left epoch": habits.is_capped or habits.spared_steps or process.has_left,
         "missed epochs": habits.counts_epochs,
         "short epochs": habits.counts_epochs,
         "position": habits.crashes,

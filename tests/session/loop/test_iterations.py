@@ -9,9 +9,9 @@ from tests.session.loop.scripts import PROBES, Script, commit, run_at, together,
 import gradientmail as gm
 
 
-def test_a_lone_node_gets_every_number_and_random_batches_of_its_own():
-    def train():
-        script = Script()
+def test_a_lone_node_gets_every_number_and_random_batches_by_its_seed():
+    def train(seed):
+        script = Script(seed=seed)
         drawn = {}
         with script.session(gm.MemoryMailbox()) as session:
             for step in session.steps(20, every=7):
@@ -22,7 +22,8 @@ def test_a_lone_node_gets_every_number_and_random_batches_of_its_own():
         assert session.samples_seen == 20
         return set(drawn.values())
 
-    assert train().isdisjoint(train())
+    assert train(0) == train(0)
+    assert train(0).isdisjoint(train(1))
 
 
 def test_a_loop_that_makes_all_its_steps_reports_the_run_as_finished():

@@ -163,7 +163,7 @@ def _unwrapped(given: Any) -> Any:
     is_foreign = not isinstance(scheduler, LRScheduler) and hasattr(scheduler, "optimizer")
     if not (is_known or is_foreign):
         raise TypeError(
-            "scheduler must be a learning-rate scheduler that counts its steps, not a "
+            "scheduler must be a torch LRScheduler that counts its steps, not a "
             f"{type(given).__name__}. If it chains other schedulers, pass a list of those. "
             "Leave out a schedule that the script computes from its epoch or its step number"
         )

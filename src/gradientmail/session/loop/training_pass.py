@@ -147,9 +147,10 @@ class TrainingPass:
     def _check_length_reads(self) -> None:
         """Warn if the script may look for the last batch by ``len(loader)``.
 
-        With ``manual_lr``, its schedule is the likelier reason to read that length.
+        A script that has stated ``manual_lr`` or its accumulation needs that length for those.
         """
         reads = self.reader.length_reads - self._length_reads
-        is_short = self._real_steps and self.is_shortened and self._loop.rate_watch is not None
-        if is_short and reads > max(self.iterations / 2, 2):
+        has_reason = self._loop.rate_watch is None or self.reader.accumulation is not None
+        is_short = self._real_steps and self.is_shortened
+        if is_short and not has_reason and reads > max(self.iterations / 2, 2):
             self._loop.script.caution(cautions.pass_is_shorter(self.iterations, self.batches))

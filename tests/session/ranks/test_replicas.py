@@ -1,0 +1,55 @@
+"""Ranks that train one replica without a wrapper are never taken for separate nodes."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from tests.session.ranks.launch import on_ranks
+
+import gradientmail as gm
+
+
+def train(folder, shared, group):
+    """The ranks share their "gradients", their "weights" after each step, or "nothing"."""
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    draw = torch.Generator().manual_seed(dist.get_rank())
+
+    def average(tensors):
+        for tensor in tensors:
+            dist.all_reduce(tensor)
+            tensor.div_(2)
+
+    if shared == "weights":
+        optimizer.register_step_post_hook(lambda *_: average(p.data for p in model.parameters()))
+    made = 0
+    algorithm = gm.DiLoCo(100, 1, sync_warmup=0, flush_on_close=True)
+    options = {"algorithm": algorithm, "group": dist.group.WORLD if group else None}
+    try:
+        with gm.Session(
+            model, folder, optimizer=optimizer, poll_interval=0.02, **options
+        ) as session:
+            for _ in session.steps(20):
+                if not made:
+                    dist.barrier()
+                optimizer.zero_grad()
+                model(torch.randn(8, 4, generator=draw)).square().mean().backward()
+                if shared == "gradients":
+                    average(weight.grad for weight in model.parameters())
+                optimizer.step()
+                made += 1
+    except ValueError as error:
+        return made, str(error)
+    return made, ""
+
+
+@pytest.mark.parametrize("shared", ["gradients", "weights"])
+def test_all_ranks_raise_in_the_same_step_and_name_the_group(shared, tmp_path):
+    for made, error in on_ranks(2, train, tmp_path, shared, False):
+        assert made == 3
+        assert "group=" in error
+
+
+@pytest.mark.parametrize(("shared", "group"), [("gradients", True), ("nothing", False)])
+def test_ranks_with_a_group_and_ranks_that_are_separate_nodes_train(shared, group, tmp_path):
+    assert on_ranks(2, train, tmp_path, shared, group) == [(20, "")] * 2
