@@ -30,8 +30,9 @@ def _in_a_folder(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def cli(capsys):
+def cli(capsys, monkeypatch):
     """``cli("status run --json")`` runs that command line in this process."""
+    monkeypatch.setattr("gradientmail.commands.runs.overview.SECOND_LOOK_SECONDS", 0.0)
 
     def call(line):
         capsys.readouterr()

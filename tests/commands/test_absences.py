@@ -1,6 +1,8 @@
 """How the commands show nodes that have left, and treat their records."""
 
 import asyncio
+import re
+import shlex
 import time
 from pathlib import Path
 
@@ -32,7 +34,7 @@ def test_status_list_and_report_show_why_nodes_have_left(cli):
     depart("c", "preempted", "SIGTERM")
     depart("d", "failed", "KeyError: 'x'")
     ended = cli("status run")
-    rows = [line.split()[:3] for line in ended.out.splitlines() if line[1:3] == "  "]
+    rows = [line.split()[:3] for line in ended.out.splitlines() if re.match(r"\w  ", line)]
     assert [row[:2] for row in rows] == [
         ["a", "live"],
         ["b", "stopped"],
@@ -43,15 +45,24 @@ def test_status_list_and_report_show_why_nodes_have_left(cli):
     assert "PROBLEM  Node d failed 10 min ago: KeyError: 'x'." in ended.out
     assert "1 (1 failed, 1 preempted)" in cli("list").out
     cli("report run")
-    assert data_of(Path("run.html").read_text("utf-8"))["table"][1] == [
-        *("d", "3", "failed", "KeyError: 'x'")
-    ]
+    timeline = data_of(Path("run.html").read_text("utf-8"))["timeline"]
+    assert timeline[-1][1:] == [3, "d", "failed", "KeyError: 'x'"]
+
+
+def test_the_advice_can_be_pasted(cli):
+    history()
+    depart("c", "failed")
+    Path("run").rename("my run's")
+    status = "status " + shlex.quote("my run's")
+    (advice,) = [line for line in cli(status).out.splitlines() if "gradientmail" in line]
+    assert cli(advice.replace("gradientmail", "", 1)).status == 0
+    assert cli(status).status == 0
 
 
 def test_a_recorded_text_stays_text_in_the_terminal(cli):
     history()
     depart("c", "failed", "\x1b[2Jcleared\nnothing is wrong" + "x" * 1000)
-    assert cli("status run").out.splitlines()[-1].split(": ")[1].startswith("?[2Jcleared. ")
+    assert cli("status run").out.splitlines()[1].split(": ")[1].startswith("?[2Jcleared. ")
 
 
 @pytest.mark.full_size
@@ -86,7 +97,7 @@ def test_many_failures_take_few_lines_and_few_requests(cli, monkeypatch):
     get = gm.FilesystemMailbox.get
     monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
     lines = cli("status run").out.splitlines()
-    assert "195 more nodes failed" in lines[-1]
+    assert "195 more nodes failed" in lines[11]
     assert len(lines) < 45
     assert len([key for key in keys if key.startswith(layout.DEPARTURES)]) == 20
 
@@ -108,5 +119,6 @@ def test_verify_fork_and_delete_know_the_records(cli):
     assert cli("fork run fork --set total_samples=200k").status == 0
     forked = cli("status fork --json").json["status"]
     assert (forked["options"]["total_samples"], forked["learners"]) == (200_000, [])
+    assert (cli("status fork").status, forked["phase"]) == (0, "new")
     assert cli("delete run --yes").status == 0
     assert not Path("run").exists()

@@ -120,7 +120,7 @@ def test_a_rare_metric_comes_after_the_training_loss(cli):
     history()
     evaluate({30: 0.7}, "grad_norm", model="")
     evaluate({30: 31.0}, "rouge")
-    text = cli("status run").out
+    text = cli("status run -v").out
     assert text.index("rouge 31") < text.index("training loss") < text.index("grad_norm 0.7")
     cli("report run")
     data = data_of(page())
@@ -132,11 +132,11 @@ def test_a_kept_round_has_the_nearest_held_out_loss_or_else_a_wide_mean(cli):
     history(70, loss=lambda number: 2.5 if number % 2 else 1.5)
     evaluate({69: 9.0})  # says nothing about the older states
     assert cli("status run --json").json["status"]["kept"] == [[31, 2], [55, 2], [63, 2]]
-    assert "55  mean training loss 2 in rounds 24 to 55" in cli("status run").out
+    assert "55  mean training loss 2 in rounds 24 to 55" in cli("status run -v").out
     evaluate({20: 4.0, 30: 3.0, 40: 2.8, 63: 2.6}, model="node")
     evaluate({63: 2.7})
     assert cli("status run --json").json["status"]["kept"] == [[31, 3], [55, None], [63, 2.7]]
-    assert "31  eval_loss 3 at round 30" in cli("status run").out
+    assert "31  eval_loss 3 at round 30" in cli("status run -v").out
 
 
 def test_the_summary_outlines_a_long_curve_in_bounded_space():

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.commands.histories import evaluate, history
+from tests.commands.histories import evaluate, history, plant
 from tests.promises.test_recorded_programs import RECORDED
 
 import gradientmail as gm
 from gradientmail.commands.runs.charts import as_html
+from gradientmail.exchange import layout
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 FLAGS = [
@@ -115,6 +116,8 @@ def long_run(rounds: int) -> dict[str, Any]:
         "facts": [[MARKUP, MARKUP]],
         "findings": [MARKUP],
         "table": [[MARKUP], [MARKUP]],
+        "state": MARKUP,
+        "timeline": [[1.8e9, 3, MARKUP, MARKUP, 12 * MARKUP]],
         "speed_unit": "samples/s",
         "rounds": numbers,
         "times": [1.8e9 + 10 * number for number in numbers],
@@ -152,9 +155,9 @@ def test_the_labels_of_a_narrow_range_differ(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("choice", "ticks"),
     [
-        ("", {"200", "400"}),
+        ('axis.value = "rounds"', {"200", "400"}),
         ('axis.value = "samples"', {"200.0k", "400.0k"}),
-        ('axis.value = "time"', {"20 min", "40 min"}),
+        ("", {"20 min", "40 min"}),
         ("log.checked = true", {"0.001", "0.01", "0.1"}),
     ],
 )
@@ -183,6 +186,34 @@ def test_the_page_has_the_figures_of_the_records(cli):
     assert [name for name, _ in data["facts"] if "AWS" in name] == []
     assert len(data["times"]) == 4
     assert data["samples"] == [80, 240, 320, 480]
+
+
+@pytest.mark.parametrize(
+    ("run", "state"),
+    [
+        ({"total": 16_000}, "The run is training, and is not finished: 40% done"),
+        ({"total": 16_000, "live": ""}, "The run is paused, and is not finished: 40% done"),
+        ({"total": 6_000, "live": ""}, "The run is finished"),
+    ],
+)
+def test_the_page_says_whether_the_run_is_finished(run, state, cli):
+    history(**run)
+    cli("report run")
+    assert data_of(Path("run.html").read_text("utf-8"))["state"] == state
+
+
+def test_the_timeline_has_the_gaps_and_stays_small(cli):
+    history(ago=lambda back: 1 + 10 * back + 290 * (back > 5))
+    plant(layout.departure_key(layout.DepartureKey(1, "c", "0" * 16, "failed")), b"")
+    for number in range(1000):
+        name = layout.DepartureKey(2, "spot", f"{number:016x}", "preempted")
+        plant(layout.departure_key(name), b"")
+    cli("report run")
+    data = data_of(Path("run.html").read_text("utf-8"))
+    assert len(data["timeline"]) == 300
+    assert [1, "c", "failed", ""] in [event[1:] for event in data["timeline"]]
+    assert data["timeline"][-1][1:] == [34, "", "gap", "no round was committed for 5 min"]
+    assert "older events" in data["notes"][0]
 
 
 def test_the_cosine_is_that_of_the_period(cli):

@@ -50,6 +50,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
         "scaled": 0,
         "left_out": 0,
         "departure": None,
+        "case": "live",
     }
     numbers = {
         "parameters": 6,
@@ -76,6 +77,8 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert status.pop("stopped_early") is False
     assert [status.pop(x) for x in ("unit", "setting_differences")] == ["samples", []]
     assert status.pop("speedup") is None
+    assert [status.pop(x) for x in ("phase", "ignores_stop")] == ["training", False]
+    assert status.pop("commit_seconds") >= 1
     assert status.keys() == {
         "options",
         "created_by",
@@ -85,7 +88,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
         "best",
         *times,
     }
-    text = cli("status run").out
+    text = cli("status run -v").out
     assert all(x in text for x in ("sync_every=20, delta_dtype='F16'", "360 rounds", "loss 2.615"))
 
 
@@ -124,19 +127,20 @@ def test_a_long_run_takes_few_requests(seen, monkeypatch):
     ("rounds", "beat", "state", "share", "is_problem"),
     [
         (range(0, 40, 2), {}, "live", 0.52, False),
-        (range(0, 40, 4), {}, "late", 0.25, True),
-        ((), {}, "late", 0.0, True),
+        (range(0, 40, 4), {}, "late", 0.25, False),
+        ((), {}, "late", 0.0, False),
         ((), {"joined_ago": 25}, "starting", 0.0, False),
         (range(36, 40), {"joined_ago": 200}, "live", 1.0, False),  # after a slow start
         ([*range(20), 38, 39], {"joined_ago": 15}, "live", 1.0, False),  # it has come back
-        ((), {"ago": 80}, "silent", 0.0, True),
-        ((), {"ago": 25, "every": 5}, "silent", 0.0, True),
-        ((), {"ago": 290, "every": 300}, "late", 0.0, True),
-        (range(30), {"ago": 110}, "silent", 0.58, True),
+        ((), {"ago": 130}, "silent", 0.0, True),
+        ((), {"ago": 290, "every": 300}, "late", 0.0, False),
+        (range(30), {"ago": 110}, "silent", 0.58, False),  # its lease lasts for 120 s
+        (range(26), {"ago": 145}, "silent", 0.42, True),
+        (range(40), {"ago": 900}, "live", 1.0, False),  # its clock is behind
+        (range(26), {"ago": 900}, "silent", 0.42, False),  # and it evaluates
         (range(30, 40), None, "left", 1.0, False),
     ],
 )
-@pytest.mark.one_case
 def test_each_learner_is_shown_in_its_state(rounds, beat, state, share, is_problem, seen):
     history(learners=lambda number: "ab" if number in rounds else "a", live="a")
     if beat is not None:
@@ -144,6 +148,14 @@ def test_each_learner_is_shown_in_its_state(rounds, beat, state, share, is_probl
     _, learners, problems = seen()
     assert (learners["b"]["state"], learners["b"]["share"]) == (state, pytest.approx(share, 0.05))
     assert [" b" in text for text in problems] == [True] * is_problem
+
+
+@pytest.mark.parametrize(("last_round", "is_problem"), [(130, True), (170, False)])
+def test_a_live_node_is_a_problem_after_ten_minutes_without_a_round(last_round, is_problem, seen):
+    history(220, learners=lambda number: "ab" if number <= last_round else "a")
+    _, learners, problems = seen()
+    assert learners["b"]["state"] == "late"
+    assert ["included b for over 10 min" in text for text in problems] == [True] * is_problem
 
 
 @pytest.mark.parametrize(
@@ -221,6 +233,29 @@ def test_a_new_run_is_fine(seen):
     history(0)
     status, learners, problems = seen()
     assert (status["round"], learners["a"]["state"], problems) == (-1, "starting", [])
+
+
+def test_the_verdict_comes_first_and_details_only_on_request(cli):
+    history(70, total=16_000)
+    evaluate({60: 2.5})
+    lines = cli("status run").out.splitlines()
+    assert lines[0] == "run: the run is training, and nothing is wrong"
+    starts = ["70% of", "round 69", "eval_loss 2.5", "training loss", "", "node ", "a ", "b "]
+    assert [line[: len(start)] for line, start in zip(lines[1:], starts, strict=True)] == starts
+    verbose = cli("status run -v").out
+    assert all(x in verbose for x in ("options:", "rounds/h", "kept rounds", "steps merged"))
+
+
+def test_with_every_node_dead_no_other_node_is_said_to_continue(seen):
+    history(ago=lambda back: 500 + 10 * back, live="", total=16_000)
+    for name in "ab":
+        lease(name, ago=540)
+    status, _, problems = seen()
+    assert (status["phase"], status["seconds_left"]) == ("paused", None)
+    assert [text.partition(":")[0] for text in problems] == [
+        f"No heartbeat from {name} for 9 min" for name in "ab"
+    ]
+    assert "without it" not in str(problems)
 
 
 def test_stale_leases_do_not_fill_the_screen(seen, cli):

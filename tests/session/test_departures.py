@@ -11,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from tests.commands.test_report import data_of
 from tests.forked import Forked
 from tests.patterns.waiting import until
 from tests.session.models import QUICK, Events
@@ -18,8 +19,8 @@ from tests.session.models import QUICK, Events
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
-from gradientmail.exchange import layout, node_ids
-from gradientmail.exchange.departures import read_departures
+from gradientmail.commands.runs.learners import read_fleet
+from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Manifest
 from gradientmail.mailbox.wrapped import WrappedMailbox
@@ -43,7 +44,7 @@ def recorded(folder):
     """The reason and the detail of each node that is away."""
     exchange = Exchange(gm.FilesystemMailbox(folder))
     exchange.run_id = Manifest.from_bytes(Path(folder, layout.MANIFEST).read_bytes()).run_id
-    found = asyncio.run(read_departures(exchange))
+    found = asyncio.run(read_fleet(exchange, leases=())).absences
     return {name: (each.reason, each.detail) for name, each in found.items()}
 
 
@@ -106,7 +107,7 @@ def test_a_clean_exit_is_recorded_with_its_reason(tmp_path):
     }
 
 
-@pytest.mark.parametrize("remedy", ["restart", "remove", "finish"])
+@pytest.mark.parametrize("remedy", ["restart", "replace", "remove", "finish"])
 def test_a_crashed_node_is_a_problem_until_something_is_done(remedy, tmp_path, problems):
     with node(tmp_path, "a", callbacks=[seen := Events()]) as first:
         with suppress(RuntimeError), node(tmp_path, "b"):
@@ -125,6 +126,8 @@ def test_a_crashed_node_is_a_problem_until_something_is_done(remedy, tmp_path, p
 
         if remedy == "restart":
             node(tmp_path, "b").close()
+        elif remedy == "replace":
+            node(tmp_path, "pod-m4q9").close()
         elif remedy == "remove":
             assert main(["stop", str(tmp_path), "--node", "b"]) == 0
         else:
@@ -132,17 +135,55 @@ def test_a_crashed_node_is_a_problem_until_something_is_done(remedy, tmp_path, p
         assert problems() == []
 
 
-def test_a_default_name_takes_the_place_of_one_node_of_its_host(tmp_path):
-    def failed():
-        return {name for name, (reason, _) in recorded(tmp_path).items() if reason == "failed"}
+def test_a_new_name_takes_the_place_of_one_node_that_failed_before_it_joined(tmp_path, problems):
+    def joins():
+        return len(list(tmp_path.glob("journal/*/*.joined.*")))
 
-    with suppress(KeyError), node(tmp_path, "gpu-0000000a-1"), node(tmp_path, "gpu-0000000b-2"):
-        raise KeyError
-    fail(tmp_path, "cpu-0000000c-3", KeyError())
-    assert len(failed()) == 3
-    node(tmp_path, "gpu-0000000d-4").close()
-    assert sorted(map(node_ids.host_of, failed())) == ["cpu", "gpu"]
-    assert node_ids.host_of(node_ids.default_learner_id())
+    with node(tmp_path, "a"):
+        with suppress(KeyError), node(tmp_path, "b"), node(tmp_path, "c"):
+            until(lambda: joins() == 3)
+            raise KeyError
+        assert len(problems()) == 2
+        node(tmp_path, "d").close()
+        assert len(problems()) == 1
+        node(tmp_path, "d").close()  # a restart takes its own place
+        assert len(problems()) == 1
+        node(tmp_path, "e").close()
+        assert problems() == []
+
+
+def test_the_report_keeps_what_happened_before_a_restart(tmp_path):
+    run = tmp_path / "run"
+    for error in (RuntimeError("CUDA out of memory"), SystemExit(143), KeyboardInterrupt()):
+        with suppress(type(error)), node(run, "a") as session:
+            first = session.rounds_seen
+            while not list(run.glob(f"journal/*/{first + 1:010d}.*.merges.*")):
+                session.step(samples=1)
+            raise error
+    assert main(["report", str(run), "-o", str(tmp_path / "page")]) == 0
+    timeline = data_of((tmp_path / "page").read_text("utf-8"))["timeline"]
+    start = [["a", "joined", ""], ["a", "became the aggregator", ""]]
+    assert [event[2:] for event in timeline] == [
+        *start,
+        ["a", "failed", "RuntimeError: CUDA out of memory"],
+        *start,
+        ["a", "preempted", "SIGTERM"],
+        *start,
+        ["a", "stopped", "Ctrl-C"],
+    ]
+
+
+def test_a_node_that_has_left_is_not_blamed_for_an_earlier_failure(tmp_path):
+    with node(tmp_path, "a", callbacks=[seen := Events()]):
+        fail(tmp_path, "b", KeyError())
+        with node(tmp_path, "c"):
+            until(lambda: "c" in [each.learner for each in seen.of(events.LearnerAppeared)])
+        until(lambda: "c" in [each.learner for each in seen.of(events.LearnerLeft)])
+        before = len(seen.of(events.LearnerAppeared)), len(seen.of(events.LearnerLeft))
+        with node(tmp_path, "b"):
+            until(lambda: len(seen.of(events.LearnerAppeared)) > before[0])
+        until(lambda: len(seen.of(events.LearnerLeft)) > before[1])
+    assert seen.of(events.LearnerLeft)[-1] == events.LearnerLeft(learner="b", reason="stopped")
 
 
 def test_a_replaced_process_does_not_blame_its_successor(tmp_path):

@@ -29,6 +29,7 @@ type Subcommands = argparse._SubParsersAction[argparse.ArgumentParser]  # noqa: 
 FINE = 0
 FAULTY = 1  # the store or the run has a fault
 MISUSED = 2  # the command line is wrong
+UNFINISHED = 3  # status --wait: no node trains the run any more
 INTERRUPTED = 130
 UNREAD = 141  # the output's pipe was closed
 
@@ -116,7 +117,10 @@ async def find_run(exchange: Exchange, url: str) -> Run:
         raise ProtocolError(
             f"there is no run in {url} yet: {creator} is still creating it. Try again later"
         )
-    raise ProtocolError(f"there is no run in {url}: pass the mailbox address that the nodes use")
+    raise ProtocolError(
+        f"there is no run in {url}. If its nodes are still starting, try again later; otherwise "
+        "check that they use this address"
+    )
 
 
 def any_backend() -> Backend:

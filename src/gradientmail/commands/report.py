@@ -29,7 +29,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="plot a run's history, or compare runs, in one HTML file",
         description="Write a self-contained HTML page that plots a run's evaluations, loss, "
         "throughput, node participation, agreement and round times against rounds, samples or "
-        "time, and says why nodes have left. With several runs, it plots their losses together "
+        "time. It says whether the run is finished, and has a timeline of joins, departures, "
+        "aggregators and gaps. With several runs, it plots their losses together "
         "and shows how much faster than the first run each one reached the same loss. "
         f"Runs of more than {MOST_RECORDS:,} rounds are sampled.",
     )

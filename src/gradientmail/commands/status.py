@@ -3,11 +3,13 @@
 import argparse
 import asyncio
 import json
+import shlex
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, fields
 from datetime import datetime
+from functools import cache
 from importlib.util import find_spec
 from typing import NamedTuple
 
@@ -15,18 +17,22 @@ from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.commands.base import (
     FAULTY,
     FINE,
+    UNFINISHED,
     URL_HELP,
     Subcommands,
     find_run,
     open_exchange,
     table,
+    warn,
 )
 from gradientmail.commands.runs.best import in_words
 from gradientmail.commands.runs.kept import MEAN_ROUNDS, KeptRound, MeanCache
 from gradientmail.commands.runs.learners import LearnerStatus
-from gradientmail.commands.runs.problems import Problem, expected, problems_of
-from gradientmail.commands.runs.records import is_headline, shown_value
+from gradientmail.commands.runs.overview import PHASES
+from gradientmail.commands.runs.problems import Problem, problems_of
+from gradientmail.commands.runs.records import is_headline, shown_progress, shown_value
 from gradientmail.commands.runs.state import Status, read_status
+from gradientmail.commands.runs.waiting import STALL_PATIENCES, wait_for_end
 from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
 from gradientmail.events.base import counted, shown_rate, shown_seconds
 from gradientmail.events.units import shown_amount, shown_speed, speed_unit
@@ -35,6 +41,7 @@ from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.node_ids import is_merger
 
 WATCH_SECONDS = 10.0
+PATIENCE_SECONDS = 600.0
 MOST_ABSENT = 20
 """The table shows at most this many nodes that are silent, unknown or have left."""
 COLORS = {"live": "green", "late": "yellow", "silent": "red", "failed": "red"}
@@ -54,60 +61,95 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "status",
         help="show a run's nodes, throughput, loss and problems",
         description=(
-            "Show a run's evaluations, nodes, speedup, loss and problems, from its latest "
-            "records. This makes about forty requests, however long the run is, plus "
-            f"{MEAN_ROUNDS} for each kept round if there is no validation loss. Exit status: 1 if "
+            "Show whether a run is healthy, its progress, loss and speedup, and its nodes. This "
+            f"makes about forty requests, however long the run is, plus {MEAN_ROUNDS} for each "
+            "kept round if there is no validation loss. Exit status: 1 if "
             "a PROBLEM is shown (for example, there is no run, a node has failed, or all nodes "
             "left before total_samples, early stopping or a gradientmail stop), 2 for invalid "
             "arguments, otherwise 0."
         ),
     )
     parser.add_argument("url", help=URL_HELP).required = False  # ``--watch URL`` takes it
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument(
+        "-v",
+        "--verbose",
+        action="store_true",
+        help="also show the run's options, other metrics, dropped steps, and best and kept rounds",
+    )
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    repetition = parser.add_mutually_exclusive_group()
+    repetition.add_argument(
         "--watch",
         nargs="?",
         const=WATCH_SECONDS,
         metavar="SECONDS",
         help="refresh at this interval in seconds (default: 10) until Ctrl-C",
     )
+    repetition.add_argument(
+        "--wait",
+        action="store_true",
+        help="first wait until the run is finished (exit status 0), or until no node trains it "
+        f"any more (exit status {UNFINISHED}); the run need not exist yet",
+    )
+    parser.add_argument(
+        "--patience",
+        type=float,
+        metavar="SECONDS",
+        help="how long --wait waits for a node to come back (default: 600); it outlasts an outage, "
+        f"or live nodes that commit no round, for {STALL_PATIENCES} times as long",
+    )
     return parser
 
 
 async def run(arguments: argparse.Namespace) -> int:
-    """Print the state of the run, once or until Ctrl-C."""
+    """Print the state of the run: once, at its end, or until Ctrl-C."""
     url, seconds = _url_and_interval(arguments)
+    patience = PATIENCE_SECONDS if arguments.patience is None else arguments.patience
+    if not patience >= 1 or (arguments.patience and not arguments.wait):
+        raise ValueError("--patience needs --wait, and must be at least 1 second")
+    is_finished = arguments.wait and await wait_for_end(url, patience, cache(_tell_of_wait))
     exchange = await open_exchange(url)
-    cache: MeanCache = {}
+    means: MeanCache = {}
     while True:
         now = time.time()
         status = None
         try:
-            status = await read_status(exchange, await find_run(exchange, url), now, cache)
+            status = await read_status(exchange, await find_run(exchange, url), now, means)
             problems = problems_of(status, now)
         except ProtocolError as error:
             problems = [Problem(str(error))]
         except (MailboxUnavailable, MailboxRefused) as error:
             # Watching outlasts an outage and a change of keys, but not keys that never worked.
-            if seconds is None or (isinstance(error, MailboxRefused) and not exchange.run_id):
+            is_refused = isinstance(error, MailboxRefused) and not exchange.run_id
+            if not arguments.wait and (seconds is None or is_refused):
                 raise
             problems = [Problem(str(error))]
-        faults = [problem.text for problem in problems if not problem.is_notice]
         if arguments.json:
-            found = {
-                "url": url,
-                "status": status and asdict(status),
-                "problems": faults,
-                "notices": [problem.text for problem in problems if problem.is_notice],
-            }
-            print(json.dumps(found), flush=True)
+            print(json.dumps(_as_json(url, status, problems)), flush=True)
         else:
-            lines = list(_lines(url, status, now)) if status else []
-            lines += _verdict(problems)
+            lines = list(_lines(url, status, problems, now, verbose=arguments.verbose))
             _print(lines, in_place=seconds is not None and sys.stdout.isatty())
+        if arguments.wait:
+            return FINE if is_finished else UNFINISHED
         if seconds is None:
-            return FAULTY if faults else FINE
+            return FINE if all(problem.is_notice for problem in problems) else FAULTY
         await asyncio.sleep(seconds)
+
+
+def _tell_of_wait(reason: str) -> None:
+    warn(f"still waiting: {reason}")
+
+
+def _as_json(url: str, status: Status | None, problems: Sequence[Problem]) -> dict[str, object]:
+    def said(problem: Problem) -> str:
+        return f"{problem.text}: {problem.command_line(url)}" if problem.command else problem.text
+
+    return {
+        "url": url,
+        "status": status and asdict(status),
+        "problems": [said(problem) for problem in problems if not problem.is_notice],
+        "notices": [said(problem) for problem in problems if problem.is_notice],
+    }
 
 
 def _url_and_interval(arguments: argparse.Namespace) -> tuple[str, float | None]:
@@ -141,37 +183,111 @@ def _print(lines: Sequence[Line], *, in_place: bool) -> None:
         print(CLEAR_SCREEN + text if in_place else text, flush=True)
 
 
-def _lines(url: str, status: Status, now: float) -> Iterator[Line]:
-    created = f"created by {status.created_by}"
-    if status.created_at is not None:
-        day = datetime.fromtimestamp(status.created_at).astimezone()
-        created += f" on {day:%Y-%m-%d %H:%M}, {shown_seconds(now - status.created_at)} ago"
-    fragments = counted(status.fragments, "fragment")
-    yield Line(f"{url}: {status.parameters:,} parameters in {fragments}, {created}")
-    yield Line(f"options: {', '.join(_options(status))}")
+def _lines(
+    url: str, status: Status | None, problems: Sequence[Problem], now: float, *, verbose: bool
+) -> Iterator[Line]:
+    faults = [problem for problem in problems if not problem.is_notice]
+    if status is not None:
+        yield _verdict(url, status, problems)
+    yield from _said(url, faults)
+    if status is None:
+        return
+    yield from map(Line, _progress(status))
     for evaluation in filter(is_headline, status.evaluations):
         yield Line(_evaluation(evaluation, now), "bold")
-    yield Line(", ".join(_pace(status, now)) if status.round >= 0 else "no round is committed yet")
-    if others := [
-        _evaluation(found, now) for found in status.evaluations if not is_headline(found)
-    ]:
-        yield Line(f"other metrics: {', '.join(others)}")
+    if status.loss is not None:
+        number, earlier = status.losses[len(status.losses) // 4]
+        yield Line(f"training loss {status.loss:.4g} ({earlier:.4g} in round {number})")
+    if status.speedup:
+        yield Line(status.speedup.sentences()[0])
+    if status.learners:
+        yield Line("")
+        yield from _table(status.learners, status.unit, verbose=verbose)
+    ending = [*_said(url, [problem for problem in problems if problem.is_notice])]
+    ending += map(Line, _next_steps(url, status))
+    details = list(map(Line, _details(status, now))) if verbose else []
+    for paragraph in filter(None, (ending, details)):
+        yield from (Line(""), *paragraph)
+
+
+def _verdict(url: str, status: Status, problems: Sequence[Problem]) -> Line:
+    state = f"{url}: {PHASES[status.phase]}"
+    if faults := [problem for problem in problems if not problem.is_notice]:
+        return Line(f"{state}, with {counted(len(faults), 'problem')}", "red")
+    if problems:
+        return Line(f"{state}; see the {'note' if len(problems) == 1 else 'notes'} below", "yellow")
+    return Line(f"{state}, and nothing is wrong", "green")
+
+
+def _said(url: str, problems: Sequence[Problem]) -> Iterator[Line]:
+    """A command stands alone on its line, so that it can be pasted."""
+    for problem in problems:
+        text = problem.text + (":" if problem.command else ".")
+        yield Line(text) if problem.is_notice else Line(f"PROBLEM  {text}", "red")
+        if problem.command:
+            yield Line(f"    {problem.command_line(url)}")
+
+
+def _progress(status: Status) -> Iterator[str]:
+    done = []
+    if status.progress is not None:
+        done.append(f"{shown_progress(status.progress)} of total_samples")
+    if status.seconds_left:
+        done.append(f"about {shown_seconds(status.seconds_left)} left")
+    if status.samples is not None:
+        done.append(f"{_count(status.samples, status)} so far")
+    if status.tokens_per_second is not None:
+        unit = status.unit
+        done.append(f"{shown_speed(status.tokens_per_second, unit)} {speed_unit(unit)}")
+    if done:
+        yield ", ".join(done)
+    newest = f"round {status.round}" if status.round >= 0 else "no round is committed yet"
+    if status.commit_seconds is not None:
+        newest += f" ({shown_seconds(status.commit_seconds)} ago)"
     if status.period:
         limit = f", limited by {status.period_limit}" if status.period_limit else ""
-        yield Line(f"sync interval (period): {status.period:,} steps{limit}")
+        newest += f"; sync interval (period): {status.period:,} steps{limit}"
+    yield newest
+    if status.is_cut_short:
+        yield "a node has ended the run"
+    if request := status.passed_stop if status.ignores_stop else status.stop:
+        unit, number = request
+        point = f"round {number}" if unit == "round" else _count(number, status)
+        outcome = ", which it has reached" if status.stop_reached else ""
+        if status.ignores_stop:
+            outcome = ", but continued: a loop ignores session.stopping"
+        yield f"asked to stop after {point}{outcome}"
+
+
+def _next_steps(url: str, status: Status) -> Iterator[str]:
+    if status.phase == "new":
+        yield "To train it, start its nodes with this address."
+    elif status.phase in ("stopped early", "left", "finished"):
+        resume = "" if status.is_finished else "To continue the run, start its nodes again. "
+        yield f"{resume}To export the model:"
+        yield f"    {shlex.join(['gradientmail', 'export', url, 'model.safetensors'])}"
+
+
+def _details(status: Status, now: float) -> Iterator[str]:
+    created = f"created by {status.created_by}"
+    if status.created_at is not None:
+        created += f" on {datetime.fromtimestamp(status.created_at).astimezone():%Y-%m-%d %H:%M}"
+    yield f"{status.parameters:,} parameters in {counted(status.fragments, 'fragment')}, {created}"
+    yield f"options: {', '.join(_options(status))}"
+    if status.rounds_per_hour is not None:
+        yield f"{shown_rate(status.rounds_per_hour)} rounds/h"
+    evaluated = {evaluation.name for evaluation in status.evaluations}
+    others = [_evaluation(found, now) for found in status.evaluations if not is_headline(found)]
+    others += [f"{name} {x:.4g}" for name, x in status.metrics.items() if name not in evaluated]
+    if others:
+        yield f"other metrics: {', '.join(others)}"
     if status.speedup:
-        yield from map(Line, status.speedup.sentences())
+        yield status.speedup.sentences()[1]
     if status.best:
-        yield Line(f"best, for export --best and fork --best: {in_words(status.best)}")
+        yield f"best, for export --best and fork --best: {in_words(status.best)}"
     if status.kept_rounds:
-        yield Line("kept rounds, for export and fork:")
-        rows = [("", str(kept.round), _kept_loss(kept)) for kept in status.kept_rounds]
-        yield from map(Line, table(rows))
-    yield from map(Line, _ending(status))
-    yield Line("")
-    if status.learners:
-        yield from _table(status.learners, status.unit)
-        yield Line("")
+        yield "kept rounds, for export and fork:"
+        yield from table([("", str(kept.round), _kept_loss(kept)) for kept in status.kept_rounds])
 
 
 def _evaluation(evaluation: Evaluation, now: float) -> str:
@@ -190,30 +306,6 @@ def _kept_loss(kept: KeptRound) -> str:
     return f"{kept.metric} {shown_value(kept.value)} at round {last}"
 
 
-def _ending(status: Status) -> Iterator[str]:
-    if status.progress is not None:
-        left = f", about {shown_seconds(status.seconds_left)} left" if status.seconds_left else ""
-        yield f"{int(100 * status.progress + 1e-9)}% of total_samples{left}"
-    if status.is_cut_short:
-        yield "a node has ended the run"
-    if request := status.stop or status.passed_stop:
-        unit, number = request
-        point = f"round {number}" if unit == "round" else _count(number, status)
-        outcome = ""
-        if status.passed_stop:
-            outcome = ", but continued: it was restarted, or a loop ignores session.stopping"
-        elif status.stop_reached:
-            outcome = ", which it has reached"
-        yield f"asked to stop after {point}{outcome}"
-    if status.is_finished:
-        yield "the run is finished: gradientmail export writes its model"
-    elif (status.stopped_early or status.stop_reached) and not expected(status):
-        yield (
-            "the run has stopped early: gradientmail export writes its model. To continue it, "
-            "start its nodes again"
-        )
-
-
 def _options(status: Status) -> Iterator[str]:
     """``sync_every`` if it binds, and the options that differ from the defaults."""
     options = DiLoCo.from_json(status.options)
@@ -226,36 +318,16 @@ def _options(status: Status) -> Iterator[str]:
             yield f"{field.name}={value!r}"
 
 
-def _pace(status: Status, now: float) -> Iterator[str]:
-    if status.committed_at is None:
-        yield f"round {status.round}"
-    else:
-        yield f"round {status.round} ({shown_seconds(max(now - status.committed_at, 0.0))} ago)"
-    if status.rounds_per_hour is not None:
-        yield f"{shown_rate(status.rounds_per_hour)} rounds/h"
-    if status.tokens_per_second is not None:
-        yield f"{shown_speed(status.tokens_per_second, status.unit)} {speed_unit(status.unit)}"
-    if status.samples is not None:
-        yield f"{_count(status.samples, status)} so far"
-    if status.loss is not None:
-        number, earlier = status.losses[len(status.losses) // 4]
-        yield f"training loss {status.loss:.4g} ({earlier:.4g} in round {number})"
-    shown = {evaluation.name for evaluation in status.evaluations}
-    for name, value in status.metrics.items():
-        if name not in shown:
-            yield f"{name} {value:.4g}"
-
-
 def _count(samples: int, status: Status) -> str:
     return f"{shown_amount(samples, status.unit)} {status.unit}"
 
 
-def _table(learners: Sequence[LearnerStatus], unit: str) -> Iterator[Line]:
+def _table(learners: Sequence[LearnerStatus], unit: str, *, verbose: bool) -> Iterator[Line]:
     absent = [node for node in learners if node.state in ("silent", "unknown", "left")]
     absent.sort(key=lambda node: (_state(node) != "failed", -node.share, node.seen_seconds or 0.0))
     hidden = {node.learner for node in absent[MOST_ABSENT:]}
     shown = [node for node in learners if node.learner not in hidden]
-    cells = [_row(node, unit) for node in shown]
+    cells = [_row(node, unit, verbose=verbose) for node in shown]
     headings = list(cells[0])
     heading, *rows = table([headings, *(list(row.values()) for row in cells)])
     yield Line(heading)
@@ -271,10 +343,12 @@ def _table(learners: Sequence[LearnerStatus], unit: str) -> Iterator[Line]:
 
 def _state(node: LearnerStatus) -> str:
     """The node's state or, once it has left, its reason."""
+    if node.case == "replaced":
+        return node.case
     return node.departure.reason if node.departure and node.state == "left" else node.state
 
 
-def _row(node: LearnerStatus, unit: str) -> dict[str, str]:
+def _row(node: LearnerStatus, unit: str, *, verbose: bool) -> dict[str, str]:
     """The node's cells by their headings."""
     state = _state(node)
     if node.departure and node.departure.detail and state in ("stopped", "preempted"):
@@ -285,19 +359,11 @@ def _row(node: LearnerStatus, unit: str) -> dict[str, str]:
         "steps merged": "-" if node.merged_share is None else f"{node.merged_share:.0%}",
         "steps/s": "-" if node.steps_per_second is None else f"{node.steps_per_second:.3g}",
     }
+    if not verbose:
+        del figures["steps merged"]
     figures.setdefault(speed_unit(unit), "-" if speed is None else shown_speed(speed, unit))
     figures["loss"] = "-" if LOSS not in node.metrics else shown_value(node.metrics[LOSS])
     if is_merger(node.learner):
         figures = dict.fromkeys(figures, "-")
     last_seen = "-" if node.seen_seconds is None else f"{shown_seconds(node.seen_seconds)} ago"
     return {"node": node.learner, "state": state, **figures, "last seen": last_seen}
-
-
-def _verdict(problems: Sequence[Problem]) -> Iterator[Line]:
-    for problem in problems:
-        if problem.is_notice:
-            yield Line(f"{problem.text}.")
-        else:
-            yield Line(f"PROBLEM  {problem.text}.", "red")
-    if not problems:
-        yield Line("nothing is wrong", "green")

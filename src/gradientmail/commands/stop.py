@@ -21,7 +21,7 @@ from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_learners
 from gradientmail.events.units import EPOCHS
 from gradientmail.exchange import layout, node_ids
-from gradientmail.exchange.departures import read_departures
+from gradientmail.exchange.departures import list_departures, list_journal
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.run import Run
@@ -130,7 +130,8 @@ async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = F
     leases = await exchange.keys(layout.LEASES)
     out = layout.out_among(leases)
     holders = {who for who, _ in layout.beats_among(leases)}
-    absent = await read_departures(exchange)
+    recorded = [*await list_departures(exchange), *await list_journal(exchange)]
+    absent = {each.learner for each in recorded} - holders
     if name not in {*holders, *out, *absent}:  # it may be between two starts
         recent = range(await newest_round(exchange, run) + 1)[-RECENT:]
         records = await read_records(exchange, recent)
@@ -147,7 +148,7 @@ async def stop_node(exchange: Exchange, run: Run, name: str, *, cancel: bool = F
     await exchange.mailbox.put_if_absent(layout.out_key(name), b"{}")
     is_last = all(map(node_ids.is_merger, holders - out - {name}))
     rest = "No other node is in the run now" if is_last else "The other nodes continue"
-    if name in absent and name not in holders:
+    if name in absent:
         return f"{name} has left already, and cannot rejoin until --cancel. {rest}"
     return f"{name} will stop within a few rounds, and cannot rejoin until --cancel. {rest}"
 

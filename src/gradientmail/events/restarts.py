@@ -113,8 +113,7 @@ class RunResumed(Event):
             "further, use gradientmail fork --set total_samples=N",
             "ended": "has ended, so nothing is left to train. To train "
             "further, use gradientmail fork",
-            "stopped": "was stopped earlier; resuming despite that request (gradientmail stop "
-            "--cancel removes it)",
+            "stopped": "was stopped earlier; resuming, since that request is fulfilled",
             "idle": "had no active nodes; resuming",
         }[self.state]
         held = f"round {self.round}" if self.round >= 0 else "its initial weights"

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 
 from gradientmail.events.base import counted
 
+MOST_DROPPED = 0.5
+"""With short sync intervals, a healthy run drops about a fifth of its steps."""
 _UNITS = (("h", 3600), ("min", 60), ("s", 1))
 
 
@@ -37,15 +39,16 @@ class Speedup:
         taken, alone = _in_one_unit(self.seconds, self.seconds_alone)
         times = (
             f"speedup in steps {self.factor:.2f}: {taken}, where the fastest node, {self.fastest}, "
-            f"would have needed {alone} alone (gradientmail report compares losses)"
+            f"would have needed {alone} alone"
         )
         done = max(round(self.intervals), 1)
         intervals = counted(done, "sync interval")
         if self.job_intervals is not None and round(self.job_intervals) > done:
             intervals = f"{done} of about {round(self.job_intervals)} sync intervals"
         shares = (
-            f"steps: {self.repeated:.0%} repeated, {self.dropped:.0%} dropped, "
-            f"{self.waiting:.0%} spent waiting; {intervals}"
+            f"steps: {self.repeated:.0%} repeated, {self.waiting:.0%} spent waiting, "
+            f"{self.dropped:.0%} dropped while commits were on their way (up to {MOST_DROPPED:.0%} "
+            f"needs no action); {intervals}"
         )
         return times, shares
 

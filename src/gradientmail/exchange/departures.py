@@ -1,7 +1,8 @@
-"""The records in which nodes say why they have left a run. They are only for people.
+"""The records of what has happened to a run's nodes. They are only for people.
 
-A node stores one when it leaves. A node that joins deletes the record of the node that it takes the
-place of, so a record stands for a node that is still away. A node that is killed stores none.
+A node stores a *departure* when it leaves, which says why. The *journal* has the other events: a
+node has joined, has become the aggregator, or has stopped sending heartbeats. Nothing is deleted.
+The keys hold all that a node's state depends on, so two listings are enough to tell it.
 """
 
 import asyncio
@@ -12,10 +13,10 @@ from typing import Annotated
 
 from gradientmail.errors import ProtocolError
 from gradientmail.events.texts import one_line
-from gradientmail.exchange import layout, node_ids
+from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.fields import annotated, any_text, canonical, number, optional, parse
-from gradientmail.exchange.layout import DepartureKey
+from gradientmail.exchange.layout import DepartureKey, JournalKey
 from gradientmail.exchange.records import SMALL_LIMIT
 from gradientmail.mailbox.base import Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
@@ -27,8 +28,8 @@ UNPLANNED = ("failed", "preempted")
 
 
 @dataclass(frozen=True, slots=True)
-class _Details:
-    """The JSON content of a departure record. Its key has the node, the round and the reason."""
+class Details:
+    """The JSON content of a departure, or of an entry in the journal."""
 
     run: Annotated[str, any_text]
     detail: Annotated[str, any_text] = ""
@@ -51,72 +52,53 @@ class Departure:
     at: float | None = None
     """Seconds since 1970 by the node's clock."""
 
-    @property
-    def is_failure(self) -> bool:
-        """Whether an error or a closed terminal has ended the node."""
-        return self.reason == "failed"
-
-    @property
-    def is_unplanned(self) -> bool:
-        """Whether the node has failed or was preempted."""
-        return self.reason in UNPLANNED
-
 
 async def write_departure(exchange: Exchange, departure: Departure) -> None:
     """Store a departure in the run."""
     name = DepartureKey(departure.round, departure.learner, departure.token, departure.reason)
-    details = _Details(exchange.run_id, departure.detail, departure.at)
+    details = Details(exchange.run_id, departure.detail, departure.at)
     await exchange.mailbox.put_if_absent(layout.departure_key(name), canonical(details))
 
 
+async def write_entry(exchange: Exchange, entry: JournalKey, at: float | None) -> None:
+    """Add an entry to the run's journal. ``at`` is the time in seconds since 1970."""
+    key = layout.journal_key(exchange.run_id, entry)
+    await exchange.mailbox.put_if_absent(key, canonical(Details(exchange.run_id, at=at)))
+
+
+async def list_departures(exchange: Exchange, since: int = 0) -> list[DepartureKey]:
+    """Return the departures from the round ``since`` on, the oldest first."""
+    keys = await exchange.keys(layout.DEPARTURES, since)
+    return sorted(filter(None, map(layout.parse_departure_key, keys)))
+
+
+async def list_journal(exchange: Exchange) -> list[JournalKey]:
+    """Return the entries of the run's journal, the oldest first."""
+    keys = await exchange.keys(layout.journal_prefix(exchange.run_id))
+    return sorted(filter(None, map(layout.parse_journal_key, keys)))
+
+
 async def read_departures(
-    exchange: Exchange, learners: Iterable[str] | None = None
+    exchange: Exchange, names: Iterable[DepartureKey]
 ) -> dict[str, Departure]:
-    """Return the newest departure of each of ``learners``, or of every node that is away."""
-    newest = {name.learner: name for name in await _list(exchange)}
-    wanted = newest.keys() if learners is None else newest.keys() & set(learners)
-    names = sorted((newest[learner] for learner in wanted), key=_urgency, reverse=True)
-    details = await asyncio.gather(*(_read(exchange, name) for name in names[:MOST_READ]))
-    details += [_Details(exchange.run_id)] * len(names[MOST_READ:])
+    """Read one departure for each node, and return them by node. Another run's are left out."""
+    names = sorted(names, key=lambda name: (name.reason == "failed", name), reverse=True)
+    reads = (read_details(exchange, layout.departure_key(name)) for name in names[:MOST_READ])
+    details = await asyncio.gather(*reads)
+    details += [Details(exchange.run_id)] * len(names[MOST_READ:])
     return {
         name.learner: Departure(
-            name.learner, name.reason, name.round, name.token, one_line(found.detail), found.at
+            name.learner, name.reason, name.round, name.token, found.detail, found.at
         )
         for name, found in zip(names, details, strict=True)
         if found.run == exchange.run_id  # version 0.8.0 leaves them behind when it deletes a run
     }
 
 
-async def take_place(exchange: Exchange, learner: str, token: str) -> None:
-    """Delete the departure of the node that this process continues.
-
-    That is the node of the same name. A default name changes at each start, so it stands in for one
-    other default name of its host, and preferably for one that has failed.
-    """
-    earlier = [name for name in await _list(exchange) if name.token != token]
-    host = node_ids.host_of(learner)
-    neighbours = [name for name in earlier if host and node_ids.host_of(name.learner) == host]
-    replaced = learner
-    if neighbours and all(name.learner != learner for name in neighbours):
-        replaced = max(neighbours, key=_urgency).learner
-    await exchange.delete(
-        layout.departure_key(name) for name in earlier if name.learner == replaced
-    )
-
-
-def _urgency(name: DepartureKey) -> tuple[bool, DepartureKey]:
-    return name.reason == "failed", name
-
-
-async def _list(exchange: Exchange) -> list[DepartureKey]:
-    """Return the run's departures, the oldest first."""
-    keys = await exchange.keys(layout.DEPARTURES)
-    return sorted(filter(None, map(layout.parse_departure_key, keys)))
-
-
-async def _read(exchange: Exchange, name: DepartureKey) -> _Details:
-    """Return a record's content. If it cannot be read, its key still gives the reason."""
+async def read_details(exchange: Exchange, key: str) -> Details:
+    """Return a record's content, with a printable ``detail``; empty if it cannot be read."""
     with suppress(ProtocolError, Unreadable), optional_reads():
-        data = await get_at_most(exchange.mailbox, layout.departure_key(name), SMALL_LIMIT)
-        return annotated(_Details)(parse(data or b"", "departure", SMALL_LIMIT), "departure")
-    return _Details(exchange.run_id)
+        data = await get_at_most(exchange.mailbox, key, SMALL_LIMIT)
+        found = annotated(Details)(parse(data or b"", "departure", SMALL_LIMIT), "departure")
+        return Details(found.run, one_line(found.detail), found.at)
+    return Details(exchange.run_id)

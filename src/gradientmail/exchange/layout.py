@@ -40,6 +40,7 @@ EARLY_STOPS = "leases/_early/"
 """The prefix of the marks that trainers leave when they stop early. Only commands read them."""
 GATES = "gates/"
 DEPARTURES = "departures/"
+JOURNAL = "journal/"
 EVALUATIONS_ALL = "evaluations/all/"
 EVALUATIONS_NEWEST = "evaluations/newest/"
 BLOBS = "blobs/"
@@ -67,6 +68,7 @@ FOLDERS = (
     LEASES,
     GATES,
     DEPARTURES,
+    JOURNAL,
     "evaluations/",
     BLOBS,
     STARTS,
@@ -105,6 +107,10 @@ _STOP = re.compile(r"leases/_stop/(round|samples)-([0-9]{1,18})\.json")
 _OUT = re.compile(rf"{OUT}{_LEARNER}\.json")
 _DEPARTURE = re.compile(
     rf"{DEPARTURES}{_TEN_DIGITS}\.{_LEARNER}\.([0-9a-f]{{16}})\.([a-z]{{1,16}})\.json"
+)
+_ENTRY = re.compile(
+    rf"{JOURNAL}[0-9a-f]{{16}}/{_TEN_DIGITS}\.{_TEN_DIGITS}\.{_LEARNER}\.([a-z]{{1,16}})"
+    r"(?:\.([0-9a-f]{16}))?\.json"
 )
 _EVALUATIONS = re.compile(r"evaluations/(all|newest)/[0-9a-f]{32}\.json")
 _CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_TEN_DIGITS}\.json")
@@ -358,6 +364,34 @@ def parse_departure_key(key: str) -> DepartureKey | None:
     return DepartureKey(int(match[1]), match[2], match[3], match[4]) if match else None
 
 
+class JournalKey(NamedTuple):
+    """The parts of the key of a journal entry. ``node_histories.py`` explains the kinds."""
+
+    round: int
+    number: int
+    learner: str
+    kind: str
+    token: str = ""
+
+
+def journal_prefix(run_id: str) -> str:
+    """The prefix of a run's journal. Older versions leave that behind when they delete the run."""
+    return f"{JOURNAL}{run_id}/"
+
+
+def journal_key(run_id: str, entry: JournalKey) -> str:
+    """The key of an entry in a run's journal."""
+    numbers = _ten_digits(entry.round, "round"), _ten_digits(entry.number, "number")
+    parts = (*numbers, check_learner_id(entry.learner), entry.kind, entry.token, "json")
+    return journal_prefix(run_id) + ".".join(filter(None, parts))
+
+
+def parse_journal_key(key: str) -> JournalKey | None:
+    """The parts of a journal entry's key."""
+    match = _ENTRY.fullmatch(key)
+    return match and JournalKey(int(match[1]), int(match[2]), match[3], match[4], match[5] or "")
+
+
 def settings_key(digest: str) -> str:
     """The key of the settings that a node's snapshots name by this digest."""
     return f"{SETTINGS}{digest}.json"
@@ -564,6 +598,7 @@ def is_run_key(key: str) -> bool:
         parse_stop_key,
         parse_gate_key,
         parse_departure_key,
+        parse_journal_key,
         parse_seed_key,
         parse_cursor_key,
         parse_marker_key,

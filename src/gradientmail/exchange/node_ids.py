@@ -7,7 +7,6 @@ from functools import cache
 
 NODE_ID = re.compile(r"[a-z0-9-]{1,64}")
 _MERGER = "merge--"
-_DEFAULT_ID = re.compile(r"(.+)-[0-9a-f]{8}-[0-9]+")
 
 
 def is_learner_id(text: str) -> bool:
@@ -42,12 +41,6 @@ def default_learner_id() -> str:
     host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower())
     host = host[: 64 - len(process) - 1].strip("-") or "node"
     return check_learner_id(f"{host}-{process}")
-
-
-def host_of(learner: str) -> str:
-    """The host name in a ``default_learner_id``; empty for any other id."""
-    match = _DEFAULT_ID.fullmatch(learner)
-    return match[1] if match else ""
 
 
 @cache

@@ -11,17 +11,22 @@ from urllib.parse import quote
 from gradientmail.mailbox.base import Browsable, Mailbox
 from gradientmail.mailbox.cloud.store import CloudMailbox
 from gradientmail.mailbox.s3.store import S3Mailbox
+from gradientmail.mailbox.ssh.store import SshMailbox
 from gradientmail.mailbox.urls import (
     cloud_address,
     open_to_read,
     path_of,
     s3_arguments,
+    ssh_address,
     with_few_retries,
 )
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
 WHOLE_BUCKET = re.compile(r"(?P<scheme>s3|gs|az|abfss)://[^/?]+/?(\?.*)?", re.IGNORECASE)
 """Matches the URL of a bucket without a prefix, which no run may have."""
+
+WHOLE_HOME = re.compile(r"ssh://[^/?]+/~/?", re.IGNORECASE)
+"""Matches the URL of the home folder on an ssh host, which no run may have either."""
 
 type FolderLister = Callable[[str], Awaitable[Sequence[str]]]
 """Answers as ``Browsable.folders`` does."""
@@ -64,7 +69,10 @@ def url_below(url: str, folder: str) -> str:
 
 
 def open_to_browse(url: str, *, at_once: int, customer_key: str = "") -> Mailbox:
-    """Like ``open_to_read``, but ``url`` may also name a whole bucket."""
+    """Like ``open_to_read``, but ``url`` may also name a whole bucket, or a home folder."""
+    if WHOLE_HOME.fullmatch(url):
+        home = replace(ssh_address(url_below(url, "run")), path=".")
+        return with_few_retries(SshMailbox(home, create=False))
     whole = WHOLE_BUCKET.fullmatch(url)
     if whole is None:
         return open_to_read(url, at_once=at_once, customer_key=customer_key)

@@ -1,6 +1,6 @@
-"""Records why this node leaves the run, and reports why other nodes have left.
+"""Records this node's joining and leaving, and records and reports what becomes of the others.
 
-Both only serve logs and ``gradientmail status``. If the store fails or hangs, the node goes on.
+All of it only serves logs and the commands. If the store fails or hangs, the node goes on.
 """
 
 import asyncio
@@ -9,14 +9,27 @@ from dataclasses import replace
 from functools import partial
 
 from gradientmail.errors import LearnerReplaced, ProtocolError
-from gradientmail.events import Callback, Event, LearnerFailed, LearnerLeft
+from gradientmail.events import (
+    Callback,
+    Event,
+    LearnerFailed,
+    LearnerLeft,
+    LearnerLost,
+    RoundCommitted,
+    RoundSeen,
+)
 from gradientmail.events.base import together
 from gradientmail.exchange.departures import (
     Departure,
+    list_departures,
+    list_journal,
     read_departures,
-    take_place,
     write_departure,
+    write_entry,
 )
+from gradientmail.exchange.layout import JournalKey, beat_key
+from gradientmail.exchange.node_histories import JOINED, LOST, MERGES, histories_of
+from gradientmail.exchange.node_states import Evidence, classify
 from gradientmail.node.causes import Cause
 from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.syncer.polling.identity import REPLACED
@@ -26,6 +39,8 @@ HEAD_START_SECONDS = 1.0
 """A node waits up to this many seconds for its record before it deletes its lease."""
 LOOKUP_SECONDS = 5.0
 """If the reason for another node's departure takes longer to read, it is reported without one."""
+MOST_TERMS = 50
+"""A process records up to this many times that it has become the aggregator."""
 
 
 class DepartureWriter:
@@ -40,12 +55,16 @@ class DepartureWriter:
         self._recording: asyncio.Task[None] | None = None
 
     def take_place(self) -> None:
-        """Begin to delete the record of the node that this one continues."""
-        syncer = self._syncer
+        """Begin to record that this node has joined, perhaps in place of one that has failed."""
         if self._takes_part:
-            syncer.advise(
-                partial(take_place, syncer.exchange, syncer.settings.learner, syncer.token)
-            )
+            self._syncer.advise(partial(self._record_join, self._syncer.poller.next_round))
+
+    async def _record_join(self, open_round: int) -> None:
+        syncer = self._syncer
+        departures = await list_departures(syncer.exchange, open_round)
+        earlier = [each for each in departures if each.token != syncer.token]
+        entry = JournalKey(open_round, len(earlier), syncer.settings.learner, JOINED, syncer.token)
+        await _write(syncer, entry)
 
     async def leave(self, cause: Cause, *, max_wait: float, finish: bool) -> None:
         """Like ``Syncer.leave``. Of several calls, the first one's ``cause`` is recorded.
@@ -85,22 +104,58 @@ class DepartureWriter:
 
 
 class DepartureReporter:
-    """Passes a node's events on, and adds to each ``LearnerLeft`` why that node has left."""
+    """Passes a node's events on, and adds to each ``LearnerLeft`` why that node has left.
+
+    It also records in the journal when this node becomes the aggregator, or another one is lost.
+    """
 
     def __init__(self, emit: Callback) -> None:
         self._emit = emit
         self.syncer: Syncer | None = None
         """The node's syncer, once it has joined."""
         self._waiting: list[LearnerLeft] = []
+        self._last_rounds: dict[str, int] = {}
+        """By node, the last round that it was seen in."""
+        self._first_round = 0
+        """The first round that this node has seen."""
+        self._last_commit: int | None = None
+        self._terms = 0
 
     def __call__(self, event: Event) -> None:
         """Emit ``event``, after a lookup if it is a ``LearnerLeft``."""
+        if isinstance(event, RoundSeen):
+            if not self._last_rounds:
+                self._first_round = event.round
+            self._last_rounds |= dict.fromkeys(event.learners, event.round)
+        elif self.syncer is not None and isinstance(event, RoundCommitted):
+            self._record_term(self.syncer, event.round)
+        elif self.syncer is not None and isinstance(event, LearnerLost):
+            self._record_loss(self.syncer, event.learner)
         if self.syncer is None or not isinstance(event, LearnerLeft):
             self._emit(event)
             return
         if not self._waiting:  # the nodes that one listing misses share one lookup
             self.syncer.advise(partial(self._explain, self.syncer))
         self._waiting.append(event)
+
+    def _record_term(self, syncer: Syncer, committed: int) -> None:
+        if self._last_commit != committed - 1 and self._terms < MOST_TERMS:
+            self._terms += 1
+            entry = JournalKey(committed, 0, syncer.settings.learner, MERGES, syncer.token)
+            syncer.advise(partial(_write, syncer, entry))
+        self._last_commit = committed
+
+    def _record_loss(self, syncer: Syncer, learner: str) -> None:
+        number = syncer.poller.roster.book.newest_beat(learner) or 0
+        gone_from = self._last_rounds.get(learner, self._first_round - 1) + 1
+
+        async def record() -> None:
+            with suppress(Exception):
+                if beat := await syncer.exchange.beat(beat_key(learner, number)):
+                    entry = JournalKey(gone_from, number, learner, LOST, beat.token or "")
+                    await _write(syncer, entry)
+
+        syncer.advise(record)
 
     async def _explain(self, syncer: Syncer) -> None:
         events = self._waiting
@@ -109,16 +164,30 @@ class DepartureReporter:
         try:
             with suppress(Exception):
                 async with asyncio.timeout(LOOKUP_SECONDS):
-                    learners = [event.learner for event in events]
-                    departures = await read_departures(syncer.exchange, learners)
+                    departures = await _look_up(syncer, {event.learner for event in events})
         finally:  # also if this node leaves meanwhile
             # At the run's end, a node deletes its lease first, and then waits for the last round.
             usual = "finished" if syncer.poller.ending.is_due else ""
             for event in together(_explained(event, departures, usual) for event in events):
                 self._emit(event)
         for departure in departures.values():
-            if departure.is_failure:
+            case, _ = classify(Evidence(reason=departure.reason))
+            if case == "failed":
                 self._emit(LearnerFailed(learner=departure.learner, error=departure.detail))
+
+
+async def _write(syncer: Syncer, entry: JournalKey) -> None:
+    with suppress(Exception):
+        await write_entry(syncer.exchange, entry, syncer.context.clock.wall())
+
+
+async def _look_up(syncer: Syncer, learners: set[str]) -> dict[str, Departure]:
+    """Return the departures of these nodes' newest processes."""
+    exchange = syncer.exchange
+    journal, departures = await asyncio.gather(list_journal(exchange), list_departures(exchange))
+    histories = histories_of(journal, departures, leases={})
+    last = (histories[name].departure for name in learners & histories.keys())
+    return await read_departures(exchange, filter(None, last))
 
 
 def _explained(event: LearnerLeft, departures: dict[str, Departure], usual: str) -> LearnerLeft:

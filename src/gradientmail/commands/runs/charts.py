@@ -14,19 +14,22 @@ from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dolla
 from gradientmail.commands.runs.comparison import Comparison
 from gradientmail.commands.runs.conditions import conditions_of
 from gradientmail.commands.runs.history import History
-from gradientmail.commands.runs.learners import FEW_ROUNDS, merged_share
+from gradientmail.commands.runs.learners import merged_share
+from gradientmail.commands.runs.overview import PHASES
 from gradientmail.commands.runs.records import (
     held_out_first,
     is_headline,
     mean_metrics,
     newest_values,
     newest_with_metrics,
+    shown_progress,
     shown_value,
 )
 from gradientmail.events.base import counted, shown_bytes, shown_seconds
 from gradientmail.events.units import in_speed_unit, in_unit, speed_unit
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
 from gradientmail.exchange.evaluations import Evaluation
+from gradientmail.exchange.node_states import FEW_ROUNDS
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.speedups import speedup_of
 from gradientmail.mailbox.urls import is_on_a_disk
@@ -94,7 +97,11 @@ def run_data(history: History) -> dict[str, object]:
         f"{counted(len(run.fragments), 'fragment')}, created by {run.manifest.created_by}",
         "facts": _facts(history, learners=len(attendance)),
         "findings": _findings(history),
-        "table": _departures(history),
+        "state": _state(history),
+        "timeline": [
+            (event.at, event.round, event.node, event.what, event.detail)
+            for event in history.timeline
+        ],
         "unit": unit,
         "speed_unit": speed_unit(unit),
         "rounds": [record.round for record in records],
@@ -157,13 +164,13 @@ def _findings(history: History) -> list[str]:
     return [text[0].upper() + text[1:] for text in sentences]
 
 
-def _departures(history: History) -> list[tuple[str, ...]]:
-    """The table of the nodes that have left; empty if there is none."""
-    rows = [
-        (each.learner, f"{each.round:,}", each.reason, each.detail)
-        for each in history.departures[:MOST_LEARNERS]
-    ]
-    return [("node", "left before round", "reason", ""), *rows] if rows else []
+def _state(history: History) -> str:
+    """Whether the run is finished, and otherwise how far it has come."""
+    state = PHASES[history.phase].capitalize()
+    if history.phase in ("finished", "left"):
+        return state
+    done = "" if history.progress is None else f": {shown_progress(history.progress)} done"
+    return f"{state}, and is not finished{done}"
 
 
 def _traffic(history: History) -> list[tuple[float, float]]:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from gradientmail.events.speedup import Speedup
+from gradientmail.events.speedup import MOST_DROPPED, Speedup
 
 
 class Condition(NamedTuple):
@@ -20,8 +20,6 @@ class Condition(NamedTuple):
 
 FEWEST_INTERVALS = 10
 """Four nodes gain 3.7, 3.1, 2.4 and 1.5 times in jobs of 10, 4, 2 and 1 sync intervals."""
-MOST_DROPPED = 0.5
-"""With short sync intervals, a healthy run drops about a fifth of its steps."""
 MOST_WAITING = 0.25
 
 CONDITIONS = (

@@ -1,5 +1,6 @@
 """Reads the records and evaluations of a run for ``report``: all, or a sample of a long run's."""
 
+import time
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -7,11 +8,10 @@ from functools import partial
 from operator import attrgetter
 
 from gradientmail.commands.base import show_progress
-from gradientmail.commands.runs.absences import read_absences
-from gradientmail.commands.runs.learners import read_beats
-from gradientmail.commands.runs.records import newest_round, step_metrics
+from gradientmail.commands.runs.overview import Phase, observe
+from gradientmail.commands.runs.records import step_metrics
+from gradientmail.commands.runs.timeline import Happening, read_timeline
 from gradientmail.exchange import layout
-from gradientmail.exchange.departures import Departure
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss, newest
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -38,8 +38,12 @@ class History:
     evaluations: list[Evaluation]
     batches: int
     """The number of batches of evaluations that the run has stored."""
-    departures: tuple[Departure, ...] = ()
-    """The nodes that have left and are not back. Failures come first, then the newest."""
+    phase: Phase
+    progress: float | None
+    """The share of ``total_samples`` that is committed; None without that option."""
+    timeline: list[Happening]
+    omitted: int
+    """The number of events that the timeline has no room for."""
 
     @property
     def lost(self) -> int:
@@ -62,6 +66,8 @@ class History:
             )
         if self.batches > MOST_BATCHES:
             notes.append(f"The evaluations of {self.url} are sampled")
+        if self.omitted:
+            notes.append(f"The timeline of {self.url} leaves out {self.omitted:,} older events")
         return notes
 
     def position(self, number: int) -> float:
@@ -90,12 +96,26 @@ async def read_history(exchange: Exchange, run: Run, url: str) -> History:
     # Evaluations come first, so that none of a live run is newer than the last record.
     batch_keys = await exchange.keys(layout.EVALUATIONS_ALL)
     stored = await _read_evaluations(exchange, batch_keys)
-    rounds = await newest_round(exchange, run) + 1
-    records = await _read_rounds(exchange, _sampled_rounds(rounds))
+    overview = await observe(exchange, run, time.time())
+    rounds = overview.newest + 1
+    known = {record.round for record in overview.records}
+    older = [number for number in _sampled_rounds(rounds) if number not in known]
+    records = [*await _read_rounds(exchange, older), *overview.records]
+    records.sort(key=attrgetter("round"))
     evaluations = sorted(stored + _only_in_records(records, stored), key=attrgetter("round", "at"))
-    beats = await read_beats(exchange, await exchange.keys(layout.LEASES))
-    departures = tuple((await read_absences(exchange, beats)).values())
-    return History(url, run, rounds, records, evaluations, len(batch_keys), departures)
+    timeline, omitted = await read_timeline(exchange, overview.fleet, records)
+    return History(
+        url=url,
+        run=run,
+        rounds=rounds,
+        records=records,
+        evaluations=evaluations,
+        batches=len(batch_keys),
+        phase=overview.phase,
+        progress=overview.progress,
+        timeline=timeline,
+        omitted=omitted,
+    )
 
 
 def _sampled_rounds(rounds: int) -> Sequence[int]:

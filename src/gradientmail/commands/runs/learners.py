@@ -1,28 +1,33 @@
-"""The status of each node (``learner``) of a run, as its lease and the newest rounds show it."""
+"""The status of each node (``learner``) of a run, from its lease, its records and the rounds."""
 
 import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from types import MappingProxyType
-from typing import Literal
 
 from gradientmail.exchange import layout, node_ids
-from gradientmail.exchange.departures import Departure
+from gradientmail.exchange.departures import (
+    UNPLANNED,
+    Departure,
+    list_departures,
+    list_journal,
+    read_departures,
+)
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import BEAT_SECONDS, Beat, Participant, RoundRecord
+from gradientmail.exchange.layout import DepartureKey, JournalKey
+from gradientmail.exchange.lease_book import KEPT_SECONDS
+from gradientmail.exchange.node_histories import NodeHistory, end_of, histories_of, successors_of
+from gradientmail.exchange.node_states import FEW_ROUNDS, Case, Evidence, State, classify
+from gradientmail.exchange.records import Beat, Participant, RoundRecord
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
 from gradientmail.node.run import is_outlier
 from gradientmail.verification.reading import read_concurrently
 
-SILENT_BEATS = 3
-"""A node is silent after this many heartbeat intervals without a heartbeat or a contribution."""
-FEW_ROUNDS = 4
-"""A new node may miss this many rounds before it counts as late."""
+USUAL_TIMEOUT = 120.0
+"""The ``lease_timeout`` of a node whose heartbeat names none."""
 
-type State = Literal["live", "starting", "late", "silent", "left", "unknown", "merges", "out"]
 type Contributions = Sequence[tuple[RoundRecord, Participant]]
 
 
@@ -39,7 +44,7 @@ class LearnerStatus:
     metrics: Mapping[str, float | None]
     """The newest value of each metric; None if that is not finite."""
     seen_seconds: float | None
-    """Seconds since its last sign of life. Clock skew between machines affects this."""
+    """Seconds since its last sign of life. Clock skew between machines may affect this."""
     rejected: tuple[str, ...]
     """Why its snapshots were rejected in the newest rounds."""
     merged_share: float | None
@@ -48,13 +53,75 @@ class LearnerStatus:
     """In how many of the newest rounds its pseudo-gradient was clipped or dropped as an outlier."""
     left_out: int
     """In how many of the newest rounds outlier clipping has left its pseudo-gradient out."""
-    departure: Departure | None = None
+    departure: Departure | None
     """Why it has left, if it has recorded that."""
+    case: Case
+    """Why it is in its ``state``: see ``exchange/node_states.py``."""
 
     @property
     def is_training(self) -> bool:
-        """Whether the node is alive and past its start."""
-        return self.state in ("live", "late")
+        """Whether the node is alive, and contributes to the rounds."""
+        return self.case in ("live", "slow")
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether the node should be training. The run needs no ``gradientmail merge``."""
+        return self.state not in ("left", "out") and not node_ids.is_merger(self.learner)
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the node should be training, and its lease is known not to have expired."""
+        return self.is_expected and self.case not in ("lost", "unknown")
+
+    @property
+    def absence(self) -> str:
+        """``failed``, ``preempted`` or ``silent`` if the run lacks this node against its will."""
+        if self.case == "lost" and self.is_expected:
+            return "silent"
+        reason = self.departure.reason if self.departure else ""
+        return reason if reason in UNPLANNED and self.case in ("failed", "left") else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Fleet:
+    """What a run's mailbox holds about its nodes, apart from the rounds."""
+
+    beats: Mapping[str, Beat] = field(default_factory=dict)
+    out: frozenset[str] = frozenset()
+    journal: Sequence[JournalKey] = ()
+    departures: Sequence[DepartureKey] = ()
+    histories: Mapping[str, NodeHistory] = field(default_factory=dict)
+    absences: Mapping[str, Departure] = field(default_factory=dict)
+    """The departure of each node that has not come back."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rounds:
+    """The rounds by which the nodes are judged."""
+
+    recent: Sequence[RoundRecord]
+    fragments: int
+    in_flight: int = 0
+    commit_seconds: float = math.inf
+    """The age of the newest round; infinite if it is unknown."""
+    earlier: Sequence[RoundRecord] = ()
+    """A sample of the rounds before the ``recent`` ones, in order."""
+
+    @property
+    def oldest(self) -> int:
+        """The first of the known rounds; 0 if there is none."""
+        return min((record.round for record in (*self.earlier, *self.recent)), default=0)
+
+    def seconds_since(self, number: int) -> float:
+        """The age of the first known round from ``number`` on, or else of the newest round."""
+        records = [record for record in (*self.earlier, *self.recent) if record.round >= number]
+        return self.commit_seconds + sum(gaps_of(records))
+
+
+def gaps_of(records: Sequence[RoundRecord]) -> list[float]:
+    """The seconds between commits. None is negative, although the aggregators' clocks differ."""
+    times = [record.closed_at for record in records if record.closed_at]
+    return [max(end - start, 0.0) for start, end in pairwise(times)]
 
 
 async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]:
@@ -69,95 +136,137 @@ async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]
     return {learner: beat async for learner, beat in read_concurrently(newest, read)}
 
 
-def seconds_until_silent(beat: Beat, now: float) -> float:
-    """How much longer a heartbeat shows that its node may be alive; at most 0 if it has no time."""
-    return (beat.at or 0.0) + _silence_timeout(beat) - now
+def timeout_of(beat: Beat) -> float:
+    """The seconds for which a heartbeat keeps its lease alive."""
+    return min(max(beat.timeout or USUAL_TIMEOUT, 2 * (beat.every or 0.0)), KEPT_SECONDS)
 
 
-def _silence_timeout(beat: Beat) -> float:
-    return SILENT_BEATS * max(beat.every or 0.0, BEAT_SECONDS)
+async def read_fleet(exchange: Exchange, leases: Sequence[str]) -> Fleet:
+    """Read the nodes' records, and their heartbeats among the keys ``leases``."""
+    beats = await read_beats(exchange, leases)
+    journal = await list_journal(exchange)
+    departures = await list_departures(exchange)
+    numbers = dict(sorted(layout.beats_among(leases)))
+    holders = {name: (numbers[name], beat.token) for name, beat in beats.items()}
+    histories = histories_of(journal, departures, holders)
+    last = filter(None, (history.departure for history in histories.values()))
+    absences = await read_departures(exchange, last)
+    return Fleet(beats, layout.out_among(leases), journal, departures, histories, absences)
 
 
-def learners_of(
-    records: Sequence[RoundRecord],
-    beats: Mapping[str, Beat],
-    now: float,
-    fragments: int,
-    *,
-    out: frozenset[str] = frozenset(),
-    absences: Mapping[str, Departure] = MappingProxyType({}),
-) -> tuple[LearnerStatus, ...]:
-    """The nodes that hold a lease, appear in ``records``, are ``out`` or were lost, by id."""
+def learners_of(fleet: Fleet, rounds: Rounds, now: float) -> tuple[LearnerStatus, ...]:
+    """The nodes that hold a lease, are in the recent rounds, are out or are missed, by name."""
     merged: dict[str, list[tuple[RoundRecord, Participant]]] = {}
-    rejected: dict[str, list[str]] = {}
-    for record in records:
+    for record in rounds.recent:
         for part in record.participants:
             merged.setdefault(part.learner, []).append((record, part))
-        for learner, reason in record.rejected:
-            rejected.setdefault(learner, []).append(reason)
-    unplanned = (name for name, departure in absences.items() if departure.is_unplanned)
+    last_rounds = {
+        name: record.round
+        for record in (*rounds.earlier, *rounds.recent)
+        for name in names_in(record)
+    }
+    present = {*fleet.beats, *fleet.out, *merged}
+    present |= {name for record in rounds.recent for name, _ in record.rejected}
+    evidence = {
+        name: _evidence(name, fleet, rounds, merged.get(name, []), last_rounds.get(name, -1), now)
+        for name in sorted({*present, *fleet.histories})
+    }
+
+    silent = {}
+    for name, node in evidence.items():
+        if classify(node)[0] == "lost" and not node.is_merger:
+            history = fleet.histories.get(name, NodeHistory())
+            last_round = last_rounds.get(name, rounds.oldest)
+            gone_from = history.lost.round if history.lost else last_round + 1
+            # Its last snapshots may have been merged after its successor had joined.
+            silent[name] = end_of(max(gone_from - rounds.in_flight, 0), history.joined)
+    successors = successors_of(fleet.journal, fleet.departures, silent)
+
     learners = []
-    for name in sorted({*beats, *merged, *rejected, *out, *unplanned}):
-        departure = absences.get(name)
-        status = _learner(
-            name,
-            merged=merged.get(name, []),
-            rejected=rejected.get(name, []),
-            beat=None if departure else beats.get(name),  # it may have left its lease behind
-            records=records,
-            now=now,
-            fragments=fragments,
-        )
-        if departure is not None:
-            seen_seconds = max(now - departure.at, 0.0) if departure.at else status.seen_seconds
-            status = replace(status, departure=departure, seen_seconds=seen_seconds)
-        learners.append(replace(status, state="out") if name in out else status)
+    for name, node in evidence.items():
+        is_replaced = name in successors and (name in silent or node.reason in UNPLANNED)
+        judged = replace(node, is_replaced=is_replaced)
+        status = _learner(name, judged, fleet, rounds, merged.get(name, []), now)
+        if name in present or status.absence:
+            learners.append(status)
     return tuple(learners)
 
 
-def _learner(
-    name: str,
-    *,
-    merged: Contributions,
-    rejected: Sequence[str],
-    beat: Beat | None,
-    records: Sequence[RoundRecord],
-    now: float,
-    fragments: int,
-) -> LearnerStatus:
-    rounds = [record.round for record, _ in merged]
+def names_in(record: RoundRecord) -> set[str]:
+    """The nodes that a round shows to have been alive."""
+    names = {*(part.learner for part in record.participants), *dict(record.rejected)}
+    return names | {record.merger} if record.merger else names
+
+
+def _evidence(
+    name: str, fleet: Fleet, rounds: Rounds, merged: Contributions, last_round: int, now: float
+) -> Evidence:
+    history = fleet.histories.get(name, NodeHistory())
+    departure = fleet.absences.get(name)
+    beat = None if departure else fleet.beats.get(name)  # it may have left its lease behind
     lease = beat or Beat()
-    joined = lease.since or 0.0
+    own = [record.round for record, _ in merged]
+    joined = history.joined.round if history.joined else _round_at(lease.since or 0.0, rounds)
     # Once it is in a few rounds, or has left, the rounds of its startup no longer count as missed.
-    first = rounds[0] if rounds and (beat is None or len(rounds) >= FEW_ROUNDS) else 0
-    possible = [
-        record
-        for record in records
-        if record.round in rounds or (record.round >= first and (record.closed_at or now) > joined)
-    ]
-    signs_of_life = (lease.at, *(record.closed_at for record, _ in merged))
-    seen = max(filter(None, signs_of_life), default=None)
-    if node_ids.is_merger(name):
-        state = _merger_state(seen, now)
-    else:
-        state = _state(beat, rounds, possible, seen, now)
-    speed = _steps_per_second(merged, joined)
+    first = own[0] if own and (beat is None or len(own) >= FEW_ROUNDS) else 0
+    numbers = [record.round for record in rounds.recent]
+    last_round = max(last_round, joined - 1)
+    is_dated = last_round >= rounds.oldest or (history.joined and joined >= rounds.oldest)
+    return Evidence(
+        is_out=name in fleet.out,
+        reason=departure.reason if departure else "",
+        is_lost=history.lost is not None,
+        has_lease=beat is not None,
+        is_merger=node_ids.is_merger(name),
+        timeout=timeout_of(lease),
+        beat_seconds=None if lease.at is None else now - lease.at,
+        commit_seconds=rounds.commit_seconds,
+        away_seconds=rounds.seconds_since(last_round) if is_dated else math.inf,
+        rounds=len(own),
+        possible=len({*own, *(number for number in numbers if number >= max(first, joined))}),
+        missed=len([number for number in numbers if number > last_round]),
+        missed_seconds=rounds.seconds_since(last_round + 1),
+        usual_gap=max((b - a for a, b in pairwise(own) if a >= joined), default=1),
+    )
+
+
+def _round_at(time: float, rounds: Rounds) -> int:
+    """The round that was open at ``time``, for a node that has not recorded when it joined."""
+    records = (*rounds.earlier, *rounds.recent)
+    closed = (record.round for record in records if (record.closed_at or math.inf) < time)
+    return max(closed, default=-1) + 1
+
+
+def _learner(
+    name: str, node: Evidence, fleet: Fleet, rounds: Rounds, merged: Contributions, now: float
+) -> LearnerStatus:
+    case, state = classify(node)
+    departure = fleet.absences.get(name)
+    seen = min(node.away_seconds, math.inf if node.beat_seconds is None else node.beat_seconds)
+    if departure and departure.at:
+        seen = now - departure.at
+    elif case == "lost" and node.beat_seconds is not None:
+        seen = max(node.beat_seconds, node.timeout)  # its snapshots may be merged much later
+    speed = _steps_per_second(merged, fleet.beats.get(name, Beat()).since or 0.0)
     parts = [part for _, part in merged]
     batch = sum(part.tokens for part in parts) / max(sum(part.steps for part in parts), 1)
-    has_missed_all = not merged and len(possible) > FEW_ROUNDS
+    has_missed_all = not merged and node.possible > FEW_ROUNDS
     scaled = [part for record, part in merged if part.scale < 1 and is_outlier(record, part)]
+    rejected = (why for record in rounds.recent for who, why in record.rejected if who == name)
     return LearnerStatus(
         learner=name,
         state=state,
-        share=len(rounds) / max(len(possible), 1),
+        share=node.rounds / max(node.possible, 1),
         steps_per_second=speed,
         tokens_per_second=None if speed is None else speed * batch,
         metrics={metric: value for part in parts for metric, value in part.metrics},
-        seen_seconds=None if seen is None else max(now - seen, 0.0),
+        seen_seconds=None if math.isinf(seen) else max(seen, 0.0),
         rejected=tuple(dict.fromkeys(rejected)),
-        merged_share=0.0 if has_missed_all else merged_share(merged, fragments),
+        merged_share=0.0 if has_missed_all else merged_share(merged, rounds.fragments),
         scaled=len(scaled),
         left_out=[part.scale for part in parts].count(0),
+        departure=departure,
+        case=case,
     )
 
 
@@ -204,31 +313,3 @@ def _steps_per_second(merged: Contributions, joined: float) -> float | None:
             steps += step_after - step_before
             seconds += end - start
     return steps / seconds if seconds > 0 else None
-
-
-def _merger_state(seen: float | None, now: float) -> State:
-    return "silent" if now - (seen or now) > BEAT_SECONDS else "merges"
-
-
-def _state(
-    beat: Beat | None,
-    rounds: Sequence[int],
-    possible: Sequence[RoundRecord],
-    seen: float | None,
-    now: float,
-) -> State:
-    """The state of a node that is in ``rounds`` of ``possible``, and was last ``seen`` then."""
-    if beat is None:
-        return "left"
-    if seen is None:
-        return "unknown"
-    rounds_missed = len([record for record in possible if (record.closed_at or 0) > seen])
-    longest_absence = max((end - start for start, end in pairwise(rounds)), default=math.inf)
-    if now - seen > _silence_timeout(beat) or rounds_missed > FEW_ROUNDS * longest_absence:
-        return "silent"
-    if len(possible) <= FEW_ROUNDS:
-        return "live" if rounds else "starting"
-    if 2 * len(rounds) >= len(possible):
-        return "live"
-    beat_is_overdue = now - seen > 1.25 * (beat.every or BEAT_SECONDS)
-    return "silent" if beat_is_overdue else "late"

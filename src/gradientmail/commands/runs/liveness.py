@@ -4,15 +4,11 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from gradientmail.commands.runs.learners import read_beats
+from gradientmail.commands.runs.learners import read_beats, timeout_of
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.lease_book import KEPT_SECONDS
-from gradientmail.exchange.records import Beat
 
 POLL_SECONDS = 1.0
-USUAL_TIMEOUT = 120.0
-"""The ``lease_timeout`` of a node whose heartbeat names none."""
 
 
 class Liveness:
@@ -27,15 +23,15 @@ class Liveness:
 
         ``on_wait`` gets the holders of leases, and the longest wait in seconds.
         """
-        self._first = await self._signs()
+        self._first = await read_signs(self._exchange)
         beats = await read_beats(self._exchange, sorted(self._first))
         if not beats:
             return []
-        seconds = max(map(_timeout, beats.values()))
+        seconds = max(map(timeout_of, beats.values()))
         on_wait(list(beats), seconds)
         for _ in range(math.ceil(seconds / POLL_SECONDS)):
             await _pause()
-            signs = await self._signs()
+            signs = await read_signs(self._exchange)
             if not _holders(signs):  # they have left meanwhile
                 self._first = signs
                 break
@@ -45,21 +41,18 @@ class Liveness:
 
     async def newly_alive(self) -> list[str]:
         """The nodes with a lease, if there has been a sign of life since ``watch`` found none."""
-        signs = await self._signs()
+        signs = await read_signs(self._exchange)
         return _holders(signs) if signs - self._first else []
 
-    async def _signs(self) -> set[str]:
-        """Heartbeats may be a minute apart, but each commit brings a new claim."""
-        beats = filter(layout.parse_beat_key, await self._exchange.keys(layout.LEASES))
-        return {*beats, *await self._exchange.keys(layout.CLAIMS)}
+
+async def read_signs(exchange: Exchange) -> set[str]:
+    """The keys of the heartbeats, and of the claims, of which each commit brings a new one."""
+    beats = filter(layout.parse_beat_key, await exchange.keys(layout.LEASES))
+    return {*beats, *await exchange.keys(layout.CLAIMS)}
 
 
 def _holders(keys: set[str]) -> list[str]:
     return sorted({learner for learner, _ in layout.beats_among(keys)})
-
-
-def _timeout(beat: Beat) -> float:
-    return min(max(beat.timeout or USUAL_TIMEOUT, 2 * (beat.every or 0.0)), KEPT_SECONDS)
 
 
 async def _pause() -> None:

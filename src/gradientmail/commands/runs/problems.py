@@ -1,20 +1,16 @@
 """What in a run's state needs an operator's attention."""
 
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from gradientmail.commands.runs.absences import failure_in_words
 from gradientmail.commands.runs.conditions import conditions_of
 from gradientmail.commands.runs.learners import LearnerStatus
+from gradientmail.commands.runs.overview import stall_seconds
 from gradientmail.commands.runs.state import Status
 from gradientmail.events.base import counted, shown_names, shown_seconds
-from gradientmail.exchange.departures import Departure
-from gradientmail.exchange.node_ids import is_merger
+from gradientmail.exchange.node_states import PAUSE_SECONDS
 
-STALL_ROUNDS = 5
-"""A run has stalled if no commit has come in the usual time of this many rounds."""
-STALL_SECONDS = 60.0
-"""A shorter wait than this is never a stall."""
 SLOWER = 4
 """A node is a straggler if the fastest node steps more than this many times as fast."""
 PARALLEL = 0.99
@@ -26,6 +22,18 @@ MOST_FAILURES = 5
 """At most this many failed nodes get a line of their own."""
 FIRST_JUDGED = 8
 """The mean cosine of the newest rounds counts from this round on."""
+STUCK = (
+    f"No round has included {{}} for over {shown_seconds(PAUSE_SECONDS)}. Check its log: it may "
+    "hang, or be too slow to reach a round"
+)
+PAUSING = (
+    "The last rounds were merged without {}. That is normal during an evaluation or a checkpoint, "
+    "and becomes a problem if its heartbeats have stopped too"
+)
+SLOW = (
+    "Most recent rounds were merged without {}. If that was not just a pause, use a faster network "
+    "or machine, or raise quorum_size or sync_every in the next run"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,13 +43,21 @@ class Problem:
     text: str
     is_notice: bool = False
     """Whether a healthy run may show this too. A notice does not make ``status`` fail."""
+    command: tuple[str, ...] = ()
+    """The subcommand that ``text`` recommends, and its arguments other than the run's address."""
+
+    def command_line(self, url: str) -> str:
+        """The recommended command for the run at ``url``, quoted for a shell; empty if none."""
+        if not self.command:
+            return ""
+        return shlex.join(["gradientmail", self.command[0], url, *self.command[1:]])
 
 
 def problems_of(status: Status, now: float) -> list[Problem]:
     """The problems of a run at the time ``now``; none for a healthy run."""
     of_any_run = [
         *_damage(status),
-        *_failures(status, now),
+        *_failures(status),
         *_settings(status),
         *_data(status),
         *(Problem(text, is_notice=True) for text in conditions_of(status.speedup)),
@@ -59,31 +75,39 @@ def problems_of(status: Status, now: float) -> list[Problem]:
     ]
 
 
-def _failed(status: Status) -> list[Departure]:
-    """The failures of nodes that are neither back nor removed, the newest first."""
-    departures = (node.departure for node in status.learners if node.state != "out")
-    failures = (each for each in departures if each is not None and each.is_failure)
-    return sorted(failures, key=lambda failure: -failure.round)
+def _removal(node: LearnerStatus) -> tuple[str, ...]:
+    return "stop", "--node", node.learner
 
 
-def _failures(status: Status, now: float) -> Iterator[Problem]:
-    failures = _failed(status)
-    for failure in failures[:MOST_FAILURES]:
-        text = failure_in_words(failure, now)
-        if not status.is_finished:
-            text += (
-                ". Start it again, or go on without it: gradientmail stop URL --node "
-                f"{failure.learner}"
-            )
+def _failures(status: Status) -> Iterator[Problem]:
+    """The failures of nodes that are not back, replaced or removed, the newest first."""
+    failed = [(node, node.departure) for node in status.learners if node.departure]
+    failed = [(node, failure) for node, failure in failed if node.case == "failed"]
+    failed.sort(key=lambda pair: -pair[1].round)
+    for node, failure in failed[:MOST_FAILURES]:
+        when = "" if failure.at is None else f" {shown_seconds(node.seen_seconds or 0.0)} ago"
+        error = f": {failure.detail.removesuffix('.')}" if failure.detail else ""
+        text = f"Node {node.learner} failed{when}{error}"
+        if status.is_finished:
+            yield Problem(text, is_notice=True)
+        else:
+            yield _missed(text, node, status)
+    if rest := [node for node, _ in failed[MOST_FAILURES:]]:
+        text = f"{counted(len(rest), 'more node')} failed: {_named(rest)}"
         yield Problem(text, is_notice=status.is_finished)
-    if rest := [failure.learner for failure in failures[MOST_FAILURES:]]:
-        text = f"{counted(len(rest), 'more node')} failed: {shown_names(rest)}"
-        yield Problem(text, is_notice=status.is_finished)
+
+
+def _missed(text: str, node: LearnerStatus, status: Status) -> Problem:
+    """Add what to do about a node that is gone. Only a run that still trains can do without it."""
+    advice = f"{text}. Start it again, or another node in its place"
+    if not any(other.is_alive for other in status.learners):
+        return Problem(advice)
+    return Problem(f"{advice}. To go on without it", command=_removal(node))
 
 
 def _settings(status: Status) -> Iterator[Problem]:
     """Once no node trains, the differences are only history."""
-    is_over = status.is_finished or not expected(status)
+    is_over = status.is_finished or not any(node.is_expected for node in status.learners)
     for difference in status.setting_differences:
         text = f"The nodes' settings differed: {difference.named}" if is_over else str(difference)
         yield Problem(text[0].upper() + text[1:], is_notice=is_over)
@@ -99,41 +123,33 @@ def _data(status: Status) -> Iterator[Problem]:
 def _damage(status: Status) -> Iterator[Problem]:
     if status.damaged:
         rounds = shown_names([str(number) for number in status.damaged])
-        yield Problem(f"Records are missing or damaged (round {rounds}): run gradientmail verify")
-
-
-def expected(status: Status) -> list[LearnerStatus]:
-    """The nodes that should be training. The run needs no ``gradientmail merge``."""
-    present = (node for node in status.learners if node.state not in ("left", "out"))
-    return [node for node in present if not is_merger(node.learner)]
+        text = f"Records are missing or damaged (round {rounds}). To check the whole run"
+        yield Problem(text, command=("verify",))
 
 
 def _attendance(status: Status) -> Iterator[Problem]:
-    present = expected(status)
-    if not present and not (status.stop_reached or status.stopped_early):
-        is_paused = status.progress is not None or bool(_failed(status))
+    expected = [node for node in status.learners if node.is_expected]
+    if status.phase == "left":
+        yield Problem("The run is finished: all nodes have left", is_notice=True)
+    elif status.phase == "paused" and not expected:
         yield Problem(
-            f"The run is {'paused' if is_paused else 'finished'}: all nodes have left. "
-            "gradientmail export writes its model. To continue training, start its script again "
-            "with the same address",
-            is_notice=not is_paused,
+            "The run is paused: all nodes have left. To continue training, start its script again "
+            "with the same address"
         )
-    if silent := [node for node in present if node.state == "silent"]:
-        least = shown_seconds(min(node.seen_seconds or 0.0 for node in silent))
-        yield Problem(
-            f"No heartbeat from {_named(silent)} for {least}. The other nodes continue without "
-            "it. Check its log; if the process has died, restart it with the same learner_id"
-        )
-    for node in present:
+    lost = [node for node in expected if node.case == "lost"]
+    for node in lost[:MOST_FAILURES]:
+        since = f" for {shown_seconds(node.seen_seconds)}" if node.seen_seconds else ""
+        text = f"No heartbeat from {node.learner}{since}: it has died, or cannot reach the mailbox"
+        yield _missed(text, node, status)
+    if rest := lost[MOST_FAILURES:]:
+        yield Problem(f"No heartbeat from {counted(len(rest), 'more node')}: {_named(rest)}")
+    for node in expected:
         if node.rejected:
             reasons = ", ".join(node.rejected)
             yield Problem(f"Snapshots of {node.learner} are rejected ({reasons}): check its log")
-    if late := [node for node in present if node.state == "late" and not node.rejected]:
-        yield Problem(
-            f"Most recent rounds were merged without {_named(late)}. If that was not just a "
-            "pause, such as an evaluation, use a faster network or machine, or raise quorum_size "
-            "or sync_every in the next run"
-        )
+    for case, text in (("stuck", STUCK), ("pausing", PAUSING), ("slow", SLOW)):
+        if nodes := [node for node in expected if node.case == case and not node.rejected]:
+            yield Problem(text.format(_named(nodes)), is_notice=case != "stuck")
 
 
 def _guarded(status: Status) -> Iterator[Problem]:
@@ -147,12 +163,11 @@ def _guarded(status: Status) -> Iterator[Problem]:
         is_over = node.state == "left" or status.is_finished
         rounds = node.left_out if is_over else node.scaled
         if rounds and node.state != "out":
-            advice = f". To remove it, use gradientmail stop URL --node {node.learner}"
-            ending = "" if is_over else advice
             yield Problem(
                 f"Deltas of {node.learner} have a much larger norm than the others, and were "
                 f"scaled down or left out in {counted(rounds, 'recent round')}: check its "
-                f"learning rate{ending}"
+                f"learning rate{'' if is_over else '. To remove it'}",
+                command=() if is_over else _removal(node),
             )
 
 
@@ -164,16 +179,17 @@ def _stragglers(status: Status) -> Iterator[Problem]:
         yield Problem(
             f"Rounds spend {min(status.grace_share, 1):.0%} of their time waiting for "
             f"{_named(slow)}. If that was not just a pause, give the straggler smaller batches, "
-            "or remove it with gradientmail stop URL --node NAME"
+            "or remove it",
+            command=_removal(slow[0]),
         )
 
 
 def _stall(status: Status, now: float) -> Iterator[Problem]:
-    if status.committed_at is None or not status.rounds_per_hour or not expected(status):
+    waited = status.commit_seconds
+    if waited is None or not status.rounds_per_hour or status.phase != "training":
         return
     usual = 3600 / status.rounds_per_hour
-    waited = now - status.committed_at
-    longest = max(STALL_ROUNDS * usual, STALL_SECONDS)
+    longest = stall_seconds(usual)
     if waited > longest:
         age = max(now - status.joined_at, 0.0)
         restarted = f"The nodes started only {shown_seconds(age)} ago"

@@ -115,3 +115,8 @@ def is_headline(evaluation: Evaluation) -> bool:
 def shown_value(value: float | None) -> str:
     """A metric's value in four digits. Records store None for a value that is not finite."""
     return "NaN" if value is None else f"{value:.4g}"
+
+
+def shown_progress(share: float) -> str:
+    """A run's progress in percent, rounded down so that only a finished run has 100%."""
+    return f"{int(100 * share + 1e-9)}%"

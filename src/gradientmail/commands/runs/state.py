@@ -3,16 +3,14 @@
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 
-from gradientmail.commands.runs.absences import read_absences
 from gradientmail.commands.runs.best import best_of
 from gradientmail.commands.runs.kept import KeptRound, MeanCache, read_kept_rounds
-from gradientmail.commands.runs.learners import LearnerStatus, learners_of, read_beats
+from gradientmail.commands.runs.learners import LearnerStatus
+from gradientmail.commands.runs.overview import Overview, Phase, is_reached, observe
 from gradientmail.commands.runs.records import (
     RECENT,
     mean_metrics,
-    newest_round,
     newest_values,
     newest_with_metrics,
     read_records,
@@ -25,12 +23,11 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss, period_limit, period_steps
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import Beat, Best, RoundRecord
+from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.exchange.speedups import speedup_of
 from gradientmail.node.run import Run
 from gradientmail.session.data.recognizer import read_differences
 from gradientmail.session.job.comparison import find_differences
-from gradientmail.verification.reading import sound_round
 
 OLDER = 14
 """Up to this many older rounds are sampled for their losses."""
@@ -38,8 +35,6 @@ YOUNG = 500
 """The cosines of a run's first rounds are read until the run reaches this round."""
 FIRST_ROUNDS = 3
 """In this many first rounds, nodes that read the same data are still at the same batches."""
-OVERRUN = 8
-"""Nodes that read a stop request late may publish this many rounds after the stop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +106,11 @@ class Status:
     setting_differences: tuple[SettingsDiffer, ...] = ()
     """The differences among the nodes that train or, if none does, among the last that did."""
     speedup: Speedup | None = None
+    phase: Phase = "training"
+    commit_seconds: float | None = None
+    """The age of the newest round."""
+    ignores_stop: bool = False
+    """Whether a node has trained on after ``passed_stop``, without having been restarted."""
 
     @property
     def is_finished(self) -> bool:
@@ -123,37 +123,21 @@ class Status:
         return is_reached(self.stop, self.round, self.samples)
 
 
-def is_reached(stop: tuple[str, int] | None, newest: int, samples: int | None) -> bool:
-    """Whether a run with this ``newest`` round has reached the point of a stop request."""
-    if stop is None:
-        return False
-    unit, number = stop
-    return (newest if unit == "round" else samples or 0) >= number
-
-
 async def read_status(
     exchange: Exchange, run: Run, now: float, cache: MeanCache | None = None
 ) -> Status:
     """Read the state at the time ``now``. Repeated calls save requests by sharing a ``cache``."""
     if cache is None:
         cache = {}
-    newest = await newest_round(exchange, run)
+    overview = await observe(exchange, run, now)
+    newest = overview.newest
     recent = range(newest + 1)[-RECENT:]
-    records = await read_records(exchange, recent)
-
-    leases = await exchange.keys(layout.LEASES)
-    beats = await read_beats(exchange, leases)
-    absences = await read_absences(exchange, beats)
-    out = layout.out_among(leases)
-    learners = learners_of(records, beats, now, len(run.fragments), out=out, absences=absences)
-    joined_at = _joined_at(learners, beats)
-
-    round_seconds = _round_seconds(records, joined_at)
+    records = overview.records
+    learners = overview.learners
+    round_seconds = overview.round_seconds
     graces = [record.grace_seconds for record in records[1:]]
     speed = sum(learner.tokens_per_second or 0.0 for learner in learners if learner.is_training)
-    progress, seconds_left = progress_of(run, records, speed)
-    request = next(filter(None, map(layout.parse_stop_key, leases)), None)
-    stop = await pending_stop(exchange, run, request, records)
+    samples_left = (run.algorithm.total_samples or 0) * (1 - (overview.progress or 0.0))
 
     with_metrics = newest_with_metrics(run, records)
     losses = await _losses(exchange, recent, records)
@@ -180,27 +164,44 @@ async def read_status(
         metrics=mean_metrics(with_metrics),
         first_cosine=await _first_cosine(exchange, run, learners) if is_young else None,
         grace_share=statistics.fmean(graces) / round_seconds if round_seconds else 0.0,
-        stop=stop,
+        stop=overview.stop,
         damaged=await _damaged(exchange, recent, records),
-        joined_at=joined_at,
+        joined_at=overview.joined_at,
         loss_trend=losses,
         period=await _period(exchange, run, recent, records),
         period_limit=period_limit(records[-1]) if records else "",
         kept=tuple((kept.round, kept.value) for kept in kept_rounds),
         kept_rounds=kept_rounds,
-        passed_stop=None if stop else request,
-        progress=progress,
-        seconds_left=seconds_left,
+        passed_stop=overview.passed_stop,
+        progress=overview.progress,
+        seconds_left=samples_left / speed if speed and overview.progress is not None else None,
         data_differences=await read_differences(exchange.mailbox),
         evaluations=tuple(newest_values(evaluations)),
         best=best_of(run, records[-1] if records else None, stored),
-        is_cut_short=layout.END in leases and progress != 1,
-        stopped_early=layout.early_stop_key(newest + 1) in leases,
+        is_cut_short=layout.END in overview.leases and overview.progress != 1,
+        stopped_early=layout.early_stop_key(newest + 1) in overview.leases,
         deals_data=bool(await exchange.keys(layout.CATALOG)),
         unit=run.manifest.unit_name,
         setting_differences=await _setting_differences(exchange, run, records, learners),
         speedup=speedup_of(records, run.manifest, run.algorithm.total_samples),
+        phase=overview.phase,
+        commit_seconds=overview.commit_seconds,
+        ignores_stop=await _ignores_stop(exchange, overview),
     )
+
+
+async def _ignores_stop(exchange: Exchange, overview: Overview) -> bool:
+    """Whether a node in the newest round had joined before the run reached its stop request."""
+    if overview.passed_stop is None:
+        return False
+    histories = overview.fleet.histories
+    names = (part.learner for part in overview.records[-1].participants)
+    joins = [join.round for name in names if name in histories and (join := histories[name].joined)]
+    if not joins:
+        return False
+    before = await read_records(exchange, range(min(joins))[-1:])
+    samples = before[0].samples if before else None
+    return not is_reached(overview.passed_stop, min(joins) - 1, samples)
 
 
 async def _setting_differences(
@@ -211,11 +212,6 @@ async def _setting_differences(
         nodes = [node.learner for node in learners if node.state == "left"]
         records = records[-2 * len(run.fragments) :]  # each node's flush takes a sync interval
     return tuple(await find_differences(exchange.mailbox, records, nodes, {}))
-
-
-def _joined_at(learners: Sequence[LearnerStatus], beats: Mapping[str, Beat]) -> float:
-    present = (found.learner for found in learners if found.state not in ("left", "silent", "out"))
-    return min((beats[name].since or 0.0 for name in present), default=0.0)
 
 
 async def _losses(
@@ -234,25 +230,6 @@ async def _period(
     return period_steps([*before, *records], len(run.fragments))
 
 
-def progress_of(
-    run: Run, records: Sequence[RoundRecord], speed: float
-) -> tuple[float | None, float | None]:
-    """The share of the run that is done, and the seconds that the rest takes at ``speed``."""
-    total = run.algorithm.total_samples
-    if total is None:
-        return None, None
-    done = min(records[-1].samples_so_far if records else run.manifest.samples, total)
-    seconds_left = (total - done) / speed if speed else None
-    return done / total, seconds_left
-
-
-def _round_seconds(records: Sequence[RoundRecord], joined: float) -> float | None:
-    """The mean time between commits, without the pause before ``joined``; None if unknown."""
-    times = [record.closed_at for record in records if record.closed_at]
-    gaps = [end - start for start, end in pairwise(times) if not start < joined < end]
-    return statistics.fmean(gaps) if sum(gaps) > 0 else None
-
-
 def _cosines(run: Run, records: Sequence[RoundRecord]) -> list[float | None]:
     """The cosines of the fragments in which parallel pseudo-gradients mean something."""
     return [record.cosine for record in records if record.fragment not in run.always_parallel]
@@ -267,23 +244,6 @@ async def _first_cosine(
         return None
     cosines = [cosine or 0.0 for cosine in _cosines(run, first)]
     return statistics.median_low(cosines) if cosines and not run.averaged else None
-
-
-async def pending_stop(
-    exchange: Exchange, run: Run, stop: tuple[str, int] | None, records: Sequence[RoundRecord]
-) -> tuple[str, int] | None:
-    """The stop request; None if the run has gone on for longer than its nodes take to leave."""
-    learners = len({part.learner for record in records for part in record.participants})
-    newest = records[-1].round if records else -1
-    flushed = len(run.fragments) * learners if run.algorithm.flush_on_close else 0
-    past = newest - OVERRUN - run.algorithm.in_flight - flushed
-    if stop is None or past < 0:
-        return stop
-    unit, number = stop
-    if unit == "round":
-        return stop if number > past else None
-    record = await sound_round(exchange, past)
-    return stop if record is None or number > (record.samples or 0) else None
 
 
 async def _damaged(

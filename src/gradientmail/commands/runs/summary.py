@@ -1,19 +1,18 @@
 """A run in one line: its state, its progress and its size, from a bounded number of requests."""
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Literal
 
-from gradientmail.commands.runs.absences import read_absences, reasons_counted
-from gradientmail.commands.runs.learners import read_beats, seconds_until_silent
-from gradientmail.commands.runs.records import RECENT, newest_round, read_records
-from gradientmail.commands.runs.state import is_reached, pending_stop, progress_of
+from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of, read_beats
+from gradientmail.commands.runs.overview import Phase, read_overview
+from gradientmail.commands.runs.records import read_records, shown_progress
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_bytes, shown_seconds
-from gradientmail.exchange import layout, node_ids
+from gradientmail.exchange import layout
 from gradientmail.exchange.departures import UNPLANNED
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
@@ -22,9 +21,20 @@ from gradientmail.node.syncer.run_discovery import find_manifest
 
 SIZED_ROUNDS = 64
 """The size of a run's commits is estimated from the records of at most this many rounds."""
+JUDGED_ROUNDS = 8
+"""The nodes of a listed run are judged by this many of its newest rounds."""
+SHOWN = (*UNPLANNED, "silent")
+"""The reasons for which absent nodes are counted in the table."""
 HEADINGS = ("state", "nodes", "progress", "round", "last commit", "parameters", "size")
 
 type RunState = Literal["starting", "training", "idle", "stopped early", "finished", "unreadable"]
+STATES: dict[Phase, RunState] = {
+    "starting": "training",
+    "training": "training",
+    "stopped early": "stopped early",
+    "finished": "finished",
+}
+"""In any other phase, a run is listed as idle."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,17 +54,17 @@ class Summary:
     stored_bytes: int | None = None
     """An estimate of what the run takes in its store."""
     absent: Mapping[str, int] = field(default_factory=dict)
-    """How many nodes have left and are not back, by their reason, such as ``failed``."""
+    """How many nodes are away and not replaced, by their reason, such as ``failed``."""
 
 
 def cells_of(summary: Summary, now: float) -> tuple[str, ...]:
     """The texts under ``HEADINGS``."""
     committed_at = summary.committed_at
-    absent = ", ".join(f"{summary.absent[why]} {why}" for why in UNPLANNED if why in summary.absent)
+    absent = ", ".join(f"{summary.absent[why]} {why}" for why in SHOWN if why in summary.absent)
     return (
         summary.state,
         str(len(summary.nodes)) + (f" ({absent})" if absent else ""),
-        "-" if summary.progress is None else f"{int(100 * summary.progress + 1e-9)}%",
+        "-" if summary.progress is None else shown_progress(summary.progress),
         "-" if summary.round is None else str(summary.round),
         "-" if committed_at is None else f"{shown_seconds(max(now - committed_at, 0.0))} ago",
         "-" if summary.parameters is None else f"{summary.parameters:,}",
@@ -75,53 +85,42 @@ async def holds_run(exchange: Exchange) -> bool:
 
 async def read_summary(exchange: Exchange, now: float) -> Summary:
     """Summarize a store that ``holds_run``, at the time ``now``."""
-    leases = await exchange.keys(layout.LEASES)
-    beats = await read_beats(exchange, leases)
-    alive = (name for name, beat in beats.items() if seconds_until_silent(beat, now) > 0)
-    nodes = tuple(name for name in alive if not node_ids.is_merger(name))
     try:
         manifest = await find_manifest(exchange)
         if manifest is None:
+            nodes = await _lease_holders(exchange, now)
             return Summary("starting" if nodes else "unreadable", nodes)
         exchange.run_id = manifest.run_id
         run = read_run(manifest)
-        newest = await newest_round(exchange, run)
-        record = await exchange.round(newest) if newest >= 0 else None
+        overview = await read_overview(exchange, run, now, recent=JUDGED_ROUNDS)
+        record = await exchange.round(overview.newest) if overview.newest >= 0 else None
     except ProtocolError:
-        return Summary("unreadable", nodes)
+        return Summary("unreadable", await _lease_holders(exchange, now))
 
-    progress, _ = progress_of(run, [record] if record else [], speed=0.0)
-    absences = await read_absences(exchange, beats)
-    nodes = tuple(name for name in nodes if name not in absences)
-    out = layout.out_among(leases)
-    state: RunState = "training" if nodes else "idle"
-    if progress == 1 or layout.END in leases:
-        state = "finished"
-    elif not nodes and await _has_stopped(exchange, run, leases, newest):
-        state = "stopped early"
-    records_bytes = (newest + 1) * len(record.to_bytes()) if record else 0
+    fleet = overview.fleet
+    absent = [node.absence for node in overview.learners if node.absence]
+    planned = (each for each in fleet.absences.values() if each.reason not in UNPLANNED)
+    absent += [each.reason for each in planned if each.learner not in fleet.out]
+    records_bytes = (overview.newest + 1) * len(record.to_bytes()) if record else 0
+    nodes = tuple(node.learner for node in overview.learners if node.is_alive)
+    state = STATES.get(overview.phase, "idle")
     return Summary(
-        state,
+        "idle" if state == "training" and not nodes else state,
         nodes,
         round=record.round if record else None,
         committed_at=record.closed_at if record else None,
-        progress=progress,
+        progress=overview.progress,
         parameters=sum(spec.count for spec in run.schema),
         stored_bytes=len(manifest.to_bytes()) + records_bytes + await _payload_bytes(exchange, run),
-        absent=reasons_counted(each for name, each in absences.items() if name not in out),
+        absent=dict(sorted(Counter(absent).items())),
     )
 
 
-async def _has_stopped(exchange: Exchange, run: Run, leases: Sequence[str], newest: int) -> bool:
-    """Whether early stopping or ``gradientmail stop`` explains that no round follows ``newest``."""
-    if layout.early_stop_key(newest + 1) in leases:
-        return True
-    request = next(filter(None, map(layout.parse_stop_key, leases)), None)
-    if request is None:
-        return False
-    records = await read_records(exchange, range(newest + 1)[-RECENT:])
-    stop = await pending_stop(exchange, run, request, records)
-    return is_reached(stop, newest, records[-1].samples if records else None)
+async def _lease_holders(exchange: Exchange, now: float) -> tuple[str, ...]:
+    """The live nodes of a run that has no readable rounds."""
+    beats = await read_beats(exchange, await exchange.keys(layout.LEASES))
+    learners = learners_of(Fleet(beats), Rounds([], fragments=1), now)
+    return tuple(node.learner for node in learners if node.is_alive)
 
 
 async def _payload_bytes(exchange: Exchange, run: Run) -> int:

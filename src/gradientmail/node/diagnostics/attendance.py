@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from gradientmail.events import Event, LearnerMissing, RoundWaits, TrainsAlone, TrainsWithout
 from gradientmail.events.base import together
 from gradientmail.events.reporting import is_due
+from gradientmail.exchange.node_states import PAUSE_SECONDS
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.syncer.facts import DeltaSent, Fact, LeasesRead, QuorumLacking, RoundRead
@@ -14,8 +15,6 @@ from gradientmail.utils.clock import Clock
 
 MISSED = 3
 """A live learner is reported after it has missed this many rounds in a row, then twice as many."""
-PAUSE_SECONDS = 600.0
-"""A learner may publish nothing for this long without a warning, as when it evaluates or saves."""
 ALONE = 8
 """A learner is reported as alone if no other has appeared in this many rounds from the start."""
 REAL_SHARE = 0.1

@@ -11,7 +11,7 @@ from tests.node.syncer.worlds import World, drift, happened, values
 
 from gradientmail import DiLoCo, Spectral, events
 from gradientmail.backend import NumpyBackend
-from gradientmail.commands.runs.learners import learners_of
+from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import WrappedMailbox
@@ -59,9 +59,8 @@ def statuses(world):
     found = [
         RoundRecord.from_bytes(json.dumps(record).encode()) for record in records(world.archive)
     ]
-    return {
-        status.learner: status for status in learners_of(found, {}, 0.0, world.algorithm.fragments)
-    }
+    rounds = Rounds(found, world.algorithm.fragments)
+    return {status.learner: status for status in learners_of(Fleet(), rounds, 0.0)}
 
 
 @pytest.mark.parametrize(("warmup", "least", "most"), [(None, 0.96, 1.0), (0, 0.0, 0.9)])
