@@ -137,7 +137,6 @@ def test_a_long_run_takes_few_requests(seen, monkeypatch):
         (range(30), {"ago": 110}, "silent", 0.58, False),  # its lease lasts for 120 s
         (range(26), {"ago": 145}, "silent", 0.42, True),
         (range(40), {"ago": 900}, "live", 1.0, False),  # its clock is behind
-        (range(26), {"ago": 900}, "silent", 0.42, False),  # and it evaluates
         (range(30, 40), None, "left", 1.0, False),
     ],
 )
@@ -165,7 +164,6 @@ def test_a_live_node_is_a_problem_after_ten_minutes_without_a_round(last_round, 
         ({"ago": lambda back: 100 + 10 * back}, "No round was committed"),
         ({"loss": lambda number: None if number > 30 else 2.0}, "a, b is not a finite"),
         ({"learners": lambda _: "a", "rejected": (("b", "stale"),)}, "rejected (stale)"),
-        ({"steps": {"a": 10, "b": 1}.get, "grace_seconds": 8.0}, "80% of their time waiting for b"),
         ({"cosine": lambda _: 0.995}, "0.995"),
         ({"cosine": lambda number: 1.0 if number < 3 else 0.5}, "1.000 in the first"),
     ],
@@ -180,7 +178,11 @@ def test_each_problem_is_one_line_and_an_exit_status(run, fact, seen, cli):
 
 @pytest.mark.parametrize(
     ("run", "fact"),
-    [({"live": ""}, "finished: all nodes have left"), ({"cosine": lambda _: 0.95}, "0.950")],
+    [
+        ({"live": ""}, "finished: all nodes have left"),
+        ({"cosine": lambda _: 0.95}, "0.950"),
+        ({"steps": {"a": 10, "b": 1}.get, "grace_seconds": 8.0}, "80% of their time waiting for b"),
+    ],
 )
 def test_a_notice_is_shown_and_is_no_failure(run, fact, cli):
     history(**run)
@@ -189,7 +191,7 @@ def test_a_notice_is_shown_and_is_no_failure(run, fact, cli):
     (notice,) = as_json.json["notices"]
     assert (as_json.status, as_text.status, as_json.json["problems"]) == (0, 0, [])
     assert fact in notice
-    assert notice in as_text.out
+    assert notice in as_text.out.replace(":\n    ", ": ")
 
 
 def test_nodes_that_are_dealt_their_data_may_move_alike(cli):

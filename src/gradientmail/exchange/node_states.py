@@ -1,7 +1,8 @@
 """The states of a node, as the commands and the other nodes' logs report them.
 
 The rounds, and what the nodes have recorded of each other, decide first. The age of a heartbeat
-compares two machines' clocks, so it counts only if the rounds agree with it.
+compares two machines' clocks, so it counts only if the rounds agree with it, and no other node can
+tell.
 """
 
 import math
@@ -42,6 +43,8 @@ class Evidence:
     """Why its newest process has left, if that is recorded."""
     is_lost: bool = False
     """Whether another node has seen its lease expire, by that node's own clock."""
+    is_watched: bool = False
+    """Whether a live node has been in the run with it, and would record that it is lost."""
     has_lease: bool = False
     is_merger: bool = False
     timeout: float = math.inf
@@ -64,14 +67,11 @@ class Evidence:
     """The most rounds from one of its recent contributions to the next."""
 
 
-def _has_expired(node: Evidence) -> bool:
-    """Whether both its heartbeat and its last round are older than its lease lasts."""
-    if node.beat_seconds is None or min(node.beat_seconds, node.away_seconds) <= node.timeout:
+def seems_expired(node: Evidence) -> bool:
+    """Whether both its heartbeat and its last round seem older than its lease lasts."""
+    if node.beat_seconds is None:
         return False
-    # A heartbeat that had expired before the node's last round comes from a clock that is behind.
-    # While rounds go on, the other nodes will record the loss.
-    is_clock_behind = node.beat_seconds > node.away_seconds + node.timeout
-    return not is_clock_behind or node.commit_seconds > node.timeout
+    return min(node.beat_seconds, node.away_seconds) > node.timeout
 
 
 def _has_paused(node: Evidence) -> bool:
@@ -92,7 +92,7 @@ CASES: tuple[tuple[Case, State, Callable[[Evidence], bool]], ...] = (
     ("replaced", "left", lambda node: node.is_replaced),
     ("failed", "left", lambda node: node.reason == "failed"),
     ("left", "left", lambda node: node.reason != ""),
-    ("lost", "silent", lambda node: node.is_lost or _has_expired(node)),
+    ("lost", "silent", lambda node: node.is_lost or (seems_expired(node) and not node.is_watched)),
     ("left", "left", lambda node: not node.has_lease),
     (
         "unknown",

@@ -68,6 +68,16 @@ def test_the_commands_take_the_address(url, tmp_path, capsys, monkeypatch):
     assert (load_file("model.safetensors")["w"] == aligned["w"]).all()
 
 
+def test_list_searches_the_home_folder(start_sshd, capsys):
+    start_sshd()
+    gm.Session({"w": np.zeros(4, "f4")}, "ssh://host/~/runs/first").close()
+    for home in ("ssh://host/~/", "ssh://host/~"):
+        assert main(["list", home, "--json"]) == 0
+        assert [run["url"] for run in json.loads(capsys.readouterr().out)] == [
+            "ssh://host/~/runs/first"
+        ]
+
+
 def test_run_refuses_an_unknown_host_before_the_command_starts(start_sshd, capsys):
     start_sshd().known_hosts.write_text("")
     assert main(["run", "ssh://host/~/run", "--", sys.executable, "-c", "raise SystemExit(9)"]) == 1

@@ -17,8 +17,21 @@ from gradientmail.exchange.departures import (
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import DepartureKey, JournalKey
 from gradientmail.exchange.lease_book import KEPT_SECONDS
-from gradientmail.exchange.node_histories import NodeHistory, end_of, histories_of, successors_of
-from gradientmail.exchange.node_states import FEW_ROUNDS, Case, Evidence, State, classify
+from gradientmail.exchange.node_histories import (
+    Moment,
+    NodeHistory,
+    end_of,
+    histories_of,
+    successors_of,
+)
+from gradientmail.exchange.node_states import (
+    FEW_ROUNDS,
+    Case,
+    Evidence,
+    State,
+    classify,
+    seems_expired,
+)
 from gradientmail.exchange.records import Beat, Participant, RoundRecord
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
@@ -93,6 +106,10 @@ class Fleet:
     histories: Mapping[str, NodeHistory] = field(default_factory=dict)
     absences: Mapping[str, Departure] = field(default_factory=dict)
     """The departure of each node that has not come back."""
+
+    def history_of(self, name: str) -> NodeHistory:
+        """The records of a node's newest process."""
+        return self.histories.get(name, NodeHistory())
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,14 +189,12 @@ def learners_of(fleet: Fleet, rounds: Rounds, now: float) -> tuple[LearnerStatus
         for name in sorted({*present, *fleet.histories})
     }
 
-    silent = {}
-    for name, node in evidence.items():
-        if classify(node)[0] == "lost" and not node.is_merger:
-            history = fleet.histories.get(name, NodeHistory())
-            last_round = last_rounds.get(name, rounds.oldest)
-            gone_from = history.lost.round if history.lost else last_round + 1
-            # Its last snapshots may have been merged after its successor had joined.
-            silent[name] = end_of(max(gone_from - rounds.in_flight, 0), history.joined)
+    evidence = _with_watchers(evidence, fleet, last_rounds)
+    silent = {
+        name: _end_of_silent(fleet.history_of(name), last_rounds.get(name, rounds.oldest), rounds)
+        for name, node in evidence.items()
+        if classify(node)[0] == "lost" and not node.is_merger
+    }
     successors = successors_of(fleet.journal, fleet.departures, silent)
 
     learners = []
@@ -192,6 +207,26 @@ def learners_of(fleet: Fleet, rounds: Rounds, now: float) -> tuple[LearnerStatus
     return tuple(learners)
 
 
+def _with_watchers(
+    evidence: Mapping[str, Evidence], fleet: Fleet, last_rounds: Mapping[str, int]
+) -> dict[str, Evidence]:
+    """Mark the nodes that were still there when a live node that keeps the journal joined."""
+    joins = {name: join.round for name in evidence if (join := fleet.history_of(name).joined)}
+    live = (name for name in joins if evidence[name].has_lease and not evidence[name].is_lost)
+    since = min((joins[x] for x in live if not seems_expired(evidence[x])), default=math.inf)
+    last = {name: max(last_rounds.get(name, -1), joins.get(name, -1)) for name in evidence}
+    return {
+        name: replace(node, is_watched=last[name] >= since and not node.is_merger)
+        for name, node in evidence.items()
+    }
+
+
+def _end_of_silent(history: NodeHistory, last_round: int, rounds: Rounds) -> Moment:
+    """A killed node's last snapshots may be merged after its successor has joined."""
+    gone_from = history.lost.round if history.lost else last_round + 1
+    return end_of(max(gone_from - rounds.in_flight, 0), history.joined)
+
+
 def names_in(record: RoundRecord) -> set[str]:
     """The nodes that a round shows to have been alive."""
     names = {*(part.learner for part in record.participants), *dict(record.rejected)}
@@ -201,7 +236,7 @@ def names_in(record: RoundRecord) -> set[str]:
 def _evidence(
     name: str, fleet: Fleet, rounds: Rounds, merged: Contributions, last_round: int, now: float
 ) -> Evidence:
-    history = fleet.histories.get(name, NodeHistory())
+    history = fleet.history_of(name)
     departure = fleet.absences.get(name)
     beat = None if departure else fleet.beats.get(name)  # it may have left its lease behind
     lease = beat or Beat()
@@ -246,7 +281,8 @@ def _learner(
     if departure and departure.at:
         seen = now - departure.at
     elif case == "lost" and node.beat_seconds is not None:
-        seen = max(node.beat_seconds, node.timeout)  # its snapshots may be merged much later
+        # Its last snapshots may be merged long after its death, and its clock may be wrong.
+        seen = max(min(node.beat_seconds, node.away_seconds + node.timeout), node.timeout)
     speed = _steps_per_second(merged, fleet.beats.get(name, Beat()).since or 0.0)
     parts = [part for _, part in merged]
     batch = sum(part.tokens for part in parts) / max(sum(part.steps for part in parts), 1)

@@ -4,7 +4,7 @@ import asyncio
 import math
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
 
@@ -16,10 +16,12 @@ from gradientmail.commands.runs.learners import (
     learners_of,
     names_in,
     read_fleet,
+    timeout_of,
 )
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.node_histories import MERGES
 from gradientmail.exchange.node_states import PAUSE_SECONDS
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.run import Run
@@ -93,13 +95,13 @@ def is_reached(stop: tuple[str, int] | None, newest: int, samples: int | None) -
 async def observe(exchange: Exchange, run: Run, now: float) -> Overview:
     """Like ``read_overview``, but wait briefly for another round if only clocks say none comes."""
     overview = await read_overview(exchange, run, now)
-    age = overview.commit_seconds or math.inf
+    age = overview.commit_seconds or 0.0
     usual = overview.round_seconds or 0.0
     expected = [node for node in overview.learners if node.is_expected]
     seems_still = age > stall_seconds(usual) or (age > usual and all(x.absence for x in expected))
     if not expected or overview.phase == "finished" or not seems_still or age > MOST_SKEW_SECONDS:
         return overview
-    longest = max(gaps_of(overview.records), default=math.inf)
+    longest = max(gaps_of(overview.records), default=SECOND_LOOK_SECONDS)
     for waited in range(1, math.ceil(min(1 + 2 * longest, SECOND_LOOK_SECONDS)) + 1):
         await asyncio.sleep(1)
         if await sound_round(exchange, overview.newest + 1):
@@ -132,6 +134,9 @@ async def read_overview(
         earlier=await _earlier_records(exchange, records, fleet),
     )
     learners = learners_of(fleet, rounds, now)
+    if age and (own_age := _age_by_slow_aggregator(records[-1], fleet, learners, now)) is not None:
+        age = min(age, own_age)
+        learners = learners_of(fleet, replace(rounds, commit_seconds=age), now)
     alive = (fleet.beats[node.learner] for node in learners if node.is_alive)
     joined_at = min((beat.since or 0.0 for beat in alive), default=0.0)
 
@@ -169,13 +174,30 @@ async def read_overview(
     )
 
 
+def _age_by_slow_aggregator(
+    newest: RoundRecord, fleet: Fleet, learners: Sequence[LearnerStatus], now: float
+) -> float | None:
+    """The newest round's age at its aggregator's last heartbeat, if that node's clock is behind.
+
+    It is behind if the node is known to be alive, although its heartbeat seems to have expired.
+    """
+    terms = [entry.learner for entry in fleet.journal if entry.kind == MERGES]
+    alive = {node.learner for node in learners if node.is_alive}
+    if newest.merger or not terms or terms[-1] not in alive:
+        return None
+    beat = fleet.beats[terms[-1]]
+    if beat.at is None or now - beat.at <= timeout_of(beat):
+        return None
+    return max(beat.at - (newest.closed_at or 0.0), 0.0)
+
+
 async def _earlier_records(
     exchange: Exchange, records: Sequence[RoundRecord], fleet: Fleet
 ) -> list[RoundRecord]:
     """Sample over ``PAUSE_SECONDS`` before ``records``, if a lease's holder is in none of them."""
     gaps = gaps_of(records)
     holders = (name for name in fleet.beats if name not in fleet.absences)
-    watched = {name for name in holders if not fleet.histories[name].lost}
+    watched = {name for name in holders if not fleet.history_of(name).lost}
     if not sum(gaps) or not watched.difference(*map(names_in, records)):
         return []
     end = records[0].round

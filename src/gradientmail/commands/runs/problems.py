@@ -180,6 +180,7 @@ def _stragglers(status: Status) -> Iterator[Problem]:
             f"Rounds spend {min(status.grace_share, 1):.0%} of their time waiting for "
             f"{_named(slow)}. If that was not just a pause, give the straggler smaller batches, "
             "or remove it",
+            is_notice=True,
             command=_removal(slow[0]),
         )
 

@@ -194,9 +194,8 @@ async def _ignores_stop(exchange: Exchange, overview: Overview) -> bool:
     """Whether a node in the newest round had joined before the run reached its stop request."""
     if overview.passed_stop is None:
         return False
-    histories = overview.fleet.histories
-    names = (part.learner for part in overview.records[-1].participants)
-    joins = [join.round for name in names if name in histories and (join := histories[name].joined)]
+    names = (part.learner for record in overview.records[-1:] for part in record.participants)
+    joins = [join.round for name in names if (join := overview.fleet.history_of(name).joined)]
     if not joins:
         return False
     before = await read_records(exchange, range(min(joins))[-1:])
