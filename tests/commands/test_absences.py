@@ -16,6 +16,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.departures import Departure, write_departure
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Beat, Manifest
+from gradientmail.node.causes import LEFT_LOOP
 
 TOKEN = "0" * 16
 
@@ -47,6 +48,15 @@ def test_status_list_and_report_show_why_nodes_have_left(cli):
     cli("report run")
     timeline = data_of(Path("run.html").read_text("utf-8"))["timeline"]
     assert timeline[-1][1:] == [3, "d", "failed", "KeyError: 'x'"]
+
+
+def test_a_loop_that_may_have_crashed_is_not_called_fine(cli):
+    history()
+    depart("c", *LEFT_LOOP)
+    ended = cli("status run")
+    assert (ended.status, "nothing is wrong" in ended.out) == (0, False)
+    assert LEFT_LOOP.detail in ended.out
+    assert "c: check its log" in ended.out
 
 
 def test_the_advice_can_be_pasted(cli):

@@ -35,6 +35,7 @@ from gradientmail.exchange.node_states import (
 from gradientmail.exchange.records import Beat, Participant, RoundRecord
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
+from gradientmail.node.causes import LEFT_LOOP
 from gradientmail.node.run import is_outlier
 from gradientmail.verification.reading import read_concurrently
 
@@ -85,6 +86,12 @@ class LearnerStatus:
     def is_alive(self) -> bool:
         """Whether the node should be training, and its lease is known not to have expired."""
         return self.is_expected and self.case not in ("lost", "unknown")
+
+    @property
+    def may_have_crashed(self) -> bool:
+        """Whether it has left in a way that does not tell an early stop from a caught error."""
+        detail = self.departure.detail if self.departure else ""
+        return self.case == "left" and detail == LEFT_LOOP.detail
 
     @property
     def absence(self) -> str:
@@ -202,7 +209,7 @@ def learners_of(fleet: Fleet, rounds: Rounds, now: float) -> tuple[LearnerStatus
         is_replaced = name in successors and (name in silent or node.reason in UNPLANNED)
         judged = replace(node, is_replaced=is_replaced)
         status = _learner(name, judged, fleet, rounds, merged.get(name, []), now)
-        if name in present or status.absence:
+        if name in present or status.absence or status.may_have_crashed:
             learners.append(status)
     return tuple(learners)
 

@@ -136,6 +136,12 @@ def _attendance(status: Status) -> Iterator[Problem]:
             "The run is paused: all nodes have left. To continue training, start its script again "
             "with the same address"
         )
+    if doubtful := [node for node in status.learners if node.may_have_crashed]:
+        yield Problem(
+            "It is not known whether a break or a caught error has ended the loop of "
+            f"{_named(doubtful)}: check its log",
+            is_notice=True,
+        )
     lost = [node for node in expected if node.case == "lost"]
     for node in lost[:MOST_FAILURES]:
         since = f" for {shown_seconds(node.seen_seconds)}" if node.seen_seconds else ""
