@@ -1,12 +1,13 @@
 """``gradientmail stop``: all learners end with one model, and the run can go on later."""
 
 import asyncio
+import time
 from pathlib import Path
 
 import numpy as np
 import pytest
-from tests.commands.histories import history
-from tests.node.syncer.worlds import World, drift
+from tests.commands.histories import history, plant
+from tests.node.syncer.worlds import World, drift, happened
 from tests.session.models import QUICK
 
 import gradientmail as gm
@@ -14,6 +15,7 @@ from gradientmail.commands.base import find_run
 from gradientmail.commands.stop import TOO_NEAR, stop
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.records import Beat, Manifest
 from gradientmail.testing.simulation.store import Connection
 from gradientmail.testing.simulation.virtual_time import run_virtual
 
@@ -135,3 +137,31 @@ def test_a_request_that_cannot_be_written_leaves_the_older_one(cli, monkeypatch)
     assert cli("stop run --at-round 5").status == 0
     monkeypatch.setattr(gm.FilesystemMailbox, "put_if_absent", refuse)
     assert (cli("stop run --at-round 9").status, requests()) == (1, [("round", 5)])
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_only_a_loop_that_ignores_a_stop_is_said_to(is_restarted, cli):
+    history()
+    plant(layout.stop_key("round", 5), b"{}")
+    run_id = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
+    join = layout.JournalKey(8 if is_restarted else 0, 0, "a", "joined", "0" * 16)
+    plant(layout.journal_key(run_id, join), b"{}")
+    plant(layout.beat_key("a", 1), Beat(join.token, at=time.time()).to_bytes())
+    assert ("ignores session.stopping" in cli("status run").out) != is_restarted
+
+
+def test_a_node_that_resumes_a_stopped_run_hears_of_no_stop():
+    async def main():
+        world = World(gm.DiLoCo(4, 2))
+        first = world.node("a")
+        await first.join()
+        world.archive.plant(layout.stop_key("round", 3), b"{}")
+        await first.train(20)
+        await first.close()
+        again = world.node("a")
+        await again.join()
+        await again.train(20)
+        await again.close()
+        return [happened(node, gm.events.StopRequested) for node in (first, again)]
+
+    assert run_virtual(main) == [[gm.events.StopRequested(round=3)], []]

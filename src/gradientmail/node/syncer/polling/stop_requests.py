@@ -18,14 +18,14 @@ class StopRequests:
         self._in_flight = in_flight
         self._asked: set[tuple[str, int]] = set()
         """Each request's unit, "round" or "samples", and the number after which the run stops."""
-        self._joined_at = -1, 0
-        """The run's newest round and its samples when this node joined."""
+        self._joined_at: tuple[int, int] | None = None
+        """The run's newest round and its samples when this node joined; None until then."""
         self.round: int | None = None
         """The round after which the run stops; None unless a stop was requested."""
 
     def begin(self, last: RoundRecord | None) -> None:
         """Note the newest record when the node joins. Stop points already passed are ignored."""
-        self._joined_at = (-1, 0) if last is None else (last.round, last.samples or 0)
+        self._joined_at = _point_of(last)
         self.decide(last)
 
     def observe(self, keys: Sequence[str], last: RoundRecord | None) -> None:
@@ -49,9 +49,13 @@ class StopRequests:
         Once the run reaches a requested sample count, it stops ``in_flight`` rounds later. Later
         records do not move that round.
         """
-        joined_round, joined_samples = self._joined_at
+        joined_round, joined_samples = self._joined_at or _point_of(last)
         rounds = {number for unit, number in self._asked if unit == "round"}
         ends = {number for unit, number in self._asked if unit == "samples"}
         if last is not None and any(joined_samples < end <= (last.samples or 0) for end in ends):
             rounds.add(last.round + self._in_flight if self.round is None else self.round)
         self.round = min((number for number in rounds if number > joined_round), default=None)
+
+
+def _point_of(last: RoundRecord | None) -> tuple[int, int]:
+    return (-1, 0) if last is None else (last.round, last.samples or 0)
