@@ -213,6 +213,7 @@ def test_the_timeline_has_the_gaps_and_stays_small(cli):
     assert len(data["timeline"]) == 300
     assert [1, "c", "failed", ""] in [event[1:] for event in data["timeline"]]
     assert data["timeline"][-1][1:] == [34, "", "gap", "no round was committed for 5 min"]
+    assert data["breaks"] == data["learners"][0]["breaks"] == [33.5]
     assert "older events" in data["notes"][0]
 
 

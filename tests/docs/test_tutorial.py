@@ -35,7 +35,7 @@ def test_the_tutorial_works_step_by_step(tmp_path, monkeypatch, capsys):
     with script(train, "a") as a, script(train, "b") as b:
         a.until(lambda: "ab" in rounds())
         main(status)
-        assert "runs/first: 102,912 parameters" in capsys.readouterr().out
+        assert "runs/first: the run is training" in capsys.readouterr().out
         assert a.kill() == -signal.SIGKILL
         before = len(rounds())
         b.until(lambda: "b" in rounds()[before:])

@@ -25,6 +25,7 @@ from gradientmail.commands.runs.records import (
     shown_progress,
     shown_value,
 )
+from gradientmail.commands.runs.timeline import GAP
 from gradientmail.events.base import counted, shown_bytes, shown_seconds
 from gradientmail.events.units import in_speed_unit, in_unit, speed_unit
 from gradientmail.exchange.curves import LOSS, mean_loss, samples_per_second
@@ -108,7 +109,7 @@ def run_data(history: History) -> dict[str, object]:
         "fragments": len(run.fragments),
         "times": None if None in times else times,
         "samples": None if None in samples else samples,
-        "breaks": _breaks([stint for own in stints.values() for stint in own]),
+        "breaks": _breaks([stint for own in stints.values() for stint in own], history),
         "loss": _rounded([mean_loss([record]) for record in records]),
         "evaluations": headline_charts,
         "rare_metrics": rare_charts,
@@ -253,7 +254,7 @@ def _learner(name: str, history: History, stints: Sequence[range]) -> dict[str, 
         "presence": "".join(_presence(name, record) for record in history.records),
         "loss": _rounded([dict(part.metrics).get(LOSS) if part else None for part in parts]),
         "merged": _mean_merged_share(name, history),
-        "breaks": _breaks(stints),
+        "breaks": _breaks(stints, history),
     }
 
 
@@ -291,15 +292,15 @@ def _stints(history: History) -> dict[str, list[range]]:
     return stints
 
 
-def _breaks(stints: Sequence[range]) -> list[float]:
-    """The positions at which a line is interrupted: the middle of each gap between ``stints``."""
-    breaks = []
+def _breaks(stints: Sequence[range], history: History) -> list[float]:
+    """The positions at which a line is interrupted: between ``stints``, and in the run's gaps."""
+    breaks = [history.position(each.round) - 0.5 for each in history.timeline if each.what == GAP]
     covered = -1
     for stint in sorted(stints, key=lambda stint: stint.start):
         if 0 <= covered < stint.start:
             breaks.append((covered + stint.start) / 2)
         covered = max(covered, stint[-1])
-    return breaks
+    return sorted(set(breaks))
 
 
 # Series

@@ -21,6 +21,7 @@ MOST_EVENTS = 300
 """A timeline has at most this many events. Failures and losses come first, then the newest."""
 LOST_IN_WORDS = "stopped sending heartbeats"
 BECAME_AGGREGATOR = "became the aggregator"
+GAP = "gap"
 ALARMING = ("failed", LOST_IN_WORDS)
 LAST = 10**9
 """The rank of what happens at a round's commit, after all joins and departures in that round."""
@@ -83,6 +84,6 @@ def _in_rounds(records: Sequence[RoundRecord]) -> Iterator[Happening]:
         nearby = gaps[max(index - RECENT, 0) : index] + gaps[index + 1 : index + RECENT]
         if gaps[index] > stall_seconds(fmean(nearby or [0.0])):
             detail = f"no round was committed for {shown_seconds(gaps[index])}"
-            yield Happening(after.round, LAST, "", "gap", detail=detail, at=at)
+            yield Happening(after.round, LAST, "", GAP, detail=detail, at=at)
         if after.merger and after.merger != before.merger:
             yield Happening(after.round, LAST + 1, after.merger, BECAME_AGGREGATOR, at=at)
