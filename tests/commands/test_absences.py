@@ -132,3 +132,11 @@ def test_verify_fork_and_delete_know_the_records(cli):
     assert (cli("status fork").status, forked["phase"]) == (0, "new")
     assert cli("delete run --yes").status == 0
     assert not Path("run").exists()
+
+
+@pytest.mark.parametrize(("last", "status"), [("stopped", 0), ("preempted", 1)])
+def test_a_run_without_a_length_is_paused_if_its_last_node_was_preempted(last, status, cli):
+    history(live="")
+    depart("a", "preempted")
+    plant(layout.departure_key(layout.DepartureKey(40, "b", TOKEN, last)), b"")
+    assert cli("status run").status == status

@@ -153,3 +153,10 @@ def test_keys_that_never_worked_end_it_at_once(wait, monkeypatch):
     history()
     monkeypatch.setattr(gm.FilesystemMailbox, "get", refuse)
     assert wait() == (1, 0)
+
+
+def test_a_damaged_manifest_or_a_deleted_run_ends_it(wait):
+    history(total=16_000)
+    assert wait(lambda _: [shutil.rmtree(path) for path in Path("run").glob("*/")]) == (3, 600)
+    plant(layout.MANIFEST, b"")
+    assert wait() == (1, 0)

@@ -289,3 +289,17 @@ def test_a_program_without_a_with_block_records_its_failure(how, detail, tmp_pat
         assert process.wait() == 1
     reason, found = recorded(tmp_path)["a"]
     assert (reason, detail in found) == ("failed", True)
+
+
+def test_the_journal_costs_no_request_per_round():
+    class Noting(WrappedMailbox):
+        async def around(self, call, act):
+            if call.key.startswith(layout.JOURNAL):
+                calls.append(call.operation)
+            return await act()
+
+    calls = []
+    with node(Noting(gm.MemoryMailbox()), "a") as session:
+        while session.rounds_seen < 30:
+            session.step(samples=1)
+    assert calls == ["put_if_absent"] * 2  # it has joined, and has become the aggregator

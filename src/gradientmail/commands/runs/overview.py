@@ -157,7 +157,7 @@ async def read_overview(
     elif newest < 0 and not fleet.histories:
         phase = "new"
     else:
-        phase = "left" if total is None and not any(x.absence for x in learners) else "paused"
+        phase = "left" if total is None and not _was_interrupted(fleet, learners) else "paused"
     return Overview(
         phase=phase,
         newest=newest,
@@ -172,6 +172,12 @@ async def read_overview(
         stop=stop,
         passed_stop=None if stop else request,
     )
+
+
+def _was_interrupted(fleet: Fleet, learners: Sequence[LearnerStatus]) -> bool:
+    """Whether a node has failed or gone silent, or the last one to leave was preempted."""
+    is_preempted = any(last.reason == "preempted" for last in fleet.departures[-1:])
+    return is_preempted or any(node.absence in ("failed", "silent") for node in learners)
 
 
 def _age_by_slow_aggregator(

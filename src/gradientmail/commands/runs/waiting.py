@@ -7,10 +7,11 @@ from gradientmail.commands.base import find_run, open_exchange
 from gradientmail.commands.runs.learners import USUAL_TIMEOUT, timeout_of
 from gradientmail.commands.runs.liveness import read_signs
 from gradientmail.commands.runs.overview import read_overview
-from gradientmail.errors import MailboxRefused, MailboxUnavailable, ProtocolError
+from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.node.run import Run
+from gradientmail.node.syncer.run_discovery import find_manifest
 
 POLL_SECONDS = 10.0
 STALL_PATIENCES = 6
@@ -21,20 +22,20 @@ async def wait_for_end(url: str, patience: float, on_wait: Callable[[str], None]
     """Return True once the run has its final model, or False once no node trains it any more.
 
     Nodes get ``patience`` seconds to come back, and any time to begin the run. ``on_wait`` gets the
-    reason for each failed poll. Raises if the store denies access before it has ever answered.
+    reason for each failed poll. Raises if the manifest is unreadable, or if the store denies access
+    before it has ever answered.
     """
     pause = min(POLL_SECONDS, patience / 4)
-    watcher = _Watcher(url, patience)
+    watcher = _Watcher(url, patience, on_wait)
     has_answered = False
     while True:
         try:
             if (is_finished := await watcher.poll()) is not None:
                 return is_finished
             has_answered = True
-        except (MailboxUnavailable, MailboxRefused, ProtocolError, OSError) as error:
+        except (MailboxUnavailable, MailboxRefused, OSError) as error:
             if isinstance(error, MailboxRefused | PermissionError) and not has_answered:
                 raise
-            has_answered |= isinstance(error, ProtocolError)
             watcher.without_signs = 0.0  # the nodes could not write either
             on_wait(str(error))
             if watcher.has_stalled:
@@ -46,7 +47,8 @@ async def wait_for_end(url: str, patience: float, on_wait: Callable[[str], None]
 class _Watcher:
     """Counts for how many seconds a run has shown no new round, and no sign of life at all."""
 
-    def __init__(self, url: str, patience: float) -> None:
+    def __init__(self, url: str, patience: float, on_wait: Callable[[str], None]) -> None:
+        self._on_wait = on_wait
         self._url = url
         self._patience = patience
         self._exchange: Exchange | None = None
@@ -70,6 +72,9 @@ class _Watcher:
     async def poll(self) -> bool | None:
         """Return whether the run is finished, or None to go on. A live run takes two listings."""
         exchange = self._exchange = self._exchange or await open_exchange(self._url)
+        if self._run is None and await find_manifest(exchange) is None:
+            self._on_wait(f"there is no run in {self._url} yet")
+            return None
         run = self._run = self._run or await find_run(exchange, self._url)
         keys = await read_signs(exchange)
         claims = set(filter(layout.parse_claim_key, keys))
@@ -86,7 +91,7 @@ class _Watcher:
 
     async def _judge(self, exchange: Exchange, run: Run) -> bool | None:
         overview = await read_overview(exchange, run, now=0.0, recent=1)  # no heartbeat is old then
-        self._has_begun = overview.phase != "new"
+        self._has_begun |= overview.phase != "new"
         alive = [overview.fleet.beats[node.learner] for node in overview.learners if node.is_alive]
         without_nodes = self.without_signs - max(map(timeout_of, alive), default=0.0)
         if without_nodes >= self._patience or self.has_stalled:
