@@ -9,7 +9,7 @@ from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.node.run import Run
 from gradientmail.node.syncer.best import best_after, recent_offers
 
-BEST_HELP = "use the model with the lowest validation loss, as shown by status"
+BEST_HELP = "use the model with the lowest validation loss, as shown by status -v"
 
 
 def best_of(run: Run, latest: RoundRecord | None, stored: Sequence[Evaluation]) -> Best | None:
