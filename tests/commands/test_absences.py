@@ -15,6 +15,7 @@ import gradientmail as gm
 from gradientmail.exchange import layout
 from gradientmail.exchange.departures import Departure, write_departure
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.node_histories import histories_of
 from gradientmail.exchange.records import Beat, Manifest
 from gradientmail.node.causes import LEFT_LOOP
 
@@ -140,3 +141,10 @@ def test_a_run_without_a_length_is_paused_if_its_last_node_was_preempted(last, s
     depart("a", "preempted")
     plant(layout.departure_key(layout.DepartureKey(40, "b", TOKEN, last)), b"")
     assert cli("status run").status == status
+
+
+def test_a_process_that_failed_before_recording_its_join_is_followed_by_the_next():
+    failure = layout.DepartureKey(0, "b", "1" * 16, "failed")
+    stop = layout.DepartureKey(0, "b", TOKEN, "stopped")
+    join = layout.JournalKey(0, 1, "b", "joined", TOKEN)
+    assert histories_of([join], [stop, failure], {})["b"].departure == stop

@@ -72,12 +72,11 @@ def _without_lease(
     newest = max(began.values(), default=(0, 0))
 
     def start_of(departure: DepartureKey) -> Moment:
-        """A process that recorded no join may have started as late as it left."""
-        return began.get(departure.token, (departure.round, len(departures)))
+        """A process has recorded no join if it is of an older version, or has failed at once."""
+        return began.get(departure.token, (departure.round, 0))
 
-    departure = max(departures, key=start_of, default=None)
-    if departure is not None and start_of(departure) < newest:
-        departure = None
+    last = (each for each in departures if start_of(each) >= newest)
+    departure = max(last, key=lambda each: (start_of(each), each.token not in began), default=None)
     lost = max((loss for loss in losses if began.get(loss.token, (0, 0)) == newest), default=None)
     return NodeHistory(joins[-1] if joins else None, departure, lost)
 
