@@ -23,6 +23,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss, period_limit, period_steps
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.node_histories import JOINED
 from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.exchange.speedups import speedup_of
 from gradientmail.node.run import Run
@@ -194,8 +195,10 @@ async def _ignores_stop(exchange: Exchange, overview: Overview) -> bool:
     """Whether a node in the newest round had joined before the run reached its stop request."""
     if overview.passed_stop is None:
         return False
+    earlier = (entry for entry in overview.fleet.journal if entry.round <= overview.newest)
+    joined = {entry.learner: entry.round for entry in earlier if entry.kind == JOINED}
     names = (part.learner for record in overview.records[-1:] for part in record.participants)
-    joins = [join.round for name in names if (join := overview.fleet.history_of(name).joined)]
+    joins = [joined[name] for name in names if name in joined]
     if not joins:
         return False
     before = await read_records(exchange, range(min(joins))[-1:])
