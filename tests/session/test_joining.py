@@ -308,12 +308,13 @@ def test_align_on_a_fresh_run_gives_its_initial_parameters() -> None:
     box = MemoryMailbox()
     first = net(1)
     other = net(2)
+    later = "claims/0", "journal/"  # the node writes these just after joining
     with session(box, first, lease_every=60.0, lease_timeout=120.0):  # no beat comes meanwhile
         before = asyncio.run(box.list(""))
         assert gm.align(other, mailbox=box) == -1
         assert equal(first, other)
-        left = [key for key in asyncio.run(box.list("")) if not key.startswith("claims/0")]
-        assert left == [key for key in before if not key.startswith("claims/0")]
+        left = [key for key in asyncio.run(box.list("")) if not key.startswith(later)]
+        assert left == [key for key in before if not key.startswith(later)]
 
 
 def test_align_on_a_finished_run_publishes_nothing() -> None:

@@ -392,7 +392,7 @@ class Session:
         ``overlap_steps``.
 
         ``loss`` and the values of ``metrics`` are numbers or one-element tensors. ``step`` does not
-        wait for a tensor's device. Snapshots record the means, which ``gradientmail status`` shows.
+        wait for a tensor's device. Snapshots record the means, for ``gradientmail status -v``.
         A metric, such as a validation loss, need not be passed at every step.
 
         If the session has an ``optimizer``, this call is optional, and so is ``samples``: it only
