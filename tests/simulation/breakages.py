@@ -1,7 +1,7 @@
 """The protocol, broken on purpose in one place at a time.
 
-Each breakage is a patch of the shipped code, a plan under which it matters, and the invariant that
-must tell. ``test_breakages.py`` runs them all.
+Each breakage is a patch of the shipped code, a scenario under which it matters, and the invariant
+that must tell. ``test_breakages.py`` runs them all.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ from gradientmail.node.syncer.polling.run_end import RunEnd
 from gradientmail.node.syncer.publisher import Publisher
 from gradientmail.node.syncer.retention import Retention
 from gradientmail.node.timing.controller import capacity_of
-from gradientmail.testing.simulation.plans import Fault, NodePlan, Plan, Strike
+from gradientmail.testing.simulation.scenarios import Fault, NodeScenario, Scenario, Strike
 from gradientmail.testing.simulation.store import Connection
 from gradientmail.verification.reading import memory
 
@@ -57,12 +57,12 @@ FAST = DiLoCo(sync_every=4, fragments=2)
 UNGUARDED = replace(TWO, momentum_warmup=0)
 
 
-def plan(
+def scenario(
     algorithm: DiLoCo = FAST, nodes: int = 2, *faults: Fault, seconds: float = 40.0, **options: Any
-) -> Plan:
+) -> Scenario:
     """A short life of a few nodes."""
-    names = tuple(NodePlan(f"n{number}", connection=LINK) for number in range(nodes))
-    return replace(Plan(algorithm, names, faults, seconds=seconds), **options)
+    names = tuple(NodeScenario(f"n{number}", connection=LINK) for number in range(nodes))
+    return replace(Scenario(algorithm, names, faults, seconds=seconds), **options)
 
 
 VANDALS = tuple(Fault(at, "vandal", 0) for at in (3.0, 5.0, 8.0, 12.0, 15.0, 18.0, 21.0, 24.0))
@@ -76,7 +76,7 @@ class Breakage:
     patch: Patch
     told_by: str
     """The invariant that must tell."""
-    plan: Plan
+    scenario: Scenario
 
 
 def commits_over_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -471,44 +471,50 @@ def at(seconds: float, kind: Any, node: int, lasting: float = 10.0, **options: A
     return Fault(seconds, kind, node, lasting, **options)
 
 
-LATE = Plan(
+LATE = Scenario(
     replace(FAST, momentum_warmup=0),
     tuple(
-        NodePlan(f"n{n}", step_seconds=1.0 + 0.13 * n, connection=Connection(0.4, 0.8))
+        NodeScenario(f"n{n}", step_seconds=1.0 + 0.13 * n, connection=Connection(0.4, 0.8))
         for n in range(4)
     ),
     seconds=80.0,
 )
-SOLO = replace(plan(FAST, 1, at(11.0, "crash", 0, 1.0), seconds=20.0), nodes=(NodePlan("n0"),))
-RACE = plan(
+SOLO = replace(
+    scenario(FAST, 1, at(11.0, "crash", 0, 1.0), seconds=20.0), nodes=(NodeScenario("n0"),)
+)
+RACE = scenario(
     FAST,
     3,
     *(at(10.0 + 30 * n, "pause", n % 3, 25.0) for n in range(4)),
     seconds=140.0,
 )
-STRUCK = plan(
+STRUCK = scenario(
     FAST,
     3,
     strikes=tuple(Strike(0, call, "pause after") for call in range(40, 400, 17)),
     seconds=120.0,
 )
-TURNS = plan(FAST, 2, *(at(10.0 + 35 * n, "pause", n % 2, 25.0) for n in range(5)), seconds=180.0)
-TAKEOVER = plan(FAST, 2, at(13.3, "crash", 0, 5.0), at(30.0, "crash", 1, 5.0), seconds=60.0)
-LONG = Plan(
+TURNS = scenario(
+    FAST, 2, *(at(10.0 + 35 * n, "pause", n % 2, 25.0) for n in range(5)), seconds=180.0
+)
+TAKEOVER = scenario(FAST, 2, at(13.3, "crash", 0, 5.0), at(30.0, "crash", 1, 5.0), seconds=60.0)
+LONG = Scenario(
     FAST,
-    (NodePlan("n0", step_seconds=60.0), NodePlan("n1", step_seconds=60.0)),
+    (NodeScenario("n0", step_seconds=60.0), NodeScenario("n1", step_seconds=60.0)),
     (Fault(400.0, "crash", 1, again=False),),
     seconds=6600.0,
     poll_interval=10.0,
     lease_every=60.0,
     lease_timeout=120.0,
 )
-GONE = plan(replace(TWO, quorum_size=3), 3, at(12.0, "crash", 2, 1.0, again=False), seconds=200.0)
+GONE = scenario(
+    replace(TWO, quorum_size=3), 3, at(12.0, "crash", 2, 1.0, again=False), seconds=200.0
+)
 KILLED_AT_THE_GATE = replace(BY_LENGTH, strikes=(Strike(0, 3, "crash after", "gates"),))
 UNAWARE_CLOSER = replace(ON_REQUEST, faults=(*ON_REQUEST.faults, at(8.0, "pause", 0, 40.0)))
-LONG_EVALUATIONS = Plan(
+LONG_EVALUATIONS = Scenario(
     replace(FAST, keep_every=1000),
-    (NodePlan("steady"), NodePlan("busy", step_seconds=0.5, evaluation_seconds=30.0)),
+    (NodeScenario("steady"), NodeScenario("busy", step_seconds=0.5, evaluation_seconds=30.0)),
     seconds=50.0,
     evaluate_every=20,
 )
@@ -518,51 +524,55 @@ BREAKAGES = [
     Breakage("trusts the gate alone", trusts_the_gate_alone, "end", UNAWARE_CLOSER),
     Breakage("ignores an open gate", never_waits_for_an_open_round, "end", KILLED_AT_THE_GATE),
     Breakage("names a swept state", names_a_swept_state, "deletes", LONG_EVALUATIONS),
-    Breakage("sweeps the best state", sweeps_the_best_state, "deletes", plan(evaluate_every=1)),
+    Breakage("sweeps the best state", sweeps_the_best_state, "deletes", scenario(evaluate_every=1)),
     Breakage("commits without put-if-absent", commits_over_a_record, "told", RACE),
     Breakage("sweeps one round too early", sweeps_a_round_early, "deletes", TAKEOVER),
-    Breakage("sweeps the version before", sweeps_the_version_before, "deletes", plan()),
-    Breakage("never sweeps", never_sweeps, "leftovers", plan(seconds=80.0)),
+    Breakage("sweeps the version before", sweeps_the_version_before, "deletes", scenario()),
+    Breakage("never sweeps", never_sweeps, "leftovers", scenario(seconds=80.0)),
     Breakage("never sweeps thoroughly", never_sweeps_thoroughly, "tidy", TAKEOVER),
-    Breakage("skips the base version", _accepts("stale"), "bases", plan(TWO, 2, *VANDALS)),
-    Breakage("skips the schema", _accepts("schema"), "bases", plan(TWO, 2, *VANDALS)),
-    Breakage("skips the zero-step check", counts_zero_steps, "bases", plan(UNGUARDED, 2, *VANDALS)),
+    Breakage("skips the base version", _accepts("stale"), "bases", scenario(TWO, 2, *VANDALS)),
+    Breakage("skips the schema", _accepts("schema"), "bases", scenario(TWO, 2, *VANDALS)),
+    Breakage(
+        "skips the zero-step check", counts_zero_steps, "bases", scenario(UNGUARDED, 2, *VANDALS)
+    ),
     Breakage("counts a late snapshot", counts_late_snapshots, "commits", LATE),
-    Breakage("skips the hash", skips_the_hash, "snapshots", plan(TWO, 2, *VANDALS)),
-    Breakage("merges NaN", merges_what_is_not_finite, "commits", plan(UNGUARDED, 2, *VANDALS)),
-    Breakage("applies a delta twice", applies_a_delta_twice, "commits", plan(TWO)),
+    Breakage("skips the hash", skips_the_hash, "snapshots", scenario(TWO, 2, *VANDALS)),
+    Breakage("merges NaN", merges_what_is_not_finite, "commits", scenario(UNGUARDED, 2, *VANDALS)),
+    Breakage("applies a delta twice", applies_a_delta_twice, "commits", scenario(TWO)),
     Breakage("drops momentum on takeover", drops_momentum_on_takeover, "commits", TAKEOVER),
     Breakage("keeps state from before", keeps_its_state_while_others_commit, "commits", TURNS),
     Breakage("adopts without comparing", adopts_without_comparing, "told", STRUCK),
     Breakage("trusts a stale lease for ever", trusts_stale_leases, "progress", GONE),
-    Breakage("trusts nobody", trusts_nobody, "lives", plan()),
-    Breakage("reuses a beat", reuses_a_beat, "lives", plan()),
-    Breakage("keeps old beats", keeps_old_beats, "leases", plan()),
-    Breakage("sweeps a live lease", sweeps_live_leases, "deletes", plan()),
+    Breakage("trusts nobody", trusts_nobody, "lives", scenario()),
+    Breakage("reuses a beat", reuses_a_beat, "lives", scenario()),
+    Breakage("keeps old beats", keeps_old_beats, "leases", scenario()),
+    Breakage("sweeps a live lease", sweeps_live_leases, "deletes", scenario()),
     Breakage("sweeps a lease without a note", sweeps_leases_without_a_note, "deletes", LONG),
     Breakage("never sweeps leases", never_sweeps_leases, "leases", LONG),
-    Breakage("writes records before payloads", writes_the_record_first, "order", plan()),
-    Breakage("claims before it commits", claims_before_the_commit, "order", plan()),
+    Breakage("writes records before payloads", writes_the_record_first, "order", scenario()),
+    Breakage("claims before it commits", claims_before_the_commit, "order", scenario()),
     Breakage("forgets its claim", forgets_its_claim, "progress", SOLO),
     Breakage("never takes over", never_takes_over, "progress", TAKEOVER),
-    Breakage("counts steps again", counts_steps_again, "counts", plan()),
+    Breakage("counts steps again", counts_steps_again, "counts", scenario()),
     Breakage(
         "makes a delta again",
         makes_the_delta_of_a_snapshot_again,
         "deltas",
-        plan(replace(FAST, mixing=0.25)),
+        scenario(replace(FAST, mixing=0.25)),
     ),
-    Breakage("moves its anchor", measures_from_its_own_parameters, "anchors", plan()),
-    Breakage("leaves unsettled", stays_where_it_is_when_it_leaves, "convergence", plan()),
+    Breakage("moves its anchor", measures_from_its_own_parameters, "anchors", scenario()),
+    Breakage("leaves unsettled", stays_where_it_is_when_it_leaves, "convergence", scenario()),
     Breakage("blocks restarts", blocks_restarts, "nodes", SOLO),
-    Breakage("weighs by tokens alone", weighs_by_tokens_alone, "participants", plan()),
+    Breakage("weighs by tokens alone", weighs_by_tokens_alone, "participants", scenario()),
     Breakage(
         "skips a version",
         _commits(lambda record: replace(record, version=record.version + 1)),
         "versions",
-        plan(),
+        scenario(),
     ),
     Breakage("commits a round again", commits_over_a_record, "records", RACE),
-    Breakage("names another hash", names_another_hash, "payloads", plan()),
-    Breakage("publishes NaN", publishes_nan, "snapshots", plan(TWO, 2, at(15.5, "not_finite", 1))),
+    Breakage("names another hash", names_another_hash, "payloads", scenario()),
+    Breakage(
+        "publishes NaN", publishes_nan, "snapshots", scenario(TWO, 2, at(15.5, "not_finite", 1))
+    ),
 ]

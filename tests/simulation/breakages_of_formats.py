@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.simulation.breakages import FAST, TWO, Breakage, plan
+from tests.simulation.breakages import FAST, TWO, Breakage, scenario
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.outer import FragmentState, OuterStep
@@ -16,7 +16,7 @@ from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.syncer import deltas, versions
 from gradientmail.node.syncer.aggregation import collector, merge_step
-from gradientmail.testing.simulation.plans import Fault, Formats
+from gradientmail.testing.simulation.scenarios import Fault, Formats
 from gradientmail.testing.simulation.vector import VectorBackend
 from gradientmail.verification import arithmetic
 from gradientmail.verification.reading import memory
@@ -205,13 +205,13 @@ F4 = replace(TWO, delta_dtype="F4", commit_dtype="F4")
 E4M3 = replace(FAST, delta_dtype="F8_E4M3", commit_dtype="F8_E4M3")
 WHOLE = DiLoCo(sync_every=3, fragments=1, in_flight=1, quorum_size=2)
 
-QUANTIZED = plan(F4)
-BYTES = plan(E4M3, formats=Formats(compressed=(True, False)))
-BRAIN = plan(TWO, formats=Formats(parameters=("BF16",)))
-HALF = plan(replace(TWO, commit_dtype="BF16"), formats=Formats(parameters=("F16",)))
-AVERAGED = plan(WHOLE, formats=Formats(buffers=True))
-MISSED = plan(replace(FAST, commit_dtype="F4"), 2, Fault(40.0, "pause", 1, 80.0), seconds=150.0)
-PACKED = plan(replace(TWO, commit_dtype="F4"), formats=Formats(compressed=(True,)))
+QUANTIZED = scenario(F4)
+BYTES = scenario(E4M3, formats=Formats(compressed=(True, False)))
+BRAIN = scenario(TWO, formats=Formats(parameters=("BF16",)))
+HALF = scenario(replace(TWO, commit_dtype="BF16"), formats=Formats(parameters=("F16",)))
+AVERAGED = scenario(WHOLE, formats=Formats(buffers=True))
+MISSED = scenario(replace(FAST, commit_dtype="F4"), 2, Fault(40.0, "pause", 1, 80.0), seconds=150.0)
+PACKED = scenario(replace(TWO, commit_dtype="F4"), formats=Formats(compressed=(True,)))
 
 
 FORMAT_BREAKAGES = [

@@ -1,16 +1,16 @@
-"""Breakages that the nodes retry or pass over, in a plan whose faults do not explain them."""
+"""Breakages that the nodes retry or pass over, in a scenario whose faults do not explain them."""
 
 import json
 from dataclasses import replace
 
-from tests.simulation.breakages import FAST, Breakage, at, plan
+from tests.simulation.breakages import FAST, Breakage, at, scenario
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.session.data import shard_coordinator
 from gradientmail.testing.simulation.store import SimulatedMailbox
 
-FAULTY = plan(
+FAULTY = scenario(
     FAST, 2, at(5.0, "partition", 1, 2.0), seconds=15.0, deals_data=True, evaluate_every=2
 )
 

@@ -4,15 +4,15 @@ import math
 from dataclasses import replace
 
 import gradientmail as gm
-from gradientmail.testing.simulation.plans import Fault, NodePlan, Plan
+from gradientmail.testing.simulation.scenarios import Fault, NodeScenario, Scenario
 from gradientmail.testing.simulation.store import Connection
 
 LINK = Connection(latency_seconds=0.05)
-BY_LENGTH = Plan(
+BY_LENGTH = Scenario(
     gm.DiLoCo(sync_every=4, fragments=2, flush_on_close=True, total_samples=64),
     (
-        NodePlan("a", connection=LINK, overrun_steps=4),
-        NodePlan("b", joins_at=1.0, connection=LINK),
+        NodeScenario("a", connection=LINK, overrun_steps=4),
+        NodeScenario("b", joins_at=1.0, connection=LINK),
     ),
     seconds=8.0,
     poll_interval=1.0,

@@ -5,7 +5,13 @@ from dataclasses import replace
 import pytest
 
 from gradientmail.exchange.lease_book import kept_seconds
-from gradientmail.testing.simulation.plans import ALGORITHMS, Fault, NodePlan, Plan, long_plan
+from gradientmail.testing.simulation.scenarios import (
+    ALGORITHMS,
+    Fault,
+    NodeScenario,
+    Scenario,
+    long_scenario,
+)
 from gradientmail.testing.simulation.simulator import simulate
 
 
@@ -14,9 +20,9 @@ from gradientmail.testing.simulation.simulator import simulate
 def test_objects_are_bounded_however_often_closers_die(crashes: int) -> None:
     """Three nodes die by turns, mostly between a commit and the end of its sweep."""
     faults = tuple(Fault(5.0 + 5.3 * n, "crash", n % 3, 2.0) for n in range(crashes))
-    nodes = tuple(NodePlan(f"n{n}", step_seconds=0.5) for n in range(3))
-    plan = Plan(ALGORITHMS[0], nodes, faults, seconds=100.0)
-    outcome = simulate(replace(plan, seed=crashes))
+    nodes = tuple(NodeScenario(f"n{n}", step_seconds=0.5) for n in range(3))
+    scenario = Scenario(ALGORITHMS[0], nodes, faults, seconds=100.0)
+    outcome = simulate(replace(scenario, seed=crashes))
     assert outcome.violations == ()
     fragments = 2
     learners = len(nodes) + 1
@@ -31,10 +37,10 @@ def test_leases_are_bounded_however_many_learners_die() -> None:
     """Every four minutes one with an id of its own comes, and is killed soon after."""
     died = 36
     kept = kept_seconds(120.0)
-    settled = (NodePlan("n0", step_seconds=60.0), NodePlan("n1", step_seconds=60.0))
-    passing = tuple(NodePlan(f"p{n}", 240.0 * n, step_seconds=60.0) for n in range(died))
+    settled = (NodeScenario("n0", step_seconds=60.0), NodeScenario("n1", step_seconds=60.0))
+    passing = tuple(NodeScenario(f"p{n}", 240.0 * n, step_seconds=60.0) for n in range(died))
     faults = tuple(Fault(240.0 * n + 80.0, "crash", n + 2, again=False) for n in range(died))
-    plan = Plan(
+    scenario = Scenario(
         ALGORITHMS[0],
         (*settled, *passing),
         faults,
@@ -43,7 +49,7 @@ def test_leases_are_bounded_however_many_learners_die() -> None:
         lease_every=60.0,
         lease_timeout=120.0,
     )
-    outcome = simulate(plan)
+    outcome = simulate(scenario)
     assert outcome.violations == ()
     # Those who died while their leases are kept, noticed by listings 90 s and a round apart, and
     # swept with the next commit; two beats of each who lives.
@@ -55,4 +61,4 @@ def test_leases_are_bounded_however_many_learners_die() -> None:
 @pytest.mark.full_size
 def test_a_node_that_wakes_after_its_lease_was_swept_does_no_harm(seed: int) -> None:
     """Hours in which learners with ids of their own die, and one sleeps for more than an hour."""
-    assert simulate(long_plan(seed)).violations == ()
+    assert simulate(long_scenario(seed)).violations == ()

@@ -9,8 +9,8 @@ from tests.simulation.breakages import Breakage
 from tests.simulation.breakages_of_formats import FORMAT_BREAKAGES
 from tests.simulation.breakages_that_nodes_survive import SILENT_BREAKAGES
 
-from gradientmail.testing.simulation.plans import Plan
 from gradientmail.testing.simulation.recording_mailbox import SIMULATED_INVARIANTS
+from gradientmail.testing.simulation.scenarios import Scenario
 from gradientmail.testing.simulation.simulator import Simulation, simulate
 
 BREAKAGES = [*breakages.BREAKAGES, *FORMAT_BREAKAGES, *SILENT_BREAKAGES]
@@ -41,7 +41,7 @@ def test_a_breakage_is_told(
     end_once_told(monkeypatch, breakage.told_by)
     told: set[str] = set()
     for seed in range(SEEDS):
-        outcome = simulate(replace(breakage.plan, seed=seed))
+        outcome = simulate(replace(breakage.scenario, seed=seed))
         told |= {violation.invariant for violation in outcome.violations}
         if breakage.told_by in told:
             count("breakages told", 1)
@@ -49,13 +49,15 @@ def test_a_breakage_is_told(
     pytest.fail(f"{breakage.told_by} does not tell in {SEEDS} seeds; told: {sorted(told)}")
 
 
-PLANS = list(dict.fromkeys(breakage.plan for breakage in BREAKAGES))
+SCENARIOS = list(dict.fromkeys(breakage.scenario for breakage in BREAKAGES))
 
 
-@pytest.mark.parametrize("plan", PLANS, ids=[str(number) for number in range(len(PLANS))])
+@pytest.mark.parametrize(
+    "scenario", SCENARIOS, ids=[str(number) for number in range(len(SCENARIOS))]
+)
 @pytest.mark.one_case
-def test_the_unbroken_protocol_holds_under_the_same_plans(plan: Plan) -> None:
-    assert simulate(plan).violations == ()
+def test_the_unbroken_protocol_holds_under_the_same_plans(scenario: Scenario) -> None:
+    assert simulate(scenario).violations == ()
 
 
 def test_every_invariant_tells_of_a_breakage() -> None:

@@ -14,7 +14,7 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import MissingExtra
 from gradientmail.exchange import layout
 from gradientmail.testing.schedules import main
-from gradientmail.testing.simulation.plans import (
+from gradientmail.testing.simulation.scenarios import (
     ALGORITHMS,
     BASIC_FAULTS,
     CALL_STRIKES,
@@ -23,12 +23,12 @@ from gradientmail.testing.simulation.plans import (
     WORK_STRIKES,
     Fault,
     Formats,
-    NodePlan,
-    Plan,
+    NodeScenario,
+    Scenario,
     Strike,
     StrikeKind,
-    faulty_plan,
-    random_plan,
+    faulty_scenario,
+    random_scenario,
     with_random_formats,
     with_several_rounds_a_step,
 )
@@ -37,9 +37,9 @@ from gradientmail.testing.simulation.store import Connection
 from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.verification import Violation
 
-SHORT = Plan(
+SHORT = Scenario(
     DiLoCo(sync_every=2, fragments=2),
-    (NodePlan("n0", step_seconds=0.5), NodePlan("n1", joins_at=0.2, step_seconds=0.5)),
+    (NodeScenario("n0", step_seconds=0.5), NodeScenario("n1", joins_at=0.2, step_seconds=0.5)),
     seconds=4.0,
     lease_every=1.0,
     lease_timeout=4.0,
@@ -86,15 +86,15 @@ def test_random_schedules(wanted: int, count: Callable[[str, int], None]) -> Non
     count("random schedules", wanted)
 
 
-short_plans = pytest.mark.parametrize("plan", [SHORT, PACKED], ids=["plain", "packed"])
+short_scenarios = pytest.mark.parametrize("scenario", [SHORT, PACKED], ids=["plain", "packed"])
 
 
 def violations_of_strikes(
-    plan: Plan, node: int, how: StrikeKind, numbers: Iterable[int]
+    scenario: Scenario, node: int, how: StrikeKind, numbers: Iterable[int]
 ) -> dict[int, tuple[Violation, ...]]:
     """What a short run violates when one call of a node goes wrong, by that call's number."""
     found = {
-        number: simulate(replace(plan, strikes=(Strike(node, number, how),))).violations
+        number: simulate(replace(scenario, strikes=(Strike(node, number, how),))).violations
         for number in numbers
     }
     return {number: violations for number, violations in found.items() if violations}
@@ -102,39 +102,39 @@ def violations_of_strikes(
 
 @pytest.mark.parametrize("how", CALL_STRIKES)
 @pytest.mark.parametrize("node", [0, 1])
-@short_plans
+@short_scenarios
 @pytest.mark.each_value
 def test_invariants_hold_under_every_single_fault_of_a_short_run(
-    struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
+    struck, scenario: Scenario, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
     """Each call of each node: lost before or after it acts, a crash, a node that wakes up late.
 
     ``--full-size`` strikes a twentieth of them, and all with ``--schedules 10000``.
     """
-    first = 2 * CALL_STRIKES.index(how) + node + 10 * (plan is PACKED)
+    first = 2 * CALL_STRIKES.index(how) + node + 10 * (scenario is PACKED)
     numbers = struck(first, CALLS, 20)
-    assert violations_of_strikes(plan, node, how, numbers) == {}
+    assert violations_of_strikes(scenario, node, how, numbers) == {}
     count("single faults", len(numbers))
 
 
 @pytest.mark.parametrize("how", WORK_STRIKES)
 @pytest.mark.parametrize("node", [0, 1])
-@short_plans
+@short_scenarios
 @pytest.mark.each_value
 def test_work_that_fails_once_makes_no_wrong_delta_and_no_wrong_commit(
-    struck, plan: Plan, node: int, how: StrikeKind, count: Callable[[str, int], None]
+    struck, scenario: Scenario, node: int, how: StrikeKind, count: Callable[[str, int], None]
 ) -> None:
     """What a node gives to other threads, before or after it is done: memory runs out, say."""
-    first = 2 * WORK_STRIKES.index(how) + node + 4 * (plan is PACKED)
+    first = 2 * WORK_STRIKES.index(how) + node + 4 * (scenario is PACKED)
     numbers = struck(first, WORK, 8)
-    assert violations_of_strikes(plan, node, how, numbers) == {}
+    assert violations_of_strikes(scenario, node, how, numbers) == {}
     count("single faults of work", len(numbers))
 
 
-@short_plans
+@short_scenarios
 @pytest.mark.one_case
-def test_the_short_run_has_the_calls_that_single_faults_strike(plan: Plan) -> None:
-    outcome = simulate(plan)
+def test_the_short_run_has_the_calls_that_single_faults_strike(scenario: Scenario) -> None:
+    outcome = simulate(scenario)
     assert outcome.violations == ()
     assert min(outcome.calls[:2]) > CALLS
     assert min(outcome.work[:2]) > WORK
@@ -183,18 +183,21 @@ def test_invariants_hold_under_schedules_that_hypothesis_draws(
     formats: int | None,
 ) -> None:
     nodes = tuple(
-        NodePlan(f"n{number}", clock_rate=rate, connection=link)
+        NodeScenario(f"n{number}", clock_rate=rate, connection=link)
         for number, rate in enumerate(rates)
     )
-    plan = Plan(algorithm, nodes, tuple(faults), tuple(strikes), seconds=40.0, seed=seed)
-    plan = plan if formats is None else with_random_formats(plan, formats)
-    assert simulate(plan).violations == ()
+    scenario = Scenario(algorithm, nodes, tuple(faults), tuple(strikes), seconds=40.0, seed=seed)
+    scenario = scenario if formats is None else with_random_formats(scenario, formats)
+    assert simulate(scenario).violations == ()
 
 
 def test_half_of_the_plans_have_other_formats_and_the_same_faults() -> None:
-    plans = [(plan, with_random_formats(plan, plan.seed)) for plan in map(faulty_plan, range(300))]
-    assert 120 < sum(plain == other for plain, other in plans) < 180
-    for plain, other in plans:
+    scenarios = [
+        (scenario, with_random_formats(scenario, scenario.seed))
+        for scenario in map(faulty_scenario, range(300))
+    ]
+    assert 120 < sum(plain == other for plain, other in scenarios) < 180
+    for plain, other in scenarios:
         kept = replace(
             other.algorithm,
             delta_dtype=plain.algorithm.delta_dtype,
@@ -202,16 +205,20 @@ def test_half_of_the_plans_have_other_formats_and_the_same_faults() -> None:
             full_every=None,
         )
         assert replace(other, formats=PLAIN, algorithm=kept) == plain
-    changed = [other for _, other in plans]
+    changed = [other for _, other in scenarios]
     for dtypes in (
-        Counter(plan.algorithm.delta_dtype for plan in changed),
-        Counter(plan.algorithm.commit_dtype for plan in changed),
+        Counter(scenario.algorithm.delta_dtype for scenario in changed),
+        Counter(scenario.algorithm.commit_dtype for scenario in changed),
     ):
         assert dtypes.keys() == {None, "F32", "F16", "BF16", "F8_E4M3", "F4"}
         assert min(dtypes.values()) > 5
-    assert {name for plan in changed for name in plan.formats.parameters} == {"F32", "F16", "BF16"}
-    assert sum(any(plan.formats.compressed) for plan in changed) > 60
-    assert sum(plan.formats.buffers for plan in changed) > 40
+    assert {name for scenario in changed for name in scenario.formats.parameters} == {
+        "F32",
+        "F16",
+        "BF16",
+    }
+    assert sum(any(scenario.formats.compressed) for scenario in changed) > 60
+    assert sum(scenario.formats.buffers for scenario in changed) > 40
 
 
 def test_a_run_without_options_has_a_merger_and_a_node_that_leaves_after_a_signal(monkeypatch):
@@ -226,25 +233,27 @@ def test_a_run_without_options_has_a_merger_and_a_node_that_leaves_after_a_signa
 
 
 def test_the_first_random_plans_have_every_feature():
-    plans = list(map(random_plan, range(12)))
-    assert DiLoCo.auto() in [plan.algorithm for plan in plans]
-    assert {fault.kind for plan in plans for fault in plan.faults} >= set(FURTHER_FAULTS)
-    assert any(plan.deals_data for plan in plans)
-    assert any(plan.evaluate_every for plan in plans)
+    scenarios = list(map(random_scenario, range(12)))
+    assert DiLoCo.auto() in [scenario.algorithm for scenario in scenarios]
+    assert {fault.kind for scenario in scenarios for fault in scenario.faults} >= set(
+        FURTHER_FAULTS
+    )
+    assert any(scenario.deals_data for scenario in scenarios)
+    assert any(scenario.evaluate_every for scenario in scenarios)
 
 
 @pytest.mark.full_size
 def test_the_features_of_a_plan_reach_the_store_and_repeat():
-    plan = replace(
+    scenario = replace(
         with_several_rounds_a_step(SHORT),
         faults=(Fault(30.0, "taken_out", node=1, seconds=25.0, again=False),),
         deals_data=True,
         evaluate_every=1,
     )
-    simulation = Simulation(plan)
+    simulation = Simulation(scenario)
     outcome = run_virtual(simulation.run)
     assert outcome.violations == ()
-    assert outcome.history == simulate(plan).history
+    assert outcome.history == simulate(scenario).history
     assert any(map(layout.parse_cursor_key, simulation.recording.objects))
     assert any(map(layout.is_evaluations_key, simulation.recording.objects))
     parts = filter(None, (record.part_of("n1") for record in simulation.recording.records))
@@ -259,17 +268,17 @@ def test_the_same_seed_gives_the_same_history() -> None:
     """In this process again, and in another one, whose strings hash otherwise."""
     seed = 3
     code = (
-        "from gradientmail.testing.simulation.plans import random_plan\n"
+        "from gradientmail.testing.simulation.scenarios import random_scenario\n"
         "from gradientmail.testing.simulation.simulator import simulate\n"
-        f"print(simulate(random_plan({seed})).history)"
+        f"print(simulate(random_scenario({seed})).history)"
     )
     command = [sys.executable, "-c", code]
     other = subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-    first = simulate(random_plan(seed))
-    second = simulate(random_plan(seed))
+    first = simulate(random_scenario(seed))
+    second = simulate(random_scenario(seed))
     assert first == second
     assert first.history == other
-    assert simulate(random_plan(seed + 1)).history != first.history
+    assert simulate(random_scenario(seed + 1)).history != first.history
 
 
 def test_a_failing_seed_is_one_line_to_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -307,4 +316,4 @@ def test_seeds_that_once_failed_now_pass(seed: int) -> None:
     where calls fail three beats in a row may be late, and a role be lost, though nobody died;
     304753 and 308786, objects take their time over a slow link, a vandal's ten kilobytes above all.
     """
-    assert simulate(faulty_plan(seed)).violations == ()
+    assert simulate(faulty_scenario(seed)).violations == ()

@@ -16,7 +16,7 @@ from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Manifest, SnapshotRecord
 from gradientmail.exchange.sealing import Payload, PayloadBuffer
-from gradientmail.node.run import arrays_over, planned
+from gradientmail.node.run import arrays_over, cut_into_fragments
 from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, schema_digest
@@ -43,7 +43,7 @@ async def _publish(dtype: str | None, damage: bytes | None, *, compressed: bool)
     exchange = Exchange(store)
     payloads = PayloadCache(store, offload=inline, take=memory, compressed=compressed)
     algorithm = DiLoCo(sync_every=1, fragments=1, in_flight=1, delta_dtype=dtype)
-    fragment = planned(SCHEMA, algorithm)[0]
+    fragment = cut_into_fragments(SCHEMA, algorithm)[0]
     theta = fragment.theta.blank(memory)
     first = await _store(payloads, partial(layout.init_blob_key, 0), fragment.theta, theta)
     manifest = Manifest(

@@ -52,8 +52,8 @@ def _fragments(schema: Schema, options: DiLoCo, cut: Sequence[TensorSpec]) -> li
         del whole[spec.name]
     fragments: list[list[TensorSpec]] = []
     if whole or not cut:
-        plan = partition(list(whole.values()), options.partition, options.fragments)
-        fragments = [[whole[name] for name in names] for names in plan]
+        groups = partition(list(whole.values()), options.partition, options.fragments)
+        fragments = [[whole[name] for name in names] for names in groups]
     strip_bytes = _nbytes(schema) // (options.fragments * STRIPS)
     for spec in sorted(cut, key=_row_bytes, reverse=True):  # short rows level what long ones leave
         missing = min(options.fragments - len(fragments), spec.shape[0])

@@ -188,14 +188,14 @@ async def run(arguments: argparse.Namespace) -> int:
     if arguments.device is not None:
         return await _run_on_device(arguments)
     url = arguments.url
-    plan = _plan(arguments)
+    workload = _workload(arguments)
     prices = Prices(**{name: getattr(arguments, f"price_{name}") for name in PRICES})
     scratch = _scratch(arguments.scratch)
     link = _link(arguments)
     if url is None:
         if not arguments.given:  # a script whose $URL is empty must not report success
             raise ValueError("pass the url of a store, or describe a run, such as --params 7B")
-        fields, lines = _estimated(arguments, plan, prices, scratch, link)
+        fields, lines = _estimated(arguments, workload, prices, scratch, link)
         lines += ["", "No store was checked: pass its address to check one."]
         print(json.dumps(fields) if arguments.json else "\n".join(lines))
         return FINE
@@ -211,16 +211,16 @@ async def run(arguments: argparse.Namespace) -> int:
     with cancelled_by_signals():
         found = await _examined(url, extent)
     if found.usable:
-        stored = await _stored_plan(url, extent)
+        stored = await _stored_workload(url, extent)
         folder = path_of(url)
         if stored:
-            plan = _plan(arguments, stored)
+            workload = _workload(arguments, stored)
         elif arguments.given and folder:
-            found.findings += _lack_of_room(Path(folder), plan)
+            found.findings += _lack_of_room(Path(folder), workload)
         if url.partition("://")[0].lower() in CLOUD_OPTIONS:
-            found.findings.append(_soft_delete(url, bill.over_a_month(plan), prices))
+            found.findings.append(_soft_delete(url, bill.over_a_month(workload), prices))
 
-    fields, lines = _estimated(arguments, plan, prices, scratch, link)
+    fields, lines = _estimated(arguments, workload, prices, scratch, link)
     if arguments.json:
         findings = [asdict(finding) for finding in found.findings]
         latency = {timed.operation: asdict(timed) for timed in found.latency}
@@ -289,14 +289,14 @@ async def _examined(url: str, extent: Extent) -> Examination:
             await asyncio.wait_for(asyncio.to_thread(_remove_if_empty, new), INTERRUPTED_SECONDS)
 
 
-async def _stored_plan(url: str, extent: Extent) -> Workload | None:
-    """The plan of the run at ``url``; None if there is none, or if it cannot be read in time."""
+async def _stored_workload(url: str, extent: Extent) -> Workload | None:
+    """The workload of the run at ``url``; None if there is none, or it cannot be read in time."""
     with suppress(GradientMailError, OSError):  # the examination has reported what is wrong
         async with asyncio.timeout(max(extent.seconds, OPEN_SECONDS)):
             exchange = await open_exchange(url)
             found = await find_run(exchange, url)
             recent = range(await newest_round(exchange, found) + 1)[-RECENT - 1 :]
-            return bill.plan_of(found, await read_records(exchange, recent))
+            return bill.workload_of(found, await read_records(exchange, recent))
     return None
 
 
@@ -306,10 +306,10 @@ def _remove_if_empty(folders: list[Path]) -> None:
             folder.rmdir()
 
 
-def _lack_of_room(folder: Path, plan: Workload) -> Iterator[Finding]:
+def _lack_of_room(folder: Path, workload: Workload) -> Iterator[Finding]:
     """A warning if the disk of ``folder`` cannot hold the planned run."""
     disk = shutil.disk_usage(_existing(folder))
-    kept = bill.requests_of(plan).stored_bytes
+    kept = bill.requests_of(workload).stored_bytes
     if disk.total and disk.free < kept:  # some mounts report no size
         detail = (
             f"the run will keep {kept / 1e9:.1f} GB, but only {disk.free / 1e9:.1f} GB are free"
@@ -317,8 +317,10 @@ def _lack_of_room(folder: Path, plan: Workload) -> Iterator[Finding]:
         yield Finding("room", "warning", detail, "use a larger disk or a bucket for a new run")
 
 
-def _soft_delete(url: str, plan: Workload, prices: Prices) -> Finding:
-    cost = soft_delete_dollars(bill.uploaded_bytes(plan) / plan.round_seconds, prices.storage)
+def _soft_delete(url: str, workload: Workload, prices: Prices) -> Finding:
+    cost = soft_delete_dollars(
+        bill.uploaded_bytes(workload) / workload.round_seconds, prices.storage
+    )
     caution = soft_delete.caution(cloud_address(url), f"{cost} a month more than the estimate")
     return finding_of(caution)
 
@@ -341,7 +343,7 @@ def _lines_of_store(found: Examination) -> Iterator[str]:
 # The estimates
 
 
-def _plan(arguments: argparse.Namespace, stored: Workload | None = None) -> Workload:
+def _workload(arguments: argparse.Namespace, stored: Workload | None = None) -> Workload:
     """The run that ``DiLoCo.auto`` makes of the flags, or the ``stored`` one changed by them."""
     over_ssh = arguments.ssh or (arguments.url or "").lower().startswith("ssh://")
     if stored and not arguments.given:
@@ -357,33 +359,33 @@ def _plan(arguments: argparse.Namespace, stored: Workload | None = None) -> Work
             given[name] = value
     if "poll" in given:
         given["quick_poll"] = None
-    plan = replace(stored or Workload(), over_ssh=over_ssh, **given)
+    workload = replace(stored or Workload(), over_ssh=over_ssh, **given)
     if arguments.model and "parameters" in given:
         raise ValueError("pass either --model or --params")
-    schema = _schema_in(arguments.model) if arguments.model else plan.schema
+    schema = _schema_in(arguments.model) if arguments.model else workload.schema
     if schema and "parameters" not in given:
         cast = (replace(spec, dtype=arguments.dtype or spec.dtype) for spec in schema)
-        plan = plan.of_model(tuple(cast))
+        workload = workload.of_model(tuple(cast))
     else:
-        plan = replace(plan, schema=())
+        workload = replace(workload, schema=())
     if stored is None:
-        plan = plan.with_options(DiLoCo.auto(**options))
+        workload = workload.with_options(DiLoCo.auto(**options))
     else:
-        plan = _with_changed_options(plan, options)
+        workload = _with_changed_options(workload, options)
     link = _link(arguments)
-    return links.adapted(plan, *link) if link else links.adapted(plan)
+    return links.adapted(workload, *link) if link else links.adapted(workload)
 
 
-def _with_changed_options(plan: Workload, given: dict[str, Any]) -> Workload:
-    """A stored run's plan with the ``given`` options. Its other options are made to fit them."""
-    is_adaptive = plan.options.adaptive and "sync_every" not in given
+def _with_changed_options(workload: Workload, given: dict[str, Any]) -> Workload:
+    """A stored run's workload with the ``given`` options. Its other options are made to fit."""
+    is_adaptive = workload.options.adaptive and "sync_every" not in given
     changes = dict(given)
-    changes.setdefault("sync_every", max(plan.sync_every, given.get("fragments", 0)))
+    changes.setdefault("sync_every", max(workload.sync_every, given.get("fragments", 0)))
     if not is_adaptive:
-        changes.setdefault("fragments", min(plan.fragments, changes["sync_every"]))
-    if not given.get("commit_dtype", plan.commit_dtype):
+        changes.setdefault("fragments", min(workload.fragments, changes["sync_every"]))
+    if not given.get("commit_dtype", workload.commit_dtype):
         changes.setdefault("full_every", None)
-    return replace(plan, options=replace(plan.options, adaptive=is_adaptive), **changes)
+    return replace(workload, options=replace(workload.options, adaptive=is_adaptive), **changes)
 
 
 def _schema_in(path: Path) -> Schema:
@@ -414,30 +416,34 @@ def _link(arguments: argparse.Namespace) -> LinkRates:
 
 
 def _estimated(
-    arguments: argparse.Namespace, plan: Workload, prices: Prices, scratch: Where, link: LinkRates
+    arguments: argparse.Namespace,
+    workload: Workload,
+    prices: Prices,
+    scratch: Where,
+    link: LinkRates,
 ) -> tuple[dict[str, object], list[str]]:
     """The estimates as the fields of ``--json``, and as text."""
-    dollars = bill.monthly_dollars(bill.over_a_month(plan), prices)
-    memory = _memory(plan, scratch, arguments.ranks)
-    fields = estimates.as_fields(plan, dollars, memory)
-    is_free = plan.over_ssh or (arguments.url is not None and is_on_a_disk(arguments.url))
+    dollars = bill.monthly_dollars(bill.over_a_month(workload), prices)
+    memory = _memory(workload, scratch, arguments.ranks)
+    fields = estimates.as_fields(workload, dollars, memory)
+    is_free = workload.over_ssh or (arguments.url is not None and is_on_a_disk(arguments.url))
     has_prices = prices != Prices() or not is_free
-    lines = list(estimates.as_lines(plan, dollars if has_prices else None, memory))
+    lines = list(estimates.as_lines(workload, dollars if has_prices else None, memory))
     fields["arithmetic"] = arithmetic_line()
     lines.append(arithmetic_line())
     if link is not None:
-        choices = links.choices(plan, *link)
+        choices = links.choices(workload, *link)
         fields["choices"] = [asdict(choice) for choice in choices]
         lines += links.lines_of_advice(choices)
     if arguments.steps:
-        fields["job_intervals"] = estimates.job_intervals(plan, arguments.steps)
-        lines += estimates.lines_of_job(plan, arguments.steps)
+        fields["job_intervals"] = estimates.job_intervals(workload, arguments.steps)
+        lines += estimates.lines_of_job(workload, arguments.steps)
     return fields, lines
 
 
-def _memory(plan: Workload, scratch: Where, ranks: int) -> MemoryPlanned:
+def _memory(workload: Workload, scratch: Where, ranks: int) -> MemoryPlanned:
     """The host memory that a node of this run would take on this machine."""
-    budget = Budget.of_run(plan.costs, THREADS, ranks=ranks)
+    budget = Budget.of_run(workload.costs, THREADS, ranks=ranks)
     available = available_memory()
     folder = default_folder(budget, available) if scratch == "auto" else scratch
     if folder is not None:

@@ -43,7 +43,7 @@ from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.urls import open_with_key
-from gradientmail.node.run import Fragment, Run, planned
+from gradientmail.node.run import Fragment, Run, cut_into_fragments
 from gradientmail.node.syncer.run_discovery import find_manifest
 from gradientmail.session.data.committed_steps import cursors_at
 from gradientmail.utils.clock import MonotonicClock
@@ -94,7 +94,7 @@ async def run(arguments: argparse.Namespace) -> int:
     options = _changed(old.algorithm, dict(arguments.set))
     if not needs_cut(old.schema, options, old.averaged):
         options = replace(options, cut_tensors=None)
-    fragments = planned(old.schema, options, old.averaged)
+    fragments = cut_into_fragments(old.schema, options, old.averaged)
     best = await read_best(source, old) if arguments.best else None
     commits = CommittedModel(source, old, best.round if best else arguments.round)
     await commits.find()

@@ -49,8 +49,8 @@ from gradientmail.node.run import (
     Run,
     arrays_over,
     costs_of,
+    cut_into_fragments,
     matching_run,
-    planned,
     read_run,
 )
 from gradientmail.node.running_node import Executors, RunningNode
@@ -161,7 +161,7 @@ class Joiner:
             await self._prepare(run.fragments, run.algorithm)
         else:
             algorithm = options_for(parameters, wanted)
-            fragments = planned(parameters.schema, algorithm, parameters.averaged)
+            fragments = cut_into_fragments(parameters.schema, algorithm, parameters.averaged)
             await self._prepare(fragments, algorithm)
             close_other_sessions()
             manifest = await self._await_creator(parameters, fragments)

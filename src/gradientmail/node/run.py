@@ -58,13 +58,13 @@ class Fragment:
 
 
 def fragments_of(
-    schema: Schema, plan: Sequence[Sequence[str]], algorithm: DiLoCo
+    schema: Schema, groups: Sequence[Sequence[str]], algorithm: DiLoCo
 ) -> tuple[Fragment, ...]:
-    """Make the fragments of ``plan``, which lists the tensor names of each fragment."""
+    """Make the fragments of ``groups``, which lists the tensor names of each fragment."""
     by_name = {spec.name: spec for spec in schema}
     return tuple(
         Fragment(index, [by_name[name] for name in names], algorithm)
-        for index, names in enumerate(plan)
+        for index, names in enumerate(groups)
     )
 
 
@@ -276,16 +276,16 @@ class Run:
         return [spec for spec in fragment.specs if spec.name not in self.averaged]
 
 
-def planned(
+def cut_into_fragments(
     schema: Schema, algorithm: DiLoCo, buffers: Container[str] = ()
 ) -> tuple[Fragment, ...]:
     """The fragments that a new run with this schema and these options would have."""
-    plan = fragment_specs(schema, algorithm, buffers)
-    return tuple(Fragment(index, specs, algorithm) for index, specs in enumerate(plan))
+    groups = fragment_specs(schema, algorithm, buffers)
+    return tuple(Fragment(index, specs, algorithm) for index, specs in enumerate(groups))
 
 
 def read_run(manifest: Manifest) -> Run:
-    """The run of a manifest; ``ProtocolError`` when its options or its plan cannot be used."""
+    """The run of a manifest; ``ProtocolError`` when its options or its fragments cannot be used."""
     try:
         return Run(manifest)
     except ValueError as error:

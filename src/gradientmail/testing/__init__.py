@@ -10,6 +10,6 @@ The simulator is in ``simulation``:
 * ``virtual_time`` runs hours of an asyncio program in milliseconds, the same way every time.
 * ``store`` connects many nodes to one store, over links that are slow, unreliable or cut.
 * ``world`` runs all nodes of a run in one thread. Such a simulated run is called a *world*.
-* ``plans`` draws the nodes and faults of a simulated run from a seed.
+* ``scenarios`` draws the nodes and faults of a simulated run from a seed.
 * ``recording_mailbox`` has a store that checks the invariants at every write and delete.
 """

@@ -1,7 +1,7 @@
 """Simulates runs with random faults, and checks every invariant of the protocol.
 
-``python -m gradientmail.testing.schedules --count 10000`` runs the plans of 10,000 seeds. For each
-failure it prints the command that repeats it. It needs zstandard.
+``python -m gradientmail.testing.schedules --count 10000`` runs the scenarios of 10,000 seeds. For
+each failure it prints the command that repeats it. It needs zstandard.
 """
 
 import argparse
@@ -9,14 +9,18 @@ import sys
 from collections.abc import Callable, Sequence
 
 from gradientmail.exchange.compression import require_zstandard
-from gradientmail.testing.simulation.plans import ending_plan, long_plan, random_plan
+from gradientmail.testing.simulation.scenarios import (
+    ending_scenario,
+    long_scenario,
+    random_scenario,
+)
 from gradientmail.testing.simulation.simulator import simulate
 
 
 def main(
     arguments: Sequence[str] | None = None, say: Callable[[str], object] = sys.stdout.write
 ) -> int:
-    """Run the plans of many seeds. Return 1 if any of them fails, else 0.
+    """Run the scenarios of many seeds. Return 1 if any of them fails, else 0.
 
     Without ``--long``, it raises ``MissingExtra`` if zstandard is not installed.
     """
@@ -38,18 +42,18 @@ def main(
     )
     chosen = parser.parse_args(arguments)
     if chosen.long:
-        plan_of = long_plan
+        scenario_of = long_scenario
         command = f"{parser.prog} --long"
     else:
         require_zstandard()
-        plan_of = ending_plan if chosen.endings else random_plan
+        scenario_of = ending_scenario if chosen.endings else random_scenario
         command = f"{parser.prog} --endings" if chosen.endings else parser.prog
     failed = 0
     rounds = 0
     operations = 0
     for seed in range(chosen.first, chosen.first + chosen.count):
         try:
-            outcome = simulate(plan_of(seed))
+            outcome = simulate(scenario_of(seed))
         except Exception as error:  # the remaining seeds still run
             problems = [repr(error)]
         else:

@@ -14,7 +14,7 @@ from gradientmail.exchange.sealing import Payload
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.length import Length
 from gradientmail.node.learner.shared_state import Arrival, SharedState, SnapshotBuffer, Version
-from gradientmail.node.run import arrays_over, planned, read_run
+from gradientmail.node.run import arrays_over, cut_into_fragments, read_run
 from gradientmail.utils.buffers import BufferPool
 
 
@@ -27,7 +27,7 @@ class Bench:
         self.parameters = self.backend.bind(self.model)
         self.pool = BufferPool()
         self.algorithm = algorithm
-        self.fragments = planned(self.parameters.schema, algorithm)
+        self.fragments = cut_into_fragments(self.parameters.schema, algorithm)
         self.schedule = Schedule(algorithm.sync_every, len(self.fragments))
         self.woken = 0
         self.shared_state = SharedState(wake=self._wake)

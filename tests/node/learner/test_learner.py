@@ -151,7 +151,7 @@ def test_a_round_about_to_close_is_published_early() -> None:
         bench.now += 1.0
         bench.steps(1)
     assert bench.sent() == []
-    assert bench.shared_state.plan.round == 0  # due in 45 s, others may be quicker
+    assert bench.shared_state.next_publish.round == 0  # due in 45 s, others may be quicker
     bench.shared_state.others = (0, 1)
     bench.shared_state.notify_learner()
     bench.steps(1)
@@ -248,12 +248,15 @@ def test_the_loop_knows_when_a_round_is_due() -> None:
     for _ in range(4):
         bench.now += 0.5
         bench.steps(1)
-    assert (bench.shared_state.plan.round, bench.shared_state.plan.due_seconds) == (0, 6 * 0.5)
+    assert (bench.shared_state.next_publish.round, bench.shared_state.next_publish.due_seconds) == (
+        0,
+        6 * 0.5,
+    )
     for _ in range(6):
         bench.now += 0.5
         bench.steps(1)
     assert [row[0] for row in bench.sent()] == [0]
-    assert bench.shared_state.plan.round is None
+    assert bench.shared_state.next_publish.round is None
 
 
 def test_news_at_a_first_step_does_not_put_off_a_round_that_is_due():

@@ -12,7 +12,7 @@ import gradientmail as gm
 from gradientmail.events import EndNotStored, StopIgnored
 from gradientmail.exchange import layout
 from gradientmail.node.syncer.last_round import Facts, State, decide
-from gradientmail.testing.simulation.plans import Strike, ending_plan
+from gradientmail.testing.simulation.scenarios import Strike, ending_scenario
 from gradientmail.testing.simulation.simulator import simulate
 from gradientmail.testing.simulation.virtual_time import run_virtual
 
@@ -215,4 +215,4 @@ def test_a_fault_at_any_store_call_around_the_end_leaves_one_result(plan, node, 
 @pytest.mark.one_case
 def test_random_faults_leave_one_result(first_seed):
     for seed in range(first_seed, first_seed + 5):
-        assert simulate(ending_plan(seed)).violations == (), seed
+        assert simulate(ending_scenario(seed)).violations == (), seed

@@ -18,7 +18,7 @@ from gradientmail.exchange.curves import period_steps
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut
 from gradientmail.node.costs import GB, Costs, Sizes
-from gradientmail.node.run import Run, costs_of, planned
+from gradientmail.node.run import Run, costs_of, cut_into_fragments
 from gradientmail.node.syncer.settings import REMOTE_POLL
 from gradientmail.node.timing import period
 from gradientmail.node.timing.polls import LEASE_POLLS, LEASE_ROUNDS, CommitTimes, quiet_pause
@@ -87,16 +87,16 @@ class Workload:
         )
         shape = (math.ceil(self.parameters / self.fragments),)
         equal = (TensorSpec(str(index), self.dtype, shape) for index in range(self.fragments))
-        return costs_of(planned(self.schema or tuple(equal), options), options)
+        return costs_of(cut_into_fragments(self.schema or tuple(equal), options), options)
 
     def of_model(self, schema: Schema) -> "Workload":
-        """This plan for these tensors."""
+        """This workload for these tensors."""
         dtype = max(schema, key=lambda spec: spec.count).dtype
         parameters = sum(spec.count for spec in schema)
         return replace(self, schema=schema, parameters=parameters, dtype=dtype)
 
     def with_options(self, options: DiLoCo) -> "Workload":
-        """This plan with the options that a new run would make of ``options``."""
+        """This workload with the options that a new run would make of ``options``."""
         if self.schema:
             options = for_schema(options, self.schema)
         else:
@@ -109,8 +109,8 @@ class Workload:
         return replace(self, options=options, **own)
 
 
-def plan_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
-    """The plan of an existing run, with the most nodes and the last step time of ``records``.
+def workload_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
+    """The workload of an existing run, with the most nodes and the last step time of ``records``.
 
     What the records do not show keeps its default.
     """
@@ -127,24 +127,24 @@ def plan_of(run: Run, records: Sequence[RoundRecord]) -> Workload:
     )
 
 
-def over_a_month(plan: Workload) -> Workload:
-    """``plan`` with the mean sync interval of its first month in a bucket, as prices lengthen it.
+def over_a_month(workload: Workload) -> Workload:
+    """``workload`` with the mean sync interval of its first month in a bucket, which prices extend.
 
     The overhead may lengthen it further. That depends on the device, so the bill leaves it out.
     """
-    if not plan.options.adaptive:
-        return plan
-    traffic = plan.costs.traffic
-    nodes = {"": period.Capacity(step=plan.step_seconds)}
-    shortest = shortest_period(plan.options)
-    first_period = plan.sync_every * plan.step_seconds
+    if not workload.options.adaptive:
+        return workload
+    traffic = workload.costs.traffic
+    nodes = {"": period.Capacity(step=workload.step_seconds)}
+    shortest = shortest_period(workload.options)
+    first_period = workload.sync_every * workload.step_seconds
     periods = []
     for hour in range(MONTH_HOURS):
-        steps = round((hour + 0.5) * 3600 / plan.step_seconds)
+        steps = round((hour + 0.5) * 3600 / workload.step_seconds)
         choice = period.choose(traffic, nodes, (), shortest=shortest, steps=steps, is_billed=True)
         periods.append(max(choice.limit.seconds, first_period))
     seconds = harmonic_mean(periods)
-    return replace(plan, sync_every=round(seconds / plan.step_seconds))
+    return replace(workload, sync_every=round(seconds / workload.step_seconds))
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,96 +181,104 @@ class Requests:
     stored_bytes: float = 0.0
 
 
-def requests_of(plan: Workload) -> Requests:
+def requests_of(workload: Workload) -> Requests:
     """The requests and bytes of the mean round."""
-    rounds = (astuple(_requests(plan, part)) for part in plan.costs.parts)
+    rounds = (astuple(_requests(workload, part)) for part in workload.costs.parts)
     return Requests(*map(fmean, zip(*rounds, strict=True)))
 
 
-def _requests(plan: Workload, part: Sizes) -> Requests:
+def _requests(workload: Workload, part: Sizes) -> Requests:
     """The requests and bytes of a round whose fragment has the sizes ``part``."""
-    beats = plan.nodes * plan.round_seconds / plan.lease_every
-    _, received_bytes = plan.costs.moved(part, plan.nodes)
-    if plan.over_ssh:  # the aggregator reads the pseudo-gradients from its own disk
-        received_bytes = (plan.nodes - 1) * part.read
+    beats = workload.nodes * workload.round_seconds / workload.lease_every
+    _, received_bytes = workload.costs.moved(part, workload.nodes)
+    if workload.over_ssh:  # the aggregator reads the pseudo-gradients from its own disk
+        received_bytes = (workload.nodes - 1) * part.read
     return Requests(
-        puts=_round_puts(plan, part) + beats,
-        lists=_round_lists(plan) + beats,
-        gets=_round_gets(plan, part) + beats,  # each renewal reads the previous heartbeat
+        puts=_round_puts(workload, part) + beats,
+        lists=_round_lists(workload) + beats,
+        gets=_round_gets(workload, part) + beats,  # each renewal reads the previous heartbeat
         received_bytes=received_bytes,
-        stored_bytes=_stored_bytes(plan, part),
+        stored_bytes=_stored_bytes(workload, part),
     )
 
 
-def _round_puts(plan: Workload, part: Sizes) -> float:
-    deltas = plan.nodes - 1 if plan.costs.is_thin else plan.nodes  # less the aggregator's own
-    commit = sum(_puts(nbytes) * share for nbytes, share in plan.costs.payloads(part))
-    records = plan.nodes + 2  # the snapshots, the commit, and the claim on the next round
+def _round_puts(workload: Workload, part: Sizes) -> float:
+    deltas = (
+        workload.nodes - 1 if workload.costs.is_thin else workload.nodes
+    )  # less the aggregator's own
+    commit = sum(_puts(nbytes) * share for nbytes, share in workload.costs.payloads(part))
+    records = workload.nodes + 2  # the snapshots, the commit, and the claim on the next round
     return deltas * _puts(part.delta) + commit + records
 
 
-def _round_lists(plan: Workload) -> float:
-    sweeps = 3 / (4 * plan.fragments)  # a thorough sweep lists three times in four sync intervals
-    pause = max(LEASE_ROUNDS * plan.round_seconds, LEASE_POLLS * plan.poll)
-    leases = plan.nodes * plan.round_seconds / pause if pause < plan.lease_every else 0
+def _round_lists(workload: Workload) -> float:
+    sweeps = 3 / (
+        4 * workload.fragments
+    )  # a thorough sweep lists three times in four sync intervals
+    pause = max(LEASE_ROUNDS * workload.round_seconds, LEASE_POLLS * workload.poll)
+    leases = workload.nodes * workload.round_seconds / pause if pause < workload.lease_every else 0
     return sweeps + leases
 
 
-def _round_gets(plan: Workload, part: Sizes) -> float:
-    followers = plan.nodes - 1
+def _round_gets(workload: Workload, part: Sizes) -> float:
+    followers = workload.nodes - 1
     per_follower = FOLLOWER_MISSES + 1 + _gets(part.read)
-    quiet = quiet_pause(CommitTimes(plan.poll, 0.0, (plan.round_seconds,) * 2), plan.poll)
-    looks = math.ceil(plan.round_seconds / quiet) - 1
+    quiet = quiet_pause(
+        CommitTimes(workload.poll, 0.0, (workload.round_seconds,) * 2), workload.poll
+    )
+    looks = math.ceil(workload.round_seconds / quiet) - 1
     aggregator_misses = (AGGREGATOR_MISSES + looks) * math.ceil(followers / 3)
     # It reads each snapshot and pseudo-gradient, and an old record to check the run's identity.
     aggregator_reads = followers * (1 + _gets(part.delta)) + 1
     return followers * per_follower + aggregator_misses + aggregator_reads
 
 
-def _stored_bytes(plan: Workload, part: Sizes) -> float:
-    if plan.full_every:
+def _stored_bytes(workload: Workload, part: Sizes) -> float:
+    if workload.full_every:
         # With incremental commits, a version takes a full one and half the updates until the next.
-        version = part.theta + part.update * plan.full_every / 2
+        version = part.theta + part.update * workload.full_every / 2
         newest = version + part.update
     else:
         version = part.theta
         newest = 2 * (part.theta + part.update + part.outer)
     initial = part.theta
-    older = 0 if plan.keep_every == 0 else OLDER_VERSIONS * version
-    return (initial + older + newest) * plan.fragments + 2 * plan.nodes * part.delta
+    older = 0 if workload.keep_every == 0 else OLDER_VERSIONS * version
+    return (initial + older + newest) * workload.fragments + 2 * workload.nodes * part.delta
 
 
-def uploaded_bytes(plan: Workload) -> float:
+def uploaded_bytes(workload: Workload) -> float:
     """What a round uploads, which in the long run is what it deletes."""
-    return fmean(plan.costs.moved(part, plan.nodes)[0] for part in plan.costs.parts)
+    return fmean(workload.costs.moved(part, workload.nodes)[0] for part in workload.costs.parts)
 
 
-def link_megabits(plan: Workload) -> tuple[float, float]:
+def link_megabits(workload: Workload) -> tuple[float, float]:
     """The Mbit/s that a follower and the aggregator need to keep up with the rounds.
 
     Each figure is for the busier direction, upload or download.
     """
-    traffic = plan.costs.traffic
+    traffic = workload.costs.traffic
     follower = max(traffic.deltas, traffic.read)
     aggregator_up = traffic.stored if traffic.keeps_delta else traffic.stored + traffic.deltas
-    if plan.over_ssh:
-        aggregator_up = (plan.nodes - 1) * traffic.read
-    aggregator_down = (plan.nodes - 1) * traffic.deltas
-    to_megabits = 8e-6 / (plan.sync_every * plan.step_seconds)  # from bytes per sync interval
+    if workload.over_ssh:
+        aggregator_up = (workload.nodes - 1) * traffic.read
+    aggregator_down = (workload.nodes - 1) * traffic.deltas
+    to_megabits = 8e-6 / (
+        workload.sync_every * workload.step_seconds
+    )  # from bytes per sync interval
     return to_megabits * follower, to_megabits * max(aggregator_up, aggregator_down)
 
 
-def monthly_dollars(plan: Workload, prices: Prices) -> dict[str, float]:
+def monthly_dollars(workload: Workload, prices: Prices) -> dict[str, float]:
     """Dollars for 730 hours of training, by billing item."""
-    per_round = requests_of(plan)
-    rounds = MONTH_SECONDS / plan.round_seconds
+    per_round = requests_of(workload)
+    rounds = MONTH_SECONDS / workload.round_seconds
     return {
         "PUT": per_round.puts * rounds * prices.writes / 1e6,
         "LIST": per_round.lists * rounds * prices.writes / 1e6,
         "GET": per_round.gets * rounds * prices.reads / 1e6,
         "storage": per_round.stored_bytes / GB * prices.storage,
         "egress": per_round.received_bytes * rounds / GB * prices.egress,
-        "uploads": uploaded_bytes(plan) * rounds / GB * prices.uploads,
+        "uploads": uploaded_bytes(workload) * rounds / GB * prices.uploads,
     }
 
 

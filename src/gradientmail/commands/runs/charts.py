@@ -10,7 +10,7 @@ from itertools import groupby, pairwise
 from statistics import fmean
 
 from gradientmail.commands.runs.best import best_of, in_words
-from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, plan_of
+from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, workload_of
 from gradientmail.commands.runs.comparison import Comparison
 from gradientmail.commands.runs.conditions import conditions_of
 from gradientmail.commands.runs.history import History
@@ -186,9 +186,9 @@ def _traffic(history: History) -> list[tuple[float, float]]:
 def _dollars(history: History, seconds: float) -> float:
     """The cost of the run's requests and storage on S3 Standard, for nodes in the same region."""
     nodes = round(fmean(len(record.participants) for record in history.records))
-    plan = replace(plan_of(history.run, history.records), nodes=max(nodes, 1))
-    monthly = monthly_dollars(plan, Prices())
-    monthly_rounds = MONTH_SECONDS / plan.round_seconds
+    workload = replace(workload_of(history.run, history.records), nodes=max(nodes, 1))
+    monthly = monthly_dollars(workload, Prices())
+    monthly_rounds = MONTH_SECONDS / workload.round_seconds
     per_round = (monthly["PUT"] + monthly["LIST"] + monthly["GET"]) / monthly_rounds
     return per_round * history.rounds + monthly["storage"] * seconds / MONTH_SECONDS
 

@@ -15,84 +15,87 @@ STAGED_FRAGMENTS = 3
 """A GPU holds up to two incoming fragments, and the copy of an outgoing one."""
 
 
-def gpu_bytes(plan: Workload) -> int:
+def gpu_bytes(workload: Workload) -> int:
     """The GPU memory that a node of one rank needs in addition to its training's."""
-    return STAGED_FRAGMENTS * max(part.theta for part in plan.costs.parts)
+    return STAGED_FRAGMENTS * max(part.theta for part in workload.costs.parts)
 
 
-def job_intervals(plan: Workload, steps: int) -> float:
+def job_intervals(workload: Workload, steps: int) -> float:
     """The sync intervals of a job in which one machine would make this many ``steps``."""
-    return steps / plan.nodes / plan.sync_every
+    return steps / workload.nodes / workload.sync_every
 
 
-def lines_of_job(plan: Workload, steps: int) -> Iterator[str]:
+def lines_of_job(workload: Workload, steps: int) -> Iterator[str]:
     """What to expect of a job in which one machine would make this many ``steps``."""
-    intervals = job_intervals(plan, steps)
+    intervals = job_intervals(workload, steps)
     yield (
-        f"\nWith {counted(plan.nodes, 'node')}, a job of {steps:,} steps lasts about "
-        f"{counted(max(round(intervals), 1), 'sync interval')} of {plan.sync_every:,} steps."
+        f"\nWith {counted(workload.nodes, 'node')}, a job of {steps:,} steps lasts about "
+        f"{counted(max(round(intervals), 1), 'sync interval')} of {workload.sync_every:,} steps."
     )
-    if plan.nodes > 1:
+    if workload.nodes > 1:
         yield from (f"{text}." for text in conditions_in({"job_intervals": max(intervals, 1)}))
 
 
-def as_fields(plan: Workload, costs: dict[str, float], memory: MemoryPlanned) -> dict[str, object]:
+def as_fields(
+    workload: Workload, costs: dict[str, float], memory: MemoryPlanned
+) -> dict[str, object]:
     """The estimates as keys of ``doctor --json``. ``costs`` are a month's dollars by item."""
     internal = ("schema", "options", "quick_poll", "over_ssh")
-    described = {name: value for name, value in asdict(plan).items() if name not in internal}
-    per_round = asdict(bill.requests_of(plan))
+    described = {name: value for name, value in asdict(workload).items() if name not in internal}
+    per_round = asdict(bill.requests_of(workload))
     stored_bytes = per_round.pop("stored_bytes")
-    follower, aggregator = bill.link_megabits(plan)
+    follower, aggregator = bill.link_megabits(workload)
     return {
         "plan": described,
         "stored_bytes": round(stored_bytes),
-        "round": {"seconds": plan.round_seconds, **per_round},
+        "round": {"seconds": workload.round_seconds, **per_round},
         "link_megabits": {"follower": follower, "closer": aggregator},
         "monthly_dollars": costs,
         "memory": asdict(memory),
-        "gpu_bytes": gpu_bytes(plan),
+        "gpu_bytes": gpu_bytes(workload),
     }
 
 
 def as_lines(
-    plan: Workload, costs: dict[str, float] | None, memory: MemoryPlanned
+    workload: Workload, costs: dict[str, float] | None, memory: MemoryPlanned
 ) -> Iterator[str]:
     """The estimates as text. ``costs`` are a month's dollars by item, if the store has prices."""
-    requests = bill.requests_of(plan)
+    requests = bill.requests_of(workload)
     yield (
         "\n"
-        f"{counted(plan.nodes, 'node')}, {plan.parameters:,} parameters, a round every "
-        f"{round(plan.round_seconds, 2):g} s. Each round makes {requests.puts:.0f} PUT, "
+        f"{counted(workload.nodes, 'node')}, {workload.parameters:,} parameters, a round every "
+        f"{round(workload.round_seconds, 2):g} s. Each round makes {requests.puts:.0f} PUT, "
         f"{requests.lists:.1f} LIST and {requests.gets:.0f} GET requests, and downloads "
         f"{shown_bytes(round(requests.received_bytes))}. The mailbox holds "
         f"{shown_bytes(round(requests.stored_bytes))}."
     )
-    follower, aggregator = (max(round(rate), 1) for rate in bill.link_megabits(plan))
+    follower, aggregator = (max(round(rate), 1) for rate in bill.link_megabits(workload))
     yield (
         f"Bandwidth needed: {follower:,} Mbit/s per node, and {aggregator:,} Mbit/s for the "
         "aggregator.\n"
         "With less (--uplink, --downlink), the nodes sync less often."
     )
     if costs is not None:
-        yield from _lines_of_bill(plan, costs)
-    if plan == links.adapted(Workload().with_options(DiLoCo.auto())):
+        yield from _lines_of_bill(workload, costs)
+    if workload == links.adapted(Workload().with_options(DiLoCo.auto())):
         yield "This run is an example. Describe yours with --params, --nodes and --step-seconds."
     where = "warning: on this machine" if isinstance(memory, MemoryShort) else "On this machine"
-    yield f"\n{where}, with {counted(plan.fragments, 'fragment')} of {plan.dtype}: {memory}."
+    fragments = counted(workload.fragments, "fragment")
+    yield f"\n{where}, with {fragments} of {workload.dtype}: {memory}."
     yield (
-        f"On a GPU it also needs up to {shown_bytes(gpu_bytes(plan))} of that GPU's memory, unless "
-        "stage_on_device=False."
+        f"On a GPU it also needs up to {shown_bytes(gpu_bytes(workload))} of that GPU's memory, "
+        "unless stage_on_device=False."
     )
 
 
-def _lines_of_bill(plan: Workload, costs: dict[str, float]) -> Iterator[str]:
+def _lines_of_bill(workload: Workload, costs: dict[str, float]) -> Iterator[str]:
     parts = ", ".join(f"{name} {dollars:.2f}" for name, dollars in costs.items())
     yield f"Estimate for a month of training: ${sum(costs.values()):,.2f} ({parts}),"
     yield "if the store charges per request and per gigabyte. To change the prices, see --help."
-    month = bill.over_a_month(plan)
-    if month != plan:
+    month = bill.over_a_month(workload)
+    if month != workload:
         yield (
-            f"In a bucket the sync interval grows from {plan.sync_every} steps to save egress. "
+            f"In a bucket the sync interval grows from {workload.sync_every} steps to save egress. "
             f"The estimate uses the month's mean, {month.sync_every}."
         )
     aws = bill.monthly_dollars(month, Prices(egress=EGRESS["AWS"], uploads=EGRESS["AWS"]))

@@ -22,33 +22,37 @@ class Alternative:
     limit: str
 
 
-def limit_of(plan: Workload, up: float, down: float, *, merger: bool = False) -> period.Limit:
+def limit_of(workload: Workload, up: float, down: float, *, merger: bool = False) -> period.Limit:
     """The sync interval at the run's start. ``up`` and ``down`` are a node's Mbit/s."""
     node = period.Capacity(
-        MEGABIT_BYTES * up, MEGABIT_BYTES * down, plan.shortest_poll, plan.step_seconds
+        MEGABIT_BYTES * up, MEGABIT_BYTES * down, workload.shortest_poll, workload.step_seconds
     )
-    return plan.costs.limit(node, plan.nodes, has_merger=merger, over_ssh=plan.over_ssh)
+    return workload.costs.limit(node, workload.nodes, has_merger=merger, over_ssh=workload.over_ssh)
 
 
-def adapted(plan: Workload, up: float = math.inf, down: float = math.inf) -> Workload:
-    """``plan`` with the longer sync interval that its run would choose, if it is adaptive."""
-    steps = round(limit_of(plan, up, down).seconds / plan.step_seconds)
-    return replace(plan, sync_every=max(plan.sync_every, steps)) if plan.options.adaptive else plan
+def adapted(workload: Workload, up: float = math.inf, down: float = math.inf) -> Workload:
+    """``workload`` with the longer sync interval that its run would choose, if it is adaptive."""
+    steps = round(limit_of(workload, up, down).seconds / workload.step_seconds)
+    return (
+        replace(workload, sync_every=max(workload.sync_every, steps))
+        if workload.options.adaptive
+        else workload
+    )
 
 
-def choices(plan: Workload, up: float, down: float) -> list[Alternative]:
+def choices(workload: Workload, up: float, down: float) -> list[Alternative]:
     """Three ways to run, and a fourth over ssh. Incremental commits make the first two equal."""
-    thin = replace(plan, **THIN)
+    thin = replace(workload, **THIN)
     in_bucket = replace(thin, over_ssh=False)
     found = {
-        "defaults": limit_of(plan, up, down),
+        "defaults": limit_of(workload, up, down),
         "thin": limit_of(thin, up, down),
         "thin with merge": limit_of(in_bucket, up, down, merger=True),
     }
-    if plan.over_ssh:
+    if workload.over_ssh:
         found["thin with a bucket"] = limit_of(in_bucket, up, down)
     return [
-        Alternative(name, limit.seconds, round(limit.seconds / plan.step_seconds), limit.cause)
+        Alternative(name, limit.seconds, round(limit.seconds / workload.step_seconds), limit.cause)
         for name, limit in found.items()
     ]
 

@@ -107,7 +107,7 @@ async def examine(writer: Mailbox, reader: Mailbox, extent: Extent) -> Examinati
 
 async def _checked(store: Trial, extent: Extent) -> Examination:
     """Run every check in turn. If one of the first two fails, the rest would only fail too."""
-    plan = ESSENTIAL | {
+    chosen = ESSENTIAL | {
         "many keys": partial(checks.many_keys, count=extent.keys),
         "large object": partial(checks.large_object, nbytes=extent.large_bytes),
         "run": _look_for_run,
@@ -115,7 +115,7 @@ async def _checked(store: Trial, extent: Extent) -> Examination:
     found = Examination()
     clock = asyncio.get_running_loop().time
     ends = clock() + extent.seconds
-    for name, check in plan.items():
+    for name, check in chosen.items():
         limit = min(extent.seconds, SILENT_SECONDS) if name == "reachable" else ends - clock()
         finding = await _tried(store, name, check, limit)
         found.findings.append(finding)

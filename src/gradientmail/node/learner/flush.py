@@ -31,7 +31,7 @@ class Flush:
                     snapshots.take(final=False)
             finally:
                 snapshots.is_flushing = False
-            self._learner.plan()
+            self._learner.schedule_publish()
 
     def begin_to_leave(self) -> None:
         """Stop training. During a flush, loading a commit now keeps all local steps."""

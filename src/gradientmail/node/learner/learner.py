@@ -18,7 +18,7 @@ from gradientmail.node.learner.aligner import Aligner
 from gradientmail.node.learner.overrun import Overrun
 from gradientmail.node.learner.shared_state import (
     LoopReport,
-    PublishPlan,
+    NextPublish,
     SharedState,
     SnapshotBuffer,
     Version,
@@ -183,7 +183,7 @@ class Learner:
                 shared_state.news = True
                 return True
             self._overrun.check(self.counts.step)
-            self.plan()
+            self.schedule_publish()
         return self.counts.step >= self._act_at
 
     def act(self) -> None:
@@ -208,7 +208,7 @@ class Learner:
                 with self._shared_state.copying():
                     self.take_news()
             self._overrun.check(self.counts.step)
-            self.plan()
+            self.schedule_publish()
         self._busy = self._busy + self._now() - entered
         self._shared_state.exchange_seconds = self._busy
         self.aligner.waited = 0.0
@@ -244,14 +244,14 @@ class Learner:
         return max(self._act_at - self.counts.step, 1)
 
     def _take_notice(self) -> None:
-        """Clear the news flag, and make every step act until ``plan`` sets a new due step.
+        """Clear the news flag, and make every step act until ``schedule_publish`` has run.
 
-        That way no news is lost if Ctrl-C interrupts before ``plan`` has finished.
+        That way no news is lost if Ctrl-C interrupts before ``schedule_publish`` has finished.
         """
         self._act_at = 0
         self._shared_state.news = False
 
-    def plan(self) -> None:
+    def schedule_publish(self) -> None:
         """Choose the step of the next ``act``, and publish when the next round is due."""
         shared_state = self._shared_state
         step = self.counts.step
@@ -259,15 +259,15 @@ class Learner:
         due = self.snapshots.due_at()
         round_number = self.snapshots.next_round()
         trained_at = self.counts.fragments[self._schedule.fragment(round_number)].overwritten_at + 1
-        plan = PublishPlan(step_seconds=step_seconds)
-        old_plan = shared_state.plan
+        upcoming = NextPublish(step_seconds=step_seconds)
+        previous = shared_state.next_publish
         if math.isfinite(due):
-            plan = PublishPlan(
+            upcoming = NextPublish(
                 round_number, (due - max(step, trained_at)) * step_seconds, step_seconds
             )
-        shared_state.plan = plan
+        shared_state.next_publish = upcoming
         shared_state.exchange_share = self._busy / max(self._now() - self._began, 1e-9)
-        if plan.round != old_plan.round:
+        if upcoming.round != previous.round:
             shared_state.wake()
         timed_at = NEVER if self.step_time.is_settled else step + 1
         self._act_at = min(due, self.snapshots.waits_at(), timed_at, self._overrun.warns_at)

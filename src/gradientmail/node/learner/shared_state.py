@@ -154,13 +154,13 @@ class LoopReport(NamedTuple):
     """The run's samples after that round, which the model may not hold yet."""
 
 
-class PublishPlan(NamedTuple):
-    """When this node plans its next snapshot. Other nodes' snapshots can bring that forward."""
+class NextPublish(NamedTuple):
+    """When this node will take its next snapshot. Other nodes' snapshots can bring that forward."""
 
     round: int | None = None
     """The round to publish; None while the learner waits for a commit."""
     due_seconds: float = 0.0
-    """Seconds until the round is due, counted from when the learner made this plan."""
+    """Seconds until the round is due, counted from when the learner scheduled it."""
     step_seconds: float = 0.0
 
 
@@ -172,7 +172,7 @@ class SharedState:
     """
 
     wake: Callable[[], None]
-    """Notifies the background thread that ``outbox``, ``events`` or ``plan`` changed."""
+    """Notifies the background thread that ``outbox``, ``events`` or ``next_publish`` changed."""
     emit_here: Callable[[Event], object] | None = None
     """Runs the event callbacks on the calling thread."""
 
@@ -188,7 +188,7 @@ class SharedState:
     """The ``stop_on`` signal that was received, if any. Any thread may set it."""
     outbox: deque[Outgoing] = field(default_factory=deque)
     events: deque[Event] = field(default_factory=deque)
-    plan: PublishPlan = field(default_factory=PublishPlan)
+    next_publish: NextPublish = field(default_factory=NextPublish)
     exchange_share: float = 0.0
     """The share of the learner's time that ``step`` spends on the exchange."""
     exchange_seconds: float = 0.0

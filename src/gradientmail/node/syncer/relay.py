@@ -4,7 +4,7 @@ import math
 
 from gradientmail.events import StopRequested, TakenOut
 from gradientmail.exchange.records import LoopState
-from gradientmail.node.learner.shared_state import LoopReport, PublishPlan, SharedState
+from gradientmail.node.learner.shared_state import LoopReport, NextPublish, SharedState
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.publisher import Publisher
 from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
@@ -41,24 +41,24 @@ class Relay:
         """Work until cancelled."""
         context = self._context
         shared_state = self._shared_state
-        planned = None
-        planned_at = 0.0
+        scheduled = None
+        scheduled_at = 0.0
         while True:
             woken = self._woken.next
             changed = context.poller.changed.next
             while shared_state.events:
                 context.emit(shared_state.events.popleft())
             self._publisher.release_used()  # it may be busy with a long upload
-            plan = self._plan()
+            upcoming = self._next_publish()
             now = context.clock.now()
-            if plan != planned:
-                planned = plan
-                planned_at = now
-            due_in = planned_at + plan.due_seconds - now
-            pause = self._seeking_pause(plan.step_seconds, due_in)
-            context.poller.seek("learner", None if pause else plan.round)
-            self._update_shared_state(plan.round)
-            until_about_due = due_in - plan.step_seconds
+            if upcoming != scheduled:
+                scheduled = upcoming
+                scheduled_at = now
+            due_in = scheduled_at + upcoming.due_seconds - now
+            pause = self._seeking_pause(upcoming.step_seconds, due_in)
+            context.poller.seek("learner", None if pause else upcoming.round)
+            self._update_shared_state(upcoming.round)
+            until_about_due = due_in - upcoming.step_seconds
             if not pause and until_about_due > context.poller.poll / 100:
                 pause = until_about_due
             pause = min(pause or math.inf, polls.LONGEST_PAUSE)
@@ -70,7 +70,7 @@ class Relay:
         usual_in = usual_at - self._context.clock.now()
         return polls.seeking_pause(poller.poll, step_seconds, usual_in=usual_in, due_in=due_in)
 
-    def _plan(self) -> PublishPlan:
+    def _next_publish(self) -> NextPublish:
         """Return the round that the learner publishes next, and the seconds until then.
 
         A commit that waits in the shared state counts as seen, because one step may both apply it
@@ -78,15 +78,15 @@ class Relay:
         That is unnecessary if rounds are published in bursts anyway, or if that step comes before
         the next poll.
         """
-        plan = self._shared_state.plan
+        upcoming = self._shared_state.next_publish
         after_arrivals = self._snapshot_buffers.next_round()
-        if not self._shared_state.arrivals or after_arrivals == plan.round:
-            return plan
+        if not self._shared_state.arrivals or after_arrivals == upcoming.round:
+            return upcoming
         latest = self._context.poller.commit_log.latest
         has_bursts = latest is not None and latest.period is not None and latest.period.bursts
-        is_quick = plan.step_seconds <= self._context.poller.poll
-        due_seconds = plan.step_seconds if has_bursts or is_quick else math.inf
-        return PublishPlan(after_arrivals, due_seconds, plan.step_seconds)
+        is_quick = upcoming.step_seconds <= self._context.poller.poll
+        due_seconds = upcoming.step_seconds if has_bursts or is_quick else math.inf
+        return NextPublish(after_arrivals, due_seconds, upcoming.step_seconds)
 
     def _loop_reports(self) -> tuple[LoopReport, ...]:
         """Return the newest state of each node's loop that the records have shown."""
@@ -108,7 +108,7 @@ class Relay:
         context = self._context
         shared_state = self._shared_state
         poller = context.poller
-        context.measurements.stepped(shared_state.plan.step_seconds)
+        context.measurements.stepped(shared_state.next_publish.step_seconds)
         shared_state.max_wait = waits.leave(
             context.measurements.slowest(), poller.roster.book.longest_timeout
         )

@@ -49,8 +49,8 @@ from gradientmail.node.syncer.aggregation.quorum import SnapshotWaiter
 from gradientmail.node.syncer.aggregation.round_record import (
     CollectedRound,
     committed,
-    plan_next,
     record_of,
+    time_next_rounds,
 )
 from gradientmail.node.syncer.commits.base import Commits
 from gradientmail.node.syncer.context import Context
@@ -118,8 +118,8 @@ async def close_round(
     # 3. Store
     yield Stage.STORE
     began = context.clock.now() - merge_seconds  # leaves out the wait for the round before
-    plan = plan_next(context, parts.controller, collector)
-    collected = CollectedRound(collector, claim.attempt, waited, plan)
+    next_rounds = time_next_rounds(context, parts.controller, collector)
+    collected = CollectedRound(collector, claim.attempt, waited, next_rounds)
     stored = await parts.commits.store(number, step)
 
     # 4. Record

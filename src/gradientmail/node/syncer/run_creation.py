@@ -32,7 +32,7 @@ from gradientmail.exchange.records import (
     Wanted,
 )
 from gradientmail.exchange.sealing import Payload, PayloadBuffer, Sealed
-from gradientmail.node.run import Fragment, planned
+from gradientmail.node.run import Fragment, cut_into_fragments
 from gradientmail.node.syncer.first_upload import FirstUpload
 from gradientmail.node.syncer.run_discovery import find_manifest
 from gradientmail.node.syncer.settings import Settings
@@ -74,7 +74,7 @@ class Draft:
     schema: Schema
     algorithm: DiLoCo
     buffers: Sequence[memoryview]
-    """The initial parameters of each ``planned`` fragment."""
+    """The initial parameters of each fragment."""
     averaged: frozenset[str] = frozenset()
     """The tensors in ``schema`` that are buffers of the model, such as batch norm's."""
     untrained: Mapping[str, str] = field(default_factory=dict)
@@ -190,7 +190,7 @@ async def create_run(
     payloads that the manifest does not name are deleted. They come from creators that died, or from
     this node if another node's manifest was stored first.
     """
-    fragments = planned(draft.schema, draft.algorithm, draft.averaged)
+    fragments = cut_into_fragments(draft.schema, draft.algorithm, draft.averaged)
     ready = dict[int, Sealed]()
     largest = max(buffer.nbytes for buffer in draft.buffers)
     is_shared = settings.byte_scale * largest >= CHECKED_BYTES

@@ -9,7 +9,7 @@ from gradientmail.exchange.node_ids import is_merger
 from gradientmail.exchange.records import Period
 from gradientmail.node.timing.controller import LONGEST_SECONDS, capacity_of
 from gradientmail.node.timing.period import BY_SIZE, STEADY, Limit, approach
-from gradientmail.node.timing.policy import RoundPlan, RoundReview, SinceSnapshot, TimingPolicy
+from gradientmail.node.timing.policy import NextRounds, RoundReview, SinceSnapshot, TimingPolicy
 
 CATCHING_UP = 1.5
 """A learner that has missed a round needs this multiple of the usual download time per period.
@@ -69,10 +69,10 @@ class AdaptivePolicy(TimingPolicy):
         return self.schedule.gap(round_number, steps)
 
     @override
-    def plan(self, review: RoundReview) -> RoundPlan:
+    def next_rounds(self, review: RoundReview) -> NextRounds:
         steps = review.steps_before + _steps_in_round(review)
         ahead = max(self.schedule.due_step(review.round) - steps, 0)
-        return RoundPlan(
+        return NextRounds(
             step=steps + ahead,
             step_seconds=review.step_seconds,
             awaited=tuple(learner for learner in review.counted if learner not in review.accepted),

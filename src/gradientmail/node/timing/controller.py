@@ -14,7 +14,7 @@ from gradientmail.exchange.node_ids import is_merger
 from gradientmail.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.node.timing import period
 from gradientmail.node.timing.period import Capacity
-from gradientmail.node.timing.policy import RoundPlan, RoundReview, TimingPolicy
+from gradientmail.node.timing.policy import NextRounds, RoundReview, TimingPolicy
 from gradientmail.node.timing.waits import RoundDurations
 
 MISSES = 2
@@ -71,7 +71,7 @@ class PeriodController:
         counted = set(missing) - self._too_slow
         return self._without_silent(counted) if self._policy.drops_silent_learners else counted
 
-    def plan(
+    def next_rounds(
         self,
         previous: RoundRecord | None,
         *,
@@ -81,8 +81,8 @@ class PeriodController:
         own_capacity: Capacity,
         durations: RoundDurations,
         samples_left: float,
-    ) -> RoundPlan:
-        """Plan the record after ``previous``. ``late`` snapshots have missed their rounds."""
+    ) -> NextRounds:
+        """Time the rounds after ``previous``. ``late`` snapshots have missed their rounds."""
         policy = self._policy
         heard = {snapshot.learner: snapshot for snapshot in late if snapshot.learner in live}
         heard.update(accepted)
@@ -118,7 +118,7 @@ class PeriodController:
             step_seconds=mean_step(on_time or heard.values()),
             durations=durations,
         )
-        return policy.plan(review)
+        return policy.next_rounds(review)
 
     def _note_reports(self, heard: Mapping[str, SnapshotRecord], live: Collection[str]) -> None:
         self._reports = {

@@ -7,7 +7,7 @@ from typing import override
 from gradientmail.exchange.records import Period
 from gradientmail.node.timing import waits
 from gradientmail.node.timing.period import ROUND_POLLS
-from gradientmail.node.timing.policy import RoundPlan, RoundReview, SinceSnapshot, TimingPolicy
+from gradientmail.node.timing.policy import NextRounds, RoundReview, SinceSnapshot, TimingPolicy
 
 DELAYS_A_PERIOD = 2
 """During warmup, a period lasts at least this multiple of the commit delay.
@@ -56,14 +56,14 @@ class FixedPolicy(TimingPolicy):
         return self.schedule.gap(round_number, math.inf)
 
     @override
-    def plan(self, review: RoundReview) -> RoundPlan:
+    def next_rounds(self, review: RoundReview) -> NextRounds:
         largest_delta = self.traffic.largest * self.traffic.deltas
         slow_links = tuple(
             learner
             for learner in review.counted
             if waits.is_link_slow(review.durations, review.reports[learner], largest_delta)
         )
-        return RoundPlan(
+        return NextRounds(
             step=self.schedule.due_step(review.round),
             step_seconds=review.step_seconds,
             awaited=slow_links if self.awaits_slow_links else (),

@@ -32,7 +32,7 @@ class SinceSnapshot(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundReview:
-    """The input of ``TimingPolicy.plan``: what the aggregator knows of the round it commits."""
+    """What the aggregator knows of the round it commits, for ``TimingPolicy.next_rounds``."""
 
     round: int
     previous: RoundRecord | None
@@ -50,7 +50,7 @@ class RoundReview:
     durations: RoundDurations
 
 
-class RoundPlan(NamedTuple):
+class NextRounds(NamedTuple):
     """The timing in a record: when rounds are due, and which nodes the next one waits for."""
 
     step: int
@@ -90,5 +90,5 @@ class TimingPolicy(ABC):
         """The steps between rounds that the grace and the timeouts of this round allow for."""
 
     @abstractmethod
-    def plan(self, review: RoundReview) -> RoundPlan:
+    def next_rounds(self, review: RoundReview) -> NextRounds:
         """Decide the timing that the aggregator writes into the round's record."""

@@ -144,8 +144,8 @@ def seeking_pause(poll: float, step: float, *, usual_in: float, due_in: float) -
     """Return the seconds until a learner polls for others' snapshots, which may hasten its own.
 
     Its next snapshot is ``usual_in`` seconds away by its recent timing, and ``due_in`` seconds away
-    by its plan. Either is negative once that time has passed. Polling starts one step before the
-    usual time. It is skipped if the round will be due by the next step or poll anyway.
+    by its schedule. Either is negative once that time has passed. Polling starts one step before
+    the usual time. It is skipped if the round will be due by the next step or poll anyway.
     """
     slack = step + poll
     is_about_due = due_in <= max(step, poll)

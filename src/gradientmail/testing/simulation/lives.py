@@ -17,8 +17,14 @@ from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.session.data.grant_queue import GrantQueue, Source
 from gradientmail.testing.faults import INJECTED
-from gradientmail.testing.simulation.plans import PLAIN, SAMPLES_A_STEP, Formats, NodePlan, Plan
 from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox, SweepChecker
+from gradientmail.testing.simulation.scenarios import (
+    PLAIN,
+    SAMPLES_A_STEP,
+    Formats,
+    NodeScenario,
+    Scenario,
+)
 from gradientmail.testing.simulation.store import SimulatedMailbox, SimulatedStore
 from gradientmail.testing.simulation.strikes import StrikingMailbox, StrikingWork
 from gradientmail.testing.simulation.vector import Vector, put
@@ -93,10 +99,10 @@ class Life:
     """
 
     def __init__(
-        self, plan: Plan, number: int, store: SimulatedStore, recording: RecordingMailbox
+        self, scenario: Scenario, number: int, store: SimulatedStore, recording: RecordingMailbox
     ) -> None:
-        """Prepare the plan's node ``number``. No process runs before ``start``."""
-        self.plan = plan
+        """Prepare the scenario's node ``number``. No process runs before ``start``."""
+        self.scenario = scenario
         self.number = number
         self.recording = recording
         self.node: SimulatedNode | None = None
@@ -116,8 +122,8 @@ class Life:
         self.busy_until = 0.0
         """The time at which the node's newest evaluation ends."""
         self.peers: Sequence[Life] = ()
-        """All lives of the plan."""
-        self.fault_free = not plan.faults and not plan.strikes
+        """All lives of the scenario."""
+        self.fault_free = not scenario.faults and not scenario.strikes
         self._store = store
         self._clock = VirtualClock(self.own.clock_rate)
         self._tasks: list[asyncio.Task[None]] = []
@@ -140,15 +146,15 @@ class Life:
         """How long a new process waits between joining and its first step."""
 
     @property
-    def own(self) -> NodePlan:
-        """This node's part of the plan."""
-        return self.plan.nodes[self.number]
+    def own(self) -> NodeScenario:
+        """This node's part of the scenario."""
+        return self.scenario.nodes[self.number]
 
     def alive(self) -> bool:
         """Whether its newest process runs."""
         return bool(self._tasks) and not self._tasks[-1].done()
 
-    # Faults and commands of the plan
+    # Faults and commands of the scenario
 
     def start(self) -> None:
         """Start a process. If the previous one still runs, the new one is its twin."""
@@ -247,13 +253,13 @@ class Life:
 
     async def _run_process(self, process: int) -> None:
         own = self.own
-        plan = self.plan
+        scenario = self.scenario
         view = self._store.view(own.connection)
         # The node measures this time on its own clock, which may run at another rate.
-        kept = kept_seconds(plan.lease_timeout) / own.clock_rate
+        kept = kept_seconds(scenario.lease_timeout) / own.clock_rate
         view.inner = SweepChecker(self.recording, own.name, kept - 1e-6)
         self._views.append(view)
-        planned = plan.strikes if process == 1 else ()
+        planned = scenario.strikes if process == 1 else ()
         strikes = [strike for strike in planned if strike.node == self.number]
         work = StrikingWork(strikes)
         mailbox = StrikingMailbox(
@@ -268,16 +274,16 @@ class Life:
             self.work = work
         node = SimulatedNode(
             mailbox=mailbox,
-            settings=plan.settings(own.name, self.number),
-            algorithm=None if plan.algorithm == DiLoCo.auto() else plan.algorithm,
+            settings=scenario.settings(own.name, self.number),
+            algorithm=None if scenario.algorithm == DiLoCo.auto() else scenario.algorithm,
             training=Training(
-                model_of(self.number, plan.formats),
+                model_of(self.number, scenario.formats),
                 drift(self.number),
                 step_seconds=own.step_seconds,
                 samples=SAMPLES_A_STEP,
-                average_buffers=plan.formats.buffers,
+                average_buffers=scenario.formats.buffers,
             ),
-            seed=1000 * plan.seed + 10 * self.number + process,
+            seed=1000 * scenario.seed + 10 * self.number + process,
             clock=self._clock,
             offload=work,
             posted=partial(self.recording.expect, own.name),
@@ -309,7 +315,7 @@ class Life:
         if process == self._processes:
             self.node = node
             self._joined = process
-        batches = _batches(node.deal(DATA)) if self.plan.deals_data else repeat(None)
+        batches = _batches(node.deal(DATA)) if self.scenario.deals_data else repeat(None)
         if self.idle_seconds:
             await node.clock.sleep(self.idle_seconds)
         overrun = 0
@@ -355,7 +361,7 @@ class Life:
 
     async def _evaluate_if_due(self, node: SimulatedNode) -> None:
         step = node.learner.counts.step
-        if self.plan.evaluate_every and step % self.plan.evaluate_every == 0:
+        if self.scenario.evaluate_every and step % self.scenario.evaluate_every == 0:
             evaluation = Evaluation(
                 name="eval_loss",
                 value=step * 7 % 23 + 100 / step - self.number,  # the best is often an old one
@@ -447,15 +453,15 @@ class Life:
         """Whether the link never fails, and is fast enough for a lease renewal's three calls."""
         link = self.own.connection
         round_trip = 2 * (link.latency_seconds + link.jitter_seconds)
-        return not link.failures and 3 * round_trip < self.plan.lease_timeout / 2
+        return not link.failures and 3 * round_trip < self.scenario.lease_timeout / 2
 
     def _crash_and_restart(self) -> None:
         loop = asyncio.get_running_loop()
         loop.call_soon(self._tasks[0].cancel)
         self.healthy_since = None
         # No restart once all nodes are leaving.
-        if self.is_training and math.isfinite(self.plan.restart_seconds):
-            loop.call_later(self.plan.restart_seconds, self._restart)
+        if self.is_training and math.isfinite(self.scenario.restart_seconds):
+            loop.call_later(self.scenario.restart_seconds, self._restart)
 
     def _restart(self) -> None:
         if not self.alive():

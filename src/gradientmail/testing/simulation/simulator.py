@@ -1,4 +1,4 @@
-"""Runs the plan of a simulated run, and checks every invariant at each step and at the end."""
+"""Runs the scenario of a simulated run, and checks every invariant at each step and at the end."""
 
 import asyncio
 import gc
@@ -13,12 +13,12 @@ from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.running_node import Executors
 from gradientmail.testing.faults import INJECTED
 from gradientmail.testing.simulation.lives import BUFFERS, MOST_A_STEP, Life
-from gradientmail.testing.simulation.plans import (
-    Fault,
-    NodePlan,
-    Plan,
-)
 from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox
+from gradientmail.testing.simulation.scenarios import (
+    Fault,
+    NodeScenario,
+    Scenario,
+)
 from gradientmail.testing.simulation.store import SimulatedStore
 from gradientmail.testing.simulation.strikes import vandalism
 from gradientmail.testing.simulation.vector import VectorBackend
@@ -55,30 +55,31 @@ class Outcome:
     most_beats: int
     """The peak number of lease heartbeats in the store, including those of dead nodes."""
     history: str
-    """A hash of all writes and deletes with their times. Equal plans give equal hashes."""
+    """A hash of all writes and deletes with their times. Equal scenarios give equal hashes."""
     violations: tuple[Violation, ...]
 
 
 class Simulation:
-    """Simulates the nodes and faults of one ``Plan`` in virtual time, and checks the invariants."""
+    """Simulates one ``Scenario`` in virtual time, and checks the invariants."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, scenario: Scenario) -> None:
         """Prepare the store and the nodes. Call ``run`` under virtual time."""
-        self.plan = plan
-        self.store = SimulatedStore(seed=plan.seed)
+        self.scenario = scenario
+        self.store = SimulatedStore(seed=scenario.seed)
         self.recording = RecordingMailbox(
             backend=VectorBackend(),
             now=self._now,
             most_a_step=MOST_A_STEP,
-            averaged=BUFFERS if plan.formats.buffers else (),
+            averaged=BUFFERS if scenario.formats.buffers else (),
         )
         self.store.mailbox = self.recording
         self.lives = [
-            Life(plan, number, self.store, self.recording) for number in range(len(plan.nodes))
+            Life(scenario, number, self.store, self.recording)
+            for number in range(len(scenario.nodes))
         ]
         for life in self.lives:
             life.peers = self.lives
-        self._random = Random(f"vandal {plan.seed}")
+        self._random = Random(f"vandal {scenario.seed}")
         self._planted_bytes = 0
 
     def _now(self) -> float:
@@ -88,15 +89,15 @@ class Simulation:
         """Apply the faults, wait for commits, let all nodes settle and leave, then tidy up."""
         watching = asyncio.ensure_future(self._watch_progress())
         happening = [asyncio.ensure_future(self._join(life)) for life in self.lives]
-        happening += [asyncio.ensure_future(self._inject(fault)) for fault in self.plan.faults]
-        await asyncio.sleep(self.plan.seconds)
+        happening += [asyncio.ensure_future(self._inject(fault)) for fault in self.scenario.faults]
+        await asyncio.sleep(self.scenario.seconds)
         results = await asyncio.gather(*happening, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException):
                 raise result
         if not any(life.alive() for life in self.lives):
             self.lives[0].start()
-        if self.plan.has_end:
+        if self.scenario.has_end:
             await self._check_end()
         elif await self._next_commits(len(self.recording.records) + 2):
             self._check_old_beats()
@@ -173,7 +174,7 @@ class Simulation:
             case "end_run":
                 life.end_run(fault.seconds)
             case "merger":
-                settings = self.plan.settings(f"merge--{len(self.store.views)}", fault.node)
+                settings = self.scenario.settings(f"merge--{len(self.store.views)}", fault.node)
                 view = self.store.view(life.own.connection)
                 executors = Executors(VirtualClock(), Random(0), inline, inline, has_disk=False)
                 merger = DedicatedAggregator(
@@ -202,38 +203,42 @@ class Simulation:
         * the time to read the planted objects twice;
         * ``in_flight`` more gaps of training for each ``not_finite`` fault.
         """
-        plan = self.plan
+        scenario = self.scenario
         recording = self.recording
         fragments = len(recording.run.fragments) if recording.run is not None else 1
-        schedule = Schedule(plan.algorithm.sync_every, fragments)
+        schedule = Schedule(scenario.algorithm.sync_every, fragments)
         gap = max(schedule.gap(number) for number in range(fragments))
-        longest_step = max(node.step_seconds / node.clock_rate for node in plan.nodes)
-        slowest_clock = min(node.clock_rate for node in plan.nodes)
-        takeover = 30 * plan.poll_interval
+        longest_step = max(node.step_seconds / node.clock_rate for node in scenario.nodes)
+        slowest_clock = min(node.clock_rate for node in scenario.nodes)
+        takeover = 30 * scenario.poll_interval
         if recording.records:
             known = recording.records[-1].estimates
             timings = (known.step, known.quorum, known.sync)
             takeover = max(takeover, 3 * sum(value or 0.0 for value in timings))
-        links = [node.connection for node in plan.nodes]
+        links = [node.connection for node in scenario.nodes]
         longest_call = max(
             link.latency_seconds + link.jitter_seconds + CALL_BYTES / link.bytes_per_second
             for link in links
         )
-        waits = 10 * plan.poll_interval + MOST_CALLS * longest_call
-        kinds = [fault.kind for fault in plan.faults]
-        has_rivals = len(plan.nodes) > 1 or "twin" in kinds or "merger" in kinds
+        waits = 10 * scenario.poll_interval + MOST_CALLS * longest_call
+        kinds = [fault.kind for fault in scenario.faults]
+        has_rivals = len(scenario.nodes) > 1 or "twin" in kinds or "merger" in kinds
         if has_rivals:  # a lone node finds its own claim again
-            waits += 2 * plan.lease_timeout + takeover
+            waits += 2 * scenario.lease_timeout + takeover
         waits += 2 * self._planted_bytes / min(link.bytes_per_second for link in links)
-        steps = gap + 1 + gap * plan.algorithm.in_flight * kinds.count("not_finite")
+        steps = gap + 1 + gap * scenario.algorithm.in_flight * kinds.count("not_finite")
         retries = RETRY_SECONDS if self._may_fail() else 0.0
         return steps * longest_step + waits / slowest_clock + retries
 
     def _may_fail(self) -> bool:
-        """Whether the plan can make a store call fail, so that a node has to wait for a retry."""
-        plan = self.plan
-        cut = any(fault.kind in ("partition", "outage", "pause") for fault in plan.faults)
-        return cut or bool(plan.strikes) or any(node.connection.failures for node in plan.nodes)
+        """Whether the scenario can make a store call fail, so that a node waits for a retry."""
+        scenario = self.scenario
+        cut = any(fault.kind in ("partition", "outage", "pause") for fault in scenario.faults)
+        return (
+            cut
+            or bool(scenario.strikes)
+            or any(node.connection.failures for node in scenario.nodes)
+        )
 
     async def _watch_progress(self) -> None:
         reported_round = -1
@@ -270,11 +275,11 @@ class Simulation:
         The restarted node waits so long that it could close a round from the stored snapshots.
         """
         for life in self.lives:
-            if self.plan.algorithm.total_samples is None and not self.recording.is_finished():
+            if self.scenario.algorithm.total_samples is None and not self.recording.is_finished():
                 life.end_run(0.0)  # the node that was to request the end may be gone for good
         await self._await_exits()
         first = self.lives[0]
-        first.idle_seconds = 4 * self.plan.poll_interval
+        first.idle_seconds = 4 * self.scenario.poll_interval
         first.start()
         await self._await_exits()
         if not self.recording.results:
@@ -300,7 +305,7 @@ class Simulation:
             ):
                 continue
             # Allow for the aggregator's clock rate, and for the time between its listings.
-            long_ago = self._now() - 1.5 * kept_seconds(self.plan.lease_timeout)
+            long_ago = self._now() - 1.5 * kept_seconds(self.scenario.lease_timeout)
             if life.healthy_since < long_ago:
                 for key in self.recording.beats_before(long_ago):
                     self.recording.report("leases", key, "its learner died long ago")
@@ -335,9 +340,9 @@ class Simulation:
         """Start a new node, and check that it deletes all leftovers in 4 rounds per fragment."""
         run = self.recording.run
         assert run is not None
-        alone = NodePlan("tidy", step_seconds=0.5)
-        plan = replace(self.plan, nodes=(alone,), faults=(), strikes=())
-        life = Life(plan, 0, self.store, self.recording)
+        alone = NodeScenario("tidy", step_seconds=0.5)
+        scenario = replace(self.scenario, nodes=(alone,), faults=(), strikes=())
+        life = Life(scenario, 0, self.store, self.recording)
         life.fault_free = False  # vandals' objects are still there
         self.lives.append(life)
         life.start()
@@ -347,14 +352,14 @@ class Simulation:
                 self.recording.report("tidy", key, "is left")
 
 
-def simulate(plan: Plan) -> Outcome:
-    """Run a plan to its end. The same plan gives the same outcome, ``history`` included."""
+def simulate(scenario: Scenario) -> Outcome:
+    """Run a scenario to its end. The same scenario gives the same outcome, ``history`` included."""
     # Garbage collection would make the history depend on what ran before.
     enabled = gc.isenabled()
     gc.collect()
     gc.disable()
     try:
-        return run_virtual(Simulation(plan).run, limit_seconds=LIMIT_SECONDS)
+        return run_virtual(Simulation(scenario).run, limit_seconds=LIMIT_SECONDS)
     finally:
         if enabled:
             gc.enable()

@@ -18,7 +18,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.run import Run
 from gradientmail.testing.faults import INJECTED
-from gradientmail.testing.simulation.plans import CALL_STRIKES, WORK_STRIKES, Counted, Strike
+from gradientmail.testing.simulation.scenarios import CALL_STRIKES, WORK_STRIKES, Counted, Strike
 from gradientmail.utils.clock import Inline
 
 

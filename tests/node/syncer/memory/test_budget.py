@@ -12,7 +12,7 @@ import pytest
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
-from gradientmail.node.run import costs_of, planned
+from gradientmail.node.run import costs_of, cut_into_fragments
 from gradientmail.node.syncer import run_discovery
 from gradientmail.node.syncer.memory.scratch import budget
 from gradientmail.node.syncer.memory.scratch.machine import available_memory
@@ -160,14 +160,14 @@ def test_a_thin_runs_outer_state_stays_in_memory_without_a_disk(
     monkeypatch.setattr(budget, "room_in", lambda _: 0)
     options = gm.DiLoCo(1000, 1000, commit_dtype="F4", **thin)
     schema = tuple(TensorSpec(f"{n:03}", "BF16", (2**22,)) for n in range(1000))
-    needs = budget.Budget.of_run(costs_of(planned(schema, options), options))
+    needs = budget.Budget.of_run(costs_of(cut_into_fragments(schema, options), options))
     plan = budget.estimate(needs, budget.MappedFiles(tmp_path), None)
     assert plan.closer_bytes == pytest.approx(models * 1000 * 2**23, rel=0.03)
 
 
 def test_the_estimate_counts_the_pool_and_the_largest_tensors():
     schema = tuple(TensorSpec(f"w{n}", "F32", (n * 2**20,)) for n in (1, 2, 9))
-    fragments = planned(schema, options := gm.DiLoCo(1, 1))
+    fragments = cut_into_fragments(schema, options := gm.DiLoCo(1, 1))
     with_one, with_two = (
         budget.Budget.of_run(costs_of(fragments, options), n).aggregator(None) for n in (1, 2)
     )

@@ -26,7 +26,7 @@ from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Manifest, Ref, SnapshotRecord
 from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.run import arrays_over, planned, read_run
+from gradientmail.node.run import arrays_over, cut_into_fragments, read_run
 from gradientmail.node.syncer.aggregation.collector import Collector
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.memory.base import Memory
@@ -79,7 +79,7 @@ class Round:
             merge=merge or gm.WeightedMean(),
         )
         schema = BACKEND.bind({"w": np.zeros(SHAPE, np.float32)}).schema
-        self.fragment = planned(schema, algorithm)[0]
+        self.fragment = cut_into_fragments(schema, algorithm)[0]
         key = layout.init_blob_key(0, "0" * 64, layout.RAW_EXT)
         self.run = read_run(
             Manifest(

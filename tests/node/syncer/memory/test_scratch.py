@@ -20,7 +20,7 @@ from gradientmail.node.joiner import Joiner
 from gradientmail.node.syncer.memory.scratch import budget, mapped_files
 from gradientmail.node.syncer.memory.scratch import folder as scratch
 from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles, is_mapped
-from gradientmail.testing.simulation.plans import random_plan
+from gradientmail.testing.simulation.scenarios import random_scenario
 from gradientmail.testing.simulation.simulator import simulate
 from gradientmail.utils.buffers import BufferPool
 
@@ -173,7 +173,7 @@ def test_invariants_hold_when_scratch_folders_fail(tmp_path, monkeypatch, reques
     monkeypatch.setattr("gradientmail.node.syncer.context.deltas_in_memory", lambda *_: (1, 1))
     for seed in range(max((request.config.getoption("--schedules") or 0) // 4, sized(2, 8))):
         random.seed(seed)
-        assert simulate(random_plan(seed)).violations == (), f"seed {seed}"
+        assert simulate(random_scenario(seed)).violations == (), f"seed {seed}"
     assert len(drawn) == 4
 
 

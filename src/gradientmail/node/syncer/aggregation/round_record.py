@@ -1,4 +1,4 @@
-"""Builds a round's record: what was merged, what was stored, and the plan for the next rounds."""
+"""Builds a round's record: what was merged, what was stored, and the next rounds' timing."""
 
 import math
 from typing import NamedTuple
@@ -13,7 +13,7 @@ from gradientmail.node.syncer.best import best_after
 from gradientmail.node.syncer.commits.base import ComputedStep, StoredStep
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.timing.controller import PeriodController
-from gradientmail.node.timing.policy import RoundPlan
+from gradientmail.node.timing.policy import NextRounds
 
 MOST_REJECTED = 10_000
 """A record lists at most this many rejected learners, so that it stays within its size limit."""
@@ -25,16 +25,18 @@ class CollectedRound(NamedTuple):
     collector: Collector
     claim: int
     waited: Waited
-    plan: RoundPlan
+    next_rounds: NextRounds
 
 
-def plan_next(context: Context, controller: PeriodController, collector: Collector) -> RoundPlan:
+def time_next_rounds(
+    context: Context, controller: PeriodController, collector: Collector
+) -> NextRounds:
     """Choose the period, and the learners to wait for, for the rounds after this one."""
     run = context.run
     poller = context.poller
     previous = poller.commit_log.history.get(collector.round - 1)
     samples = previous.samples_so_far if previous else run.manifest.samples
-    return controller.plan(
+    return controller.next_rounds(
         previous,
         accepted=collector.accepted,
         late=poller.snapshots.take_late(),
@@ -56,7 +58,7 @@ def record_of(
     offers = [snapshot.best for _, snapshot in sorted(collector.accepted.items()) if snapshot.best]
     record = RoundRecord(
         round=round_number,
-        step=collected.plan.step,
+        step=collected.next_rounds.step,
         fragment=schedule.fragment(round_number),
         version=schedule.version(round_number),
         participants=collector.participants(),
@@ -68,7 +70,7 @@ def record_of(
         quorum_seconds=collected.waited.quorum_seconds,
         grace_seconds=collected.waited.grace_seconds,
         estimates=context.measurements.estimates(
-            collected.plan.step_seconds, collected.waited.quorum_seconds
+            collected.next_rounds.step_seconds, collected.waited.quorum_seconds
         ),
         closed_at=context.clock.wall(),
         samples=collector.total_samples(),
@@ -76,8 +78,8 @@ def record_of(
         run=context.exchange.run_id,
         momentum=step.momentum,
         usual=collector.usual,
-        awaited=collected.plan.awaited,
-        period=collected.plan.period,
+        awaited=collected.next_rounds.awaited,
+        period=collected.next_rounds.period,
         merger=context.learner if node_ids.is_merger(context.learner) else "",
         whole=stored.whole,
         without_momentum=step.without_momentum,

@@ -133,8 +133,8 @@ class Budget:
         return always if files.writable else always + self.working
 
 
-def plan_memory(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[Event]]:
-    """Return the node's scratch files (None to use memory) and the events that report the plan.
+def place_buffers(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[Event]]:
+    """Return the node's scratch files (None to use memory) and the events that report the choice.
 
     This call blocks.
     """
@@ -146,9 +146,9 @@ def plan_memory(budget: Budget, where: Where) -> tuple[MappedFiles | None, list[
         events.append(ScratchFailed(folder=str(folder), error=fault))
         folder = None
     files = None if folder is None else MappedFiles(folder)
-    plan = estimate(budget, files, available)
-    if plan.closer_bytes >= REPORTED_FROM or files is not None:
-        events.append(plan)
+    needs = estimate(budget, files, available)
+    if needs.closer_bytes >= REPORTED_FROM or files is not None:
+        events.append(needs)
     return files, events
 
 

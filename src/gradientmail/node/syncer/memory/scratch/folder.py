@@ -13,7 +13,7 @@ from gradientmail.node.syncer.memory.base import Memory
 from gradientmail.node.syncer.memory.scratch.budget import (
     Budget,
     Where,
-    plan_memory,
+    place_buffers,
     temporary_folder,
 )
 from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles, is_mapped
@@ -41,19 +41,19 @@ async def open_scratch(
     puts into files even if the model is small.
     """
 
-    def plan(where: Where) -> tuple[MappedFiles | None, MappedFiles | None, list[Event]]:
-        files, events = plan_memory(budget, where)
+    def place(where: Where) -> tuple[MappedFiles | None, MappedFiles | None, list[Event]]:
+        files, events = place_buffers(budget, where)
         folder = temporary_folder() if where == "auto" and files is None else None
         overflow = MappedFiles(folder) if folder else files
         return files, overflow, events
 
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            files, overflow_files, events = await asyncio.to_thread(plan, where)
+            files, overflow_files, events = await asyncio.to_thread(place, where)
     except TimeoutError:
         folder = "$TMPDIR" if where == "auto" else str(where)
         emit(ScratchFailed(folder=folder, error="it does not answer"))
-        files, overflow_files, events = plan(None)
+        files, overflow_files, events = place(None)
     for event in events:
         emit(event)
     ram = Memory(memory)

@@ -1,6 +1,6 @@
-"""A plan lists the nodes and faults of a simulated run. It is drawn from a seed or written by hand.
+"""A scenario lists the nodes and faults of a simulated run, drawn from a seed or written out.
 
-Plans are immutable. The same plan gives the same sequence of writes and deletes on every machine.
+Scenarios are immutable. Each gives the same sequence of writes and deletes on every machine.
 """
 
 import math
@@ -20,9 +20,9 @@ type FurtherFault = Literal["signal", "merger", "taken_out"]
 type FaultKind = BasicFault | FurtherFault | Literal["end_run"]
 
 BASIC_FAULTS = get_args(BasicFault.__value__)
-"""The kinds that ``faulty_plan`` draws. Another one would change the plans of all its seeds."""
+"""The kinds that ``faulty_scenario`` draws. Another one would change what every seed gives."""
 FURTHER_FAULTS = get_args(FurtherFault.__value__)
-"""The kinds that ``random_plan`` adds."""
+"""The kinds that ``random_scenario`` adds."""
 PERFECT = Connection()
 SAMPLES_A_STEP = 8
 
@@ -77,7 +77,7 @@ class Strike:
 
 
 @dataclass(frozen=True, slots=True)
-class NodePlan:
+class NodeScenario:
     """A simulated node's name, start time, speed and connection."""
 
     name: str
@@ -111,14 +111,14 @@ PLAIN = Formats()
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class Scenario:
     """Everything that defines a simulated run: its options, its nodes and the faults to inject.
 
     Faults begin within the first ``seconds``. When they are over, the nodes converge and leave.
     """
 
     algorithm: DiLoCo
-    nodes: tuple[NodePlan, ...]
+    nodes: tuple[NodeScenario, ...]
     faults: tuple[Fault, ...] = ()
     strikes: tuple[Strike, ...] = ()
     seconds: float = 60.0
@@ -157,31 +157,31 @@ ALGORITHMS = (
 )
 
 
-def random_plan(seed: int) -> Plan:
-    """Draw a plan with 1 to 4 nodes, up to 9 faults within 40 or 80 seconds, and random formats.
+def random_scenario(seed: int) -> Scenario:
+    """Draw 1 to 4 nodes, up to 9 faults within 40 or 80 seconds, and random formats.
 
-    Half of the plans shard data, half have evaluations, and half use ``DiLoCo.auto``.
+    Half of the scenarios shard data, half have evaluations, and half use ``DiLoCo.auto``.
     """
-    plan = faulty_plan(seed)
+    scenario = faulty_scenario(seed)
     random = Random(f"more {seed}")
-    faults = list(plan.faults)
+    faults = list(scenario.faults)
     for kind in FURTHER_FAULTS:
         seconds = random.choice((0, 0, 0, 10, 40))
         if seconds:
-            at_seconds = random.uniform(0, plan.seconds)
-            node = random.randrange(len(plan.nodes))
+            at_seconds = random.uniform(0, scenario.seconds)
+            node = random.randrange(len(scenario.nodes))
             faults.append(Fault(at_seconds, kind, node, seconds))
-    plan = replace(
-        plan,
+    scenario = replace(
+        scenario,
         faults=tuple(faults),
         deals_data=random.choice((False, True)),
         evaluate_every=random.choice((None, None, 1, 7)),
     )
     if seed % 4 == 0:
-        plan = replace(plan, algorithm=DiLoCo.auto())
+        scenario = replace(scenario, algorithm=DiLoCo.auto())
     elif seed % 4 == 2:
-        plan = with_several_rounds_a_step(plan)
-    return with_random_formats(plan, seed)
+        scenario = with_several_rounds_a_step(scenario)
+    return with_random_formats(scenario, seed)
 
 
 ENDING_ALGORITHMS = (
@@ -194,8 +194,8 @@ ENDING_ALGORITHMS = (
 ENDING_FAULTS = ("crash", "pause", "partition", "outage", "leave", "signal", "twin", "merger")
 
 
-def ending_plan(seed: int) -> Plan:
-    """Draw a plan of a few rounds, whose run reaches its length, or is ended by a node, or both.
+def ending_scenario(seed: int) -> Scenario:
+    """Draw a run of a few rounds, which reaches its length, or is ended by a node, or both.
 
     Nodes may overrun the end, or evaluate through it. Soon after the end is due, one store call of
     the first node goes wrong. That node is usually the aggregator.
@@ -205,7 +205,7 @@ def ending_plan(seed: int) -> Plan:
     seconds = 8.0
     link = Connection(latency_seconds=0.05, jitter_seconds=random.choice((0.0, 0.3)))
     nodes = tuple(
-        NodePlan(
+        NodeScenario(
             name=f"n{number}",
             joins_at=float(number),
             step_seconds=random.choice((1.0, 1.0, 2.0)),
@@ -228,7 +228,7 @@ def ending_plan(seed: int) -> Plan:
     strike = Strike(0, random.randrange(1, 45), how, "ending")
     if total is not None and random.random() < 0.4:
         strike = Strike(0, random.choice((1, 2)), how, "gates")
-    return Plan(
+    return Scenario(
         algorithm=replace(random.choice(ENDING_ALGORITHMS), total_samples=total),
         nodes=nodes,
         faults=tuple(faults),
@@ -243,24 +243,24 @@ def ending_plan(seed: int) -> Plan:
     )
 
 
-def with_several_rounds_a_step(plan: Plan) -> Plan:
+def with_several_rounds_a_step(scenario: Scenario) -> Scenario:
     """Make the steps so slow, and the links so quick, that a sync interval fits into one step."""
-    nodes: list[NodePlan] = []
-    for node in plan.nodes:
+    nodes: list[NodeScenario] = []
+    for node in scenario.nodes:
         link = Connection(latency_seconds=0.02, failures=node.connection.failures)
         nodes.append(replace(node, step_seconds=node.step_seconds + 5.0, connection=link))
     algorithm = DiLoCo.auto(fragments=3, in_flight=3)
-    return replace(plan, algorithm=algorithm, nodes=tuple(nodes))
+    return replace(scenario, algorithm=algorithm, nodes=tuple(nodes))
 
 
-def with_random_formats(plan: Plan, seed: int) -> Plan:
-    """For half of all seeds, give the plan random formats. Its faults stay the same."""
+def with_random_formats(scenario: Scenario, seed: int) -> Scenario:
+    """For half of all seeds, give the scenario random formats. Its faults stay the same."""
     random = Random(f"formats {seed}")
     if random.random() < 0.5:
-        return plan
-    kept = plan.algorithm.commit_dtype
+        return scenario
+    kept = scenario.algorithm.commit_dtype
     algorithm = replace(
-        plan.algorithm,
+        scenario.algorithm,
         delta_dtype=random.choice((None, None, "F32", "F16", "BF16", "F8_E4M3", "F4", "F4")),
         commit_dtype=random.choice((kept, kept, kept, "F16", "BF16", "F8_E4M3", "F4", "F4")),
     )
@@ -273,11 +273,11 @@ def with_random_formats(plan: Plan, seed: int) -> Plan:
         compressed=random.choice(((False,), (True,), (False, True))),
         buffers=random.random() < 0.4,
     )
-    return replace(plan, algorithm=algorithm, formats=formats)
+    return replace(scenario, algorithm=algorithm, formats=formats)
 
 
-def faulty_plan(seed: int) -> Plan:
-    """Draw a plan that uses only F32. In a third of these plans, commits also carry the update."""
+def faulty_scenario(seed: int) -> Scenario:
+    """Draw a scenario that uses only F32. In a third of them, commits also carry the update."""
     random = Random(f"plan {seed}")
     count = random.choice((1, 2, 2, 3, 3, 4))
     seconds = random.choice((40.0, 80.0))
@@ -289,7 +289,7 @@ def faulty_plan(seed: int) -> Plan:
         timeout_seconds=2.0,
     )
     nodes = tuple(
-        NodePlan(
+        NodeScenario(
             name=f"n{number}",
             joins_at=0.0 if number == 0 else random.choice((0.0, 0.3, 15.0)),
             step_seconds=random.choice((0.5, 1.0, 1.0, 3.0)),
@@ -317,11 +317,11 @@ def faulty_plan(seed: int) -> Plan:
         )
         for _ in range(random.choice((0, 0, 1, 3)))
     )
-    return Plan(algorithm, nodes, faults, strikes, seconds=seconds, seed=seed)
+    return Scenario(algorithm, nodes, faults, strikes, seconds=seconds, seed=seed)
 
 
-def long_plan(seed: int) -> Plan:
-    """Draw a plan of several hours, in which many short-lived nodes join and are killed.
+def long_scenario(seed: int) -> Scenario:
+    """Draw a scenario of several hours, in which many short-lived nodes join and are killed.
 
     Each short-lived node has a unique id, like a session with the default id. One or two other
     nodes run throughout. One more node is paused for so long that the aggregator deletes its lease.
@@ -332,7 +332,7 @@ def long_plan(seed: int) -> Plan:
     short_lived_count = random.choice((8, 20))
     seconds = 3600.0 * random.choice((2.0, 3.0))
     link = Connection(latency_seconds=random.choice((0.0, 0.4)), failures=random.choice((0.0, 0.1)))
-    slow_node = partial(NodePlan, step_seconds=30.0, connection=link)
+    slow_node = partial(NodeScenario, step_seconds=30.0, connection=link)
     long_lived = [
         slow_node(f"n{number}", clock_rate=random.choice((0.9, 1.0)))
         for number in range(steady_count + 1)
@@ -351,7 +351,7 @@ def long_plan(seed: int) -> Plan:
         node=len(long_lived) - 1,
         seconds=random.choice((4200.0, 5400.0)),
     )
-    return Plan(
+    return Scenario(
         algorithm=random.choice(ALGORITHMS),
         nodes=(*long_lived, *short_lived),
         faults=(*kills, pause),
