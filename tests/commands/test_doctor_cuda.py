@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 from tests.backend.late_gpu import OnLateGpu, simulated_late
-from tests.commands.test_doctor_device import CASES, on_the_gpu, only
+from tests.commands.test_doctor_device import CASES, MEASUREMENTS, on_the_gpu, only
 from tests.session.models import no_threads_left
 
 from gradientmail.backend.torch.cuda_copies import DeviceCopies
@@ -71,7 +71,7 @@ def test_a_sound_gpu_passes_every_check(cli):
     details, faults = examine(cli)
     assert faults == {}
     cases = [*CASES, "stage_on_device=False", "TorchDeviceBackend"]
-    assert list(details) == ["device", "NaN", "streams", *cases, "training loop", "step time"]
+    assert list(details) == ["device", "NaN", "streams", *cases, "training loop", *MEASUREMENTS]
     assert all("within 0.00%" in details[case] for case in cases)
 
 
@@ -176,6 +176,21 @@ def test_the_sessions_share_of_the_step_time_is_printed(cli, monkeypatch):
     monkeypatch.setattr(loop, "time", clock)
     monkeypatch.setattr(loop.Script, "train_step", timed)
     assert "costs 25%: 40.0 ms against 30.0" in cli("doctor --device cpu").out
+
+
+def test_the_second_measurement_reads_the_loss_in_every_step(cli, monkeypatch):
+    item = torch.Tensor.item
+    losses = []
+
+    def noted(tensor):
+        losses.append(tensor.requires_grad)
+        return item(tensor)
+
+    only(monkeypatch, "step time, loss read")
+    monkeypatch.setattr(loop, "BATCHES", 4)
+    monkeypatch.setattr(torch.Tensor, "item", noted)
+    assert "the session costs" in cli("doctor --device cpu").out
+    assert sum(losses) == 3 * loop.EPOCHS * loop.BATCHES
 
 
 def test_the_time_limit_ends_the_nodes_of_the_training_loop(cli, monkeypatch):

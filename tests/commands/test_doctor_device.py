@@ -1,6 +1,7 @@
 """``doctor --device`` passes a sound device, and says what is wrong with another."""
 
 import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.commands.devices import examination, lockstep, tensors
 
 CASES = ["float32", "bfloat16", "float16", "4-bit", "slices, buffers"]
+MEASUREMENTS = ["step time", "step time, loss read"]
 
 
 def only(monkeypatch, *names):
@@ -48,9 +50,9 @@ def test_the_cpu_gives_its_own_results(cli):
     assert (ended.status, ended.json["usable"]) == (0, True)
     findings = ended.json["findings"]
     assert [(finding["check"], finding["state"]) for finding in findings] == [
-        (check, "ok") for check in ("device", "NaN", *CASES, "training loop", "step time")
+        (check, "ok") for check in ("device", "NaN", *CASES, "training loop", *MEASUREMENTS)
     ]
-    assert all("within 0.00%" in finding["detail"] for finding in findings[2:-2])
+    assert all("within 0.00%" in finding["detail"] for finding in findings[2:-3])
 
 
 @pytest.mark.usefixtures("one_case")
@@ -61,6 +63,44 @@ def test_a_sound_gpu_passes(cli, kind):
         ended = cli(f"doctor --device {kind}")
     assert ended.status == 0, ended.out
     assert str(gpu.device) in ended.out
+
+
+def test_the_report_names_the_device_the_driver_and_the_versions(cli, monkeypatch, tmp_path):
+    only(monkeypatch)
+    program = tmp_path / "nvidia-smi"
+    program.write_text("#!/bin/sh\necho 580.65.06\necho 580.65.06\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    card = SimpleNamespace(name="RTX 4090", total_memory=24 * 2**30, major=8, minor=9)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: card)
+    with simulated("cuda"):
+        report = cli("doctor --device cuda").out
+    assert "RTX 4090, 24 GiB, capability 8.9" in report
+    for name, version in [("driver", "580.65.06"), ("PyTorch", torch.__version__)]:
+        assert [name, version] in [line.split() for line in report.splitlines()]
+
+
+def test_the_report_says_what_did_not_run_on_a_mac(cli, monkeypatch):
+    monkeypatch.setattr(lockstep, "compare_with_cpu", lambda *_: "the same")
+    with simulated("mps"):
+        ended = cli("doctor --device mps --json")
+    assert ended.status == 0
+    assert ended.json["not_run"] == [
+        *("streams", "stage_on_device=False", "TorchDeviceBackend", "training loop"),
+        *(*MEASUREMENTS, "NCCL", "a node with several GPUs"),
+    ]
+
+
+@pytest.mark.parametrize(("dtype", "usable"), [(torch.bfloat16, True), (torch.float32, False)])
+def test_an_optional_part_does_not_condemn_the_device(cli, monkeypatch, dtype, usable):
+    def compare(case, *_):
+        return fails() if case.dtype == dtype else "the same"
+
+    monkeypatch.setattr(lockstep, "compare_with_cpu", compare)
+    with simulated("mps"):
+        ended = cli("doctor --device mps --json")
+    assert (ended.status, ended.json["usable"]) == (1, usable)
+    assert "may be GradientMail's" in ended.json["verdict"]
 
 
 def drops_steps(self, staged, *_):

@@ -241,21 +241,15 @@ async def _run_on_device(arguments: argparse.Namespace) -> int:
 
     if not arguments.json:
         print(f"checking the device for up to {arguments.seconds:g} s", file=sys.stderr)
-    findings = await examine_device(arguments.device, arguments.seconds)
-    states = {finding.state for finding in findings}
-    usable = states == {"ok"}
-    if usable:
-        verdict = "Training on this device gives the expected results."
-    elif "fault" in states:
-        verdict = "This device cannot be used."
-    else:
-        verdict = "Some checks did not finish."
+    report = await examine_device(arguments.device, arguments.seconds)
     if arguments.json:
-        fields = {"device": arguments.device, "usable": usable, "verdict": verdict}
-        print(json.dumps({**fields, "findings": [asdict(finding) for finding in findings]}))
+        fields = {"device": arguments.device, "usable": report.usable, "verdict": report.verdict}
+        print(json.dumps({**fields, **asdict(report)}))
     else:
-        print(*_lines_of_findings(findings), f"\n{verdict}", sep="\n")
-    return FINE if usable else FAULTY
+        print(*table(list(report.versions.items())), "", sep="\n")
+        print(*_lines_of_findings(report.findings), sep="\n")
+        print(f"\nNot run: {'; '.join(report.not_run)}.\n\n{report.verdict}")
+    return FINE if report.passed else FAULTY
 
 
 def _lines_of_findings(findings: list[Finding]) -> Iterator[str]:

@@ -8,6 +8,7 @@ from functools import partial
 from gradientmail.backend.torch.chunks import torch
 from gradientmail.commands.devices import lockstep, loop, tensors
 from gradientmail.commands.devices.base import DeviceFault, Sessions
+from gradientmail.commands.devices.report import DeviceReport, versions_for
 from gradientmail.commands.stores.examination import MORE_TIME, Finding
 
 END_SECONDS = 5.0
@@ -17,12 +18,13 @@ type Check = Callable[[Sessions, torch.device], str]
 """Blocks, and returns what it has found. It raises if the device fails."""
 
 
-async def examine_device(name: str, seconds: float) -> list[Finding]:
+async def examine_device(name: str, seconds: float) -> DeviceReport:
     """Run all checks on the device ``name``. Raises ``ValueError`` if that is no device's name."""
     try:
         device = torch.device(name)
     except RuntimeError:
         raise ValueError(f"--device must be like cuda, cuda:1 or mps, not {name!r}") from None
+    versions = versions_for(device)
     findings: list[Finding] = []
     deadline = asyncio.get_running_loop().time() + seconds
     for check, work in checks_for(device.type).items():
@@ -31,7 +33,9 @@ async def examine_device(name: str, seconds: float) -> list[Finding]:
         is_out_of_time = findings[-1].state == "skipped"
         if not is_reachable or is_out_of_time:
             break
-    return findings
+    ran = {finding.check for finding in findings}
+    not_run = [check for check in checks_for("cuda") if check not in ran]
+    return DeviceReport(versions, findings, [*not_run, "NCCL", "a node with several GPUs"])
 
 
 def checks_for(kind: str) -> dict[str, Check]:
@@ -49,6 +53,7 @@ def checks_for(kind: str) -> dict[str, Check]:
     if kind in ("cuda", "cpu"):  # others may lack a second thread, fused AdamW or a GradScaler
         checks["training loop"] = loop.compare_with_plain_script
         checks["step time"] = loop.measure_step_time
+        checks["step time, loss read"] = partial(loop.measure_step_time, reads_loss=True)
     return checks
 
 

@@ -51,7 +51,7 @@ CASES = {
     "float32": Case(),
     "bfloat16": Case(torch.bfloat16),
     "float16": Case(torch.float16),
-    "4-bit": Case(torch.bfloat16, replace(ALGORITHM, delta_dtype="F4", commit_dtype="F4")),
+    "4-bit": Case(algorithm=replace(ALGORITHM, delta_dtype="F4", commit_dtype="F4")),
     "slices, buffers": Case(algorithm=SLICING, buffers=("row",)),
 }
 CUDA_CASES = {

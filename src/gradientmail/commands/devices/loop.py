@@ -32,7 +32,14 @@ far after a fraction of its steps, so this holds however few rounds merge the no
 class Script:
     """The device check's training script: a small model, its optimizer, scheduler and loader."""
 
-    def __init__(self, device: torch.device, workload: Workload, sessions: Sessions) -> None:
+    def __init__(
+        self,
+        device: torch.device,
+        workload: Workload,
+        sessions: Sessions,
+        *,
+        reads_loss: bool = False,
+    ) -> None:
         self.model = _model().to(device)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=3e-3, fused=True)
         self.scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(
@@ -44,6 +51,7 @@ class Script:
         self._device = device
         self._workload = workload
         self._sessions = sessions
+        self._reads_loss = reads_loss
         self._step_starts: list[float] = []
 
     @property
@@ -63,6 +71,8 @@ class Script:
         with torch.autocast(self._device.type):
             loss = torch.nn.functional.mse_loss(self.model(tokens), targets)
         self._scaler.scale(loss).backward()
+        if self._reads_loss:
+            loss.item()  # the device is then idle while the session works
         self._scaler.step(self.optimizer)
         self._scaler.update()
 
@@ -138,13 +148,15 @@ def compare_with_plain_script(sessions: Sessions, device: torch.device) -> str:
     )
 
 
-def measure_step_time(sessions: Sessions, device: torch.device) -> str:
+def measure_step_time(sessions: Sessions, device: torch.device, *, reads_loss: bool = False) -> str:
     """Time one node, between two runs of the plain script. No result is a fault.
 
     A second node would take half of the device. The two plain runs cancel a drift of its clock.
     """
     workload = Workload(device)
-    before, node, after = (Script(device, workload, sessions) for _ in range(3))
+    before, node, after = (
+        Script(device, workload, sessions, reads_loss=reads_loss) for _ in range(3)
+    )
     train_plainly(before)
     rounds = train_as_node(node, sessions, MemoryMailbox(), "a") + 1
     train_plainly(after)

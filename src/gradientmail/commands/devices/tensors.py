@@ -1,6 +1,7 @@
 """Checks that single operations on a model's tensors give exact results on a device."""
 
 import math
+from contextlib import suppress
 
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.backend.torch.chunks import Tensor, torch
@@ -16,7 +17,12 @@ def reach(device: torch.device) -> str:
     """Compute on the device, and describe it."""
     there = torch.ones(1).to(device)
     there.add_(1).cpu()
-    return f"{there.device}, PyTorch {torch.__version__}"
+    with suppress(Exception):  # the name is only for the report
+        if device.type == "cuda":
+            gpu = torch.cuda.get_device_properties(device)
+            memory = f"{gpu.total_memory / 2**30:.0f} GiB"
+            return f"{there.device}, {gpu.name}, {memory}, capability {gpu.major}.{gpu.minor}"
+    return str(there.device)
 
 
 def find_nan(device: torch.device) -> str:
