@@ -607,8 +607,8 @@ def test_a_model_that_was_never_finite_has_shared_nothing() -> None:
     other = gm.Session(net(), algorithm=ALGORITHM, mailbox=box, learner_id="well", **QUICK)
     options = {"learner_id": "sick", "callbacks": [heard], "recover_from_nan": False}
     sick = gm.Session(model, algorithm=ALGORITHM, mailbox=box, **options, **QUICK)
-    with other, sick:
-        while sick.rounds_seen < 4:
+    with other, pytest.raises(gm.TrainingIncomplete, match="to a NaN"), sick:  # noqa: PT012
+        while sick.rounds_seen < 8:
             with torch.no_grad():
                 for parameter in model.parameters():
                     parameter.fill_(float("nan"))

@@ -406,11 +406,11 @@ class MainWorker(Worker):
                 error.add_note(str(self._fail(self._node.outcome)))
             raise
         outcome = self._node.outcome
-        if outcome is Outcome.MERGED:
+        if not outcome.keeps_weights:
             self._warn_of_lost_steps(moved_unseen=moved_unseen)
-        elif learner.run_state().is_interrupted:
+        if outcome is not Outcome.MERGED and learner.run_state().is_interrupted:
             self._rescue.save()
-        else:
+        elif outcome is not Outcome.MERGED:
             self._fail(outcome)
         with suppress(Exception):  # at worst, some data is trained on twice
             max_wait = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS

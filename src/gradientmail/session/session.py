@@ -67,7 +67,7 @@ class Session:
             applies ``rate_factor`` and ``momentum_power`` to all parameter groups.
         scheduler: a learning-rate scheduler, or a list of them. Keep calling its ``step``, after
             each optimizer step or once per epoch. The session adds what the other nodes have done.
-            A scheduler that is no ``LRScheduler`` must be stepped with the number of the epoch.
+            A scheduler that is no ``LRScheduler`` must require the epoch's number in ``step``.
         ema: an exponential moving average of the model: a module, a list of tensors in the order
             of its parameters, or a function that returns that list. Keep updating it. The session
             adds the other nodes' steps.
@@ -251,8 +251,8 @@ class Session:
         Args:
             total: the number of epochs, or the script's own range, such as ``range(1, 11)``.
             max_steps: a limit on the optimizer steps of all nodes together. The epoch in which it
-                is reached is the last one. With gradient accumulation, also pass ``accumulation``
-                to ``shard``.
+                is reached is the last one. ``total`` must then be a number. With gradient
+                accumulation, also pass ``accumulation`` to ``shard``.
 
         Raises:
             ValueError, TypeError: the session has no ``optimizer``, or an argument is invalid.

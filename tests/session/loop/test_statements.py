@@ -3,6 +3,7 @@
 import pickle
 import random
 from importlib.metadata import EntryPoint
+from itertools import islice
 
 import pytest
 import torch
@@ -81,9 +82,10 @@ def test_max_steps_counts_optimizer_steps_and_so_needs_the_accumulation():
         limited(script, session)
 
 
-def test_max_steps_refuses_a_range_that_does_not_start_at_0():
+@pytest.mark.parametrize("first", [0, 1])
+def test_max_steps_refuses_a_range_even_before_the_script_resumes(first):
     with pytest.raises(ValueError, match="number of epochs"):
-        Script().session(gm.MemoryMailbox()).epochs(range(1, 5), max_steps=9)
+        Script().session(gm.MemoryMailbox()).epochs(range(first, 5), max_steps=9)
 
 
 @pytest.mark.parametrize("leaves_both_loops", [False, True])
@@ -109,6 +111,7 @@ class ByEpochNumber:
 
     def step(self, epoch):
         for group in self.optimizer.param_groups:
+            group["initial_lr"] = 0.001
             group["lr"] = 0.001 * (1 + epoch)
 
 
@@ -122,6 +125,17 @@ def test_a_late_node_gets_the_rate_of_a_scheduler_that_is_stepped_with_the_epoch
             script.step(rows)
         scheduler.step(epoch + 1)
     assert script.rates == [0] + 6 * [0.003] + 12 * [0.004]
+    assert script.cautions() == []
+
+
+def test_a_scheduler_that_counts_its_own_calls_is_refused():
+    class Counting(ByEpochNumber):
+        def step(self, epoch=None):
+            self.calls = getattr(self, "calls", 0) + 1
+
+    script = Script()
+    with pytest.raises(TypeError, match="Counting"):
+        script.session(gm.MemoryMailbox(), scheduler=Counting(script.optimizer))
 
 
 def test_a_break_is_noticed_if_the_loop_is_kept_in_a_variable():
@@ -151,6 +165,20 @@ def test_a_loop_in_a_variable_can_be_continued():
             if step % 4 == 3:
                 break
     assert seen == list(range(9))
+
+
+def test_a_loop_that_is_continued_repeats_no_epoch():
+    script = Script()
+    session = script.session(gm.MemoryMailbox())
+    loader = session.shard(script.loader)
+    epochs = session.epochs(6)
+    seen = []
+    for phase in (2, 4):
+        for epoch in islice(epochs, phase):
+            seen.append(epoch)
+            for rows in islice(loader, 5):
+                script.step(rows)
+    assert seen == list(range(6))
 
 
 def weights_after(mailbox, *, shuffle, seed=0):
@@ -211,6 +239,21 @@ def test_a_model_that_begins_in_eval_mode_trains_on_each_example_once():
     assert sorted(seen) == list(range(96))
 
 
+def test_a_baseline_before_a_model_leaves_eval_mode_is_an_evaluation():
+    script = Script()
+    script.model.eval()
+    session = script.session(run_at(30, 48))
+    loader = session.shard(script.loader)
+    validation = session.shard(DataLoader(ROWS[:40], 8))
+    for _ in session.epochs(4):
+        script.model.eval()
+        assert len(list(validation)) == 5
+        script.model.train()
+        for rows in loader:
+            script.step(rows)
+    assert (len(script.rates), session.global_step, script.cautions()) == (18, 48, [])
+
+
 def finish_with(store, rows, epochs=2):
     script = Script()
     session = script.session(store)
@@ -227,6 +270,13 @@ def test_a_finished_run_gives_its_model_to_a_node_with_more_data_of_its_own():
     assert torch.equal(finish_with(store, ROWS), result)
     with pytest.raises(gm.RunConfigMismatch):
         finish_with(store, ROWS, epochs=3)
+
+
+def test_a_finished_trial_on_a_subset_refuses_the_full_data():
+    store = gm.MemoryMailbox()
+    finish_with(store, ROWS[:16])
+    with pytest.raises(gm.RunConfigMismatch):
+        finish_with(store, ROWS)
 
 
 def test_a_finished_loop_of_a_version_that_recorded_no_job_takes_any_length(tmp_path):

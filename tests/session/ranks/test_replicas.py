@@ -53,3 +53,23 @@ def test_all_ranks_raise_in_the_same_step_and_name_the_group(shared, tmp_path):
 @pytest.mark.parametrize(("shared", "group"), [("gradients", True), ("nothing", False)])
 def test_ranks_with_a_group_and_ranks_that_are_separate_nodes_train(shared, group, tmp_path):
     assert on_ranks(2, train, tmp_path, shared, group) == [(20, "")] * 2
+
+
+def train_one_row(folder):
+    """As in textual inversion. Weight decay moves the other rows alike on all ranks."""
+    torch.manual_seed(0)
+    model = torch.nn.Embedding(2000, 4)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.1)
+    draw = torch.Generator().manual_seed(dist.get_rank())
+    algorithm = gm.DiLoCo(100, 1, sync_warmup=0, flush_on_close=True)
+    with gm.Session(model, folder, optimizer=optimizer, algorithm=algorithm):
+        for _ in range(6):
+            optimizer.zero_grad()
+            (model(torch.tensor(1)) - torch.randn(4, generator=draw)).square().mean().backward()
+            optimizer.step()
+            dist.barrier()
+    return "trained"
+
+
+def test_separate_nodes_with_sparse_gradients_train(tmp_path):
+    assert on_ranks(2, train_one_row, tmp_path) == ["trained"] * 2

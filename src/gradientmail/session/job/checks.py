@@ -25,7 +25,7 @@ from gradientmail.session.job.plan import UNITS
 from gradientmail.session.job.progress import JobProgress
 
 SHORT = 0.25
-"""Warn if the run is shorter than this fraction of a trainer's plan."""
+"""A run that is shorter than this fraction of a node's plan was not meant for that job."""
 SMALL_GAP = 0.05
 """A checkpoint may be ahead of the run by this fraction of the job."""
 
@@ -68,7 +68,8 @@ def _refuse_other_job(progress: JobProgress, job: Job) -> None:
         recorded = await recorded_jobs(mailbox)
         epochs = job.settings.get("loop.epochs")
         if epochs and any(other.settings.get("loop.epochs") == epochs for other in recorded):
-            return True  # each node may have data of its own, and of any size
+            # The node may have data of its own, but a far shorter run was a trial on a subset.
+            return progress.total_samples >= SHORT * _wanted_length(progress)
         if plans := {other.steps for other in recorded if other.batching == job.batching}:
             return job.steps in plans or _has_the_runs_length(progress)
         if any(job.differs_only_in_accumulation(other) for other in recorded):

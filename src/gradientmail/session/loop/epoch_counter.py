@@ -7,7 +7,6 @@ with a learning rate of 0.
 
 import math
 from collections.abc import Generator, Iterator
-from functools import partial
 from typing import Any
 from weakref import WeakSet
 
@@ -97,7 +96,7 @@ class EpochCounter:
     def numbers(self, length: LoopLength) -> Iterator[int]:
         """Return the epochs that the run has not completed, and in any case the last one."""
         self.hands_out = True
-        return LoopNumbers(partial(self._numbers, length))
+        return LoopNumbers(self._numbers(length), self._note_left)
 
     def _numbers(self, length: LoopLength) -> Generator[int]:
         loop = self._loop
@@ -112,14 +111,17 @@ class EpochCounter:
             try:
                 yield epoch
             except GeneratorExit:
-                current = self.current
-                loop.note_left(is_inside_pass=current is not None and not current.is_complete)
+                self._note_left()
                 raise
             finally:
                 self._epoch = None
             if not loop.is_released:
                 epoch = self._end_epoch(epoch)
         loop.raise_failure()
+
+    def _note_left(self) -> None:
+        current = self.current
+        self._loop.note_left(is_inside_pass=current is not None and not current.is_complete)
 
     def _first_epoch(self, length: LoopLength) -> int:
         """Return the epoch that the run is in. Joins it, unless that would create it too soon.
@@ -169,7 +171,10 @@ class EpochCounter:
         last = clock.timeline.epoch_of(clock.timeline.stop - 1)
         if epoch >= last:
             self.finish(clock)
-        following = max(epoch + 1, min(self._epoch_of_run(clock), last))
+        following = min(self._epoch_of_run(clock), last)
+        if self._loop.script.schedulers.has_foreign:
+            following -= 1  # see _first_epoch
+        following = max(epoch + 1, following)
         self._missed += following - epoch - 1
         return following
 

@@ -2,8 +2,8 @@
 
 Each epoch has one *training pass*, in which a loader yields this node's share of the epoch. Any
 other pass, such as an evaluation, yields the whole loader and changes nothing in the run. A pass
-is an evaluation if the epoch has been trained, or if it begins without gradients, or in eval mode
-after the model was in training mode.
+is an evaluation if the epoch has been trained, or if it begins without gradients, or in eval mode.
+Only a model that has always been in eval mode trains in it at once, on the longest loader.
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -46,7 +46,7 @@ class EpochLoop:
         """Check the arguments of ``Session.epochs``, and return its numbers."""
         limit = None if max_steps is None else checked_count("max_steps", max_steps)
         length = LoopLength(checked_range("total", total), "epochs", limit)
-        if limit and length.span.start:
+        if limit and isinstance(total, range):  # its start may be a resumed epoch, or just 1
             raise ValueError(
                 f"with max_steps, pass the number of epochs, not {total!r}. A script that resumes "
                 "begins with the epoch that the run is in"
@@ -91,6 +91,8 @@ class EpochLoop:
         if mode == (True, True) and not self._has_trained_in_eval_mode:
             self._training_modes = {mode}
         is_training = mode in self._training_modes
+        if is_training and mode != (True, True) and not self._has_trained_in_eval_mode:
+            is_training = reader is self._counter.longest_reader()  # else it may be a baseline
         if is_training and self._is_beside_training(reader):
             return (yield from self._accompany(reader))
         may_train = loop.length.unit != "iterations" and self._counter.may_train()

@@ -7,24 +7,25 @@ class LoopNumbers(Iterator[int]):
     """Yields a loop's numbers, and notices a ``break`` even if the script keeps it in a variable.
 
     Python closes a generator only when it drops the last reference. So each ``for`` statement gets
-    a generator that nothing else refers to. A later one continues where the run is.
+    a generator that nothing else refers to. A later one continues with the next number.
     """
 
-    def __init__(self, begin: Callable[[], Generator[int]]) -> None:
-        """``begin`` makes a generator of the numbers that are left."""
-        self._begin = begin
-        self._numbers = begin()
+    def __init__(self, numbers: Generator[int], note_left: Callable[[], None]) -> None:
+        """``note_left`` is called whenever a ``for`` statement is left early."""
+        self._numbers = numbers
+        self._note_left = note_left
 
     def __next__(self) -> int:
         return next(self._numbers)
 
     def __iter__(self) -> Iterator[int]:  # noqa: PYI034
         try:
-            yield from self._numbers
+            for number in self._numbers:  # noqa: UP028  `yield from` would close them
+                yield number
         except GeneratorExit:
-            self._numbers = self._begin()
+            self._note_left()
             raise
 
     def close(self) -> None:
-        """Leave the loop, as ``break`` does."""
+        """Leave the loop for good."""
         self._numbers.close()

@@ -6,12 +6,13 @@ steps, one for each epoch.
 """
 
 import copy
+import inspect
 import math
 import operator
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
@@ -21,6 +22,14 @@ from gradientmail.session.loop.run_schedule import move_to, position_of
 
 TRIAL_ROOM = 16
 """The moves that a script may make in a step that is undone afterwards."""
+
+
+@runtime_checkable
+class _Stepped(Protocol):
+    """What every scheduler has, whichever library it is from."""
+
+    optimizer: Any
+    step: Callable[..., object]
 
 
 class _Saved(NamedTuple):
@@ -160,11 +169,19 @@ def _unwrapped(given: Any) -> Any:
     if position_of(given) is None:
         scheduler = getattr(given, "scheduler", given)  # Accelerate wraps it
     is_known = position_of(scheduler) is not None or isinstance(scheduler, ReduceLROnPlateau)
-    is_foreign = not isinstance(scheduler, LRScheduler) and hasattr(scheduler, "optimizer")
-    if not (is_known or is_foreign):
+    if not (is_known or _needs_epoch(scheduler)):
         raise TypeError(
             "scheduler must be a torch LRScheduler that counts its steps, not a "
             f"{type(given).__name__}. If it chains other schedulers, pass a list of those. "
             "Leave out a schedule that the script computes from its epoch or its step number"
         )
     return scheduler
+
+
+def _needs_epoch(scheduler: Any) -> bool:
+    """Whether ``step`` requires an argument. One that counts its calls could not skip an epoch."""
+    if not isinstance(scheduler, _Stepped):
+        return False
+    parameters = inspect.signature(scheduler.step).parameters.values()
+    named = (each for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
+    return any(each.default is each.empty for each in named)

@@ -22,13 +22,11 @@ def step_numbers(
     intervals = every if isinstance(every, Iterable) else [every]
     intervals = [checked_count("every", interval) for interval in intervals]
     loop.set_length(length, lambda: plan_of(length, data))
-    return LoopNumbers(partial(_numbers, loop, data, intervals))
+    return LoopNumbers(_numbers(loop, data, intervals), loop.note_left)
 
 
 def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Generator[int]:
     """Yield this node's step numbers in increasing order, starting at the run's current step."""
-    if loop.is_released:
-        return
     clock = loop.clock
     if clock is None:
         clock = loop.start_clock(data)
@@ -54,6 +52,8 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Ge
         except GeneratorExit:
             loop.note_left()
             raise
+        if loop.has_ended_run and loop.is_released:  # by a `break` after `end_run`
+            return
         clock.end_iteration(partial(_next_required, step + 1, last, intervals))
     loop.finish()
     loop.release()

@@ -146,8 +146,6 @@ class TrainingLoop:
     def note_begun(self) -> None:
         """Note that the script has asked for a step number, or for a batch to train on."""
         self._has_begun = True
-        self._cause_at_exit = UNCLOSED  # it may continue a loop that it has left
-        self._left_with = None
 
     def note_end_run(self) -> None:
         """Note that the script has called ``Session.end_run``."""
@@ -300,6 +298,7 @@ class TrainingLoop:
             self.leave()
         elif is_inside_pass:
             self._cause_at_exit = LEFT_EPOCH
+            self._left_with = None
         else:
             self._cause_at_exit = LEFT_LOOP
             self._left_with = self.script.sample_weights()

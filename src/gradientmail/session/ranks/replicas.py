@@ -44,7 +44,10 @@ class ReplicaCheck:
         self._weights = sample_of(parameters)
         if before is not None and not torch.equal(before, self._weights):
             gradients = [each.grad for each in parameters if each.grad is not None]
-            self._own = {fingerprint_of(parameters), fingerprint_of(gradients)} - {""}
+            of_gradients = fingerprint_of(gradients)
+            if gradients and not of_gradients:  # only weight decay has moved the sampled weights
+                return self._steps < MOST_STEPS
+            self._own = {fingerprint_of(parameters), of_gradients} - {""}
             self._store.set(str(dist.get_rank()), " ".join(self._own))
         return bool(self._own) or self._steps < MOST_STEPS
 
