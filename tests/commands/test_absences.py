@@ -15,7 +15,7 @@ import gradientmail as gm
 from gradientmail.exchange import layout
 from gradientmail.exchange.departures import Departure, write_departure
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.node_histories import histories_of
+from gradientmail.exchange.node_histories import histories_of, successors_of
 from gradientmail.exchange.records import Beat, Manifest
 from gradientmail.node.causes import LEFT_LOOP
 
@@ -148,3 +148,20 @@ def test_a_process_that_failed_before_recording_its_join_is_followed_by_the_next
     stop = layout.DepartureKey(0, "b", TOKEN, "stopped")
     join = layout.JournalKey(0, 1, "b", "joined", TOKEN)
     assert histories_of([join], [stop, failure], {})["b"].departure == stop
+
+
+@pytest.mark.parametrize("first", ["failed", "silent"])
+@pytest.mark.parametrize("later", ["preempted", "stopped"])
+def test_a_new_node_replaces_a_dead_one_before_one_that_has_left_since(first, later):
+    departures = [layout.DepartureKey(3, "b", TOKEN, "failed")] if first == "failed" else []
+    departures.append(layout.DepartureKey(5, "c", "1" * 16, later))
+    silent = {"b": (3, 1)} if first == "silent" else {}
+    joins = [layout.JournalKey(8, 0, name, "joined", name * 16) for name in "de"]
+    assert successors_of(joins[:1], departures, silent) == {"b": "d"}
+    assert successors_of(joins, departures, silent).get("c") == {"preempted": "e"}.get(later)
+
+
+def test_a_new_node_replaces_the_last_of_the_nodes_that_have_failed_before_it():
+    failures = [layout.DepartureKey(n, f"pod-{n}", str(n) * 16, "failed") for n in (3, 5, 9)]
+    join = layout.JournalKey(8, 0, "new", "joined", TOKEN)
+    assert successors_of([join], failures, {}) == {"pod-5": "new"}

@@ -99,31 +99,32 @@ def successors_of(
     """Return the node that has taken the place of each failed, preempted or ``silent`` node.
 
     A node that restarts takes its own place. Any other node that joins takes the place that became
-    vacant last, if there is one.
+    vacant last, but that of a preempted node only if no node has failed or is silent.
     """
     joins = [entry for entry in journal if entry.kind == JOINED]
     by_token = {join.token: join for join in joins}
-    events = [(moment_of(join), True, join.learner) for join in joins]
-    events += [(moment, False, name) for name, moment in silent.items()]
+    events = [(moment_of(join), True, join.learner, JOINED) for join in joins]
+    events += [(moment, False, name, LOST) for name, moment in silent.items()]
     events += [
-        (end_of(each.round, by_token.get(each.token)), False, each.learner)
+        (end_of(each.round, by_token.get(each.token)), False, each.learner, each.reason)
         for each in departures
         if each.reason in UNPLANNED
     ]
     members: set[str] = set()
-    vacant: dict[str, None] = {}  # an ordered set
+    vacant: dict[str, str] = {}  # the reasons, in the order of their events
     successors: dict[str, str] = {}
-    for _, is_join, name in sorted(events):
+    for _, is_join, name, reason in sorted(events):
         if not is_join:
             members.add(name)
-            vacant[name] = None
+            vacant[name] = reason
         elif name in members:
             vacant.pop(name, None)
         else:
             members.add(name)
             successors.pop(name, None)
             if vacant:
-                replaced, _ = vacant.popitem()
+                replaced = min(reversed(vacant), key=lambda other: vacant[other] == "preempted")
+                del vacant[replaced]
                 members.remove(replaced)
                 successors[replaced] = name
     return successors
