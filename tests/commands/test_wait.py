@@ -65,9 +65,12 @@ def test_it_waits_for_a_run_that_does_not_exist_yet(wait):
     assert wait(happen) == (0, 5100)
 
 
-def test_it_waits_for_the_first_node_of_a_fork(wait, cli):
+@pytest.mark.parametrize("has_merger", [False, True])
+def test_it_waits_for_the_first_node_of_a_fork(has_merger, wait, cli):
     gm.Session({"w": np.zeros(3, np.float32)}, "parent", **QUICK).close()
     cli("fork parent run --set total_samples=100")
+    if has_merger:
+        lease("merge--1")
     assert wait(lambda seconds: seconds == 5000 and lease("a")) == (3, 5000 + 120 + 600)
 
 

@@ -22,6 +22,7 @@ from gradientmail.commands.runs.records import RECENT, newest_round, read_record
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.node_histories import MERGES
+from gradientmail.exchange.node_ids import is_merger
 from gradientmail.exchange.node_states import PAUSE_SECONDS
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.run import Run
@@ -154,7 +155,7 @@ async def read_overview(
         phase = "training" if newest >= 0 else "starting"
     elif has_stopped:
         phase = "stopped early"
-    elif newest < 0 and not fleet.histories:
+    elif newest < 0 and all(map(is_merger, fleet.histories)):
         phase = "new"
     else:
         phase = "left" if total is None and not _was_interrupted(fleet, learners) else "paused"
