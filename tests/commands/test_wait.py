@@ -163,3 +163,27 @@ def test_a_damaged_manifest_or_a_deleted_run_ends_it(wait):
     assert wait(lambda _: [shutil.rmtree(path) for path in Path("run").glob("*/")]) == (3, 600)
     plant(layout.MANIFEST, b"")
     assert wait() == (1, 0)
+
+
+@pytest.mark.parametrize(("first", "second", "status"), [(None, 16_000, 3), (16_000, 6_000, 0)])
+def test_it_judges_the_run_that_has_replaced_a_deleted_one(first, second, status, wait):
+    def happen(seconds):
+        if seconds == 100:
+            shutil.rmtree("run")
+            Path("run").mkdir()
+        if seconds == 200:
+            Path("second").replace("run")
+
+    history(total=second, live="")
+    Path("run").rename("second")
+    history(total=first, live="")
+    assert wait(happen)[0] == status
+
+
+def test_a_run_without_a_length_is_not_finished_by_its_deletion(wait):
+    def empty(_):
+        shutil.rmtree("run")
+        Path("run").mkdir()
+
+    history()
+    assert wait(empty) == (3, 600)

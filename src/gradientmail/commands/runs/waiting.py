@@ -10,7 +10,6 @@ from gradientmail.commands.runs.overview import read_overview
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.node.run import Run
 from gradientmail.node.syncer.run_discovery import find_manifest
 
 POLL_SECONDS = 10.0
@@ -52,7 +51,6 @@ class _Watcher:
         self._url = url
         self._patience = patience
         self._exchange: Exchange | None = None
-        self._run: Run | None = None
         self._signs: set[str] = set()
         self._has_begun = False
         self._without_rounds = 0.0
@@ -72,10 +70,6 @@ class _Watcher:
     async def poll(self) -> bool | None:
         """Return whether the run is finished, or None to go on. A live run takes two listings."""
         exchange = self._exchange = self._exchange or await open_exchange(self._url)
-        if self._run is None and await find_manifest(exchange) is None:
-            self._on_wait(f"there is no run in {self._url} yet")
-            return None
-        run = self._run = self._run or await find_run(exchange, self._url)
         keys = await read_signs(exchange)
         claims = set(filter(layout.parse_claim_key, keys))
         beats = {layout.beat_key(*beat) for beat in layout.beats_among(keys) if _trains(beat[0])}
@@ -87,9 +81,13 @@ class _Watcher:
         is_lively = beats and self.without_signs < min(self._patience, USUAL_TIMEOUT)
         if self._has_begun and is_lively and not self.has_stalled:
             return None
-        return await self._judge(exchange, run)
+        return await self._judge(exchange)
 
-    async def _judge(self, exchange: Exchange, run: Run) -> bool | None:
+    async def _judge(self, exchange: Exchange) -> bool | None:
+        if await find_manifest(exchange) is None:
+            self._on_wait(f"there is no run in {self._url} yet")
+            return False if self.without_signs >= self._patience else None
+        run = await find_run(exchange, self._url)  # it may have been deleted and begun again
         overview = await read_overview(exchange, run, now=0.0, recent=1)  # no heartbeat is old then
         self._has_begun |= overview.phase != "new"
         alive = [overview.fleet.beats[node.learner] for node in overview.learners if node.is_alive]
