@@ -116,7 +116,7 @@ class Status:
     @property
     def is_finished(self) -> bool:
         """Whether the run trains no more."""
-        return self.progress == 1 or self.is_cut_short
+        return self.phase == "finished"
 
     @property
     def stop_reached(self) -> bool:
