@@ -2,13 +2,13 @@
 
 import json
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 import safetensors
 import zstandard
 from tests.backend.arrays import Placed, put_bytes
 from tests.backend.arrays import blank as blank_array
+from tests.recordings import GOLDEN
 
 from gradientmail.algorithm.merge import Merge
 from gradientmail.algorithm.merge_rules import rule_of_round
@@ -16,9 +16,6 @@ from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend.base import Array, Backend
 from gradientmail.utils.schema import BITS, TensorSpec
-
-_HERE = Path(__file__).parents[1] / "golden"
-GOLDEN = _HERE if _HERE.is_dir() else _HERE.parents[2] / "shared" / "fixtures"
 
 
 def take(nbytes: int) -> memoryview:

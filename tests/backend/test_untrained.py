@@ -7,7 +7,7 @@ import mlx.nn
 import numpy as np
 import pytest
 import torch
-from tests.promises.interface import GOLDEN
+from tests.recordings import GOLDEN
 from tests.session.models import QUICK, Events
 from torch import nn
 from torch.nn.utils import parametrizations, prune

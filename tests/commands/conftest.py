@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.exchange.wire import GOLDEN
+from tests.recordings import GOLDEN
 
 from gradientmail.commands import main
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from tests.commands.histories import plant
-from tests.exchange.wire import GOLDEN, RUNS
+from tests.exchange.wire import RUNS
 from tests.node.syncer.worlds import World
+from tests.recordings import GOLDEN
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend

@@ -2,9 +2,9 @@
 
 import asyncio
 from collections import Counter
-from pathlib import Path
 
 import pytest
+from tests.recordings import GOLDEN
 from tests.verification.long_runs import short_run
 
 from gradientmail.backend import NumpyBackend
@@ -14,7 +14,7 @@ from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.verification import verify
 from gradientmail.verification.reading import FrozenMailbox
 
-RECORDED = Path(__file__).parents[1] / "golden/f32-default"
+RECORDED = GOLDEN / "f32-default"
 PAUSE = 10.0
 
 

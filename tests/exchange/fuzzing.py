@@ -16,6 +16,7 @@ from pathlib import Path
 from random import Random
 
 from tests.exchange.wire import key_of
+from tests.recordings import GOLDEN
 
 if __name__ == "__main__":
     import atheris  # type: ignore[import-not-found]
@@ -24,7 +25,7 @@ if __name__ == "__main__":
     with atheris.instrument_imports(include=["gradientmail.exchange", "gradientmail.node.run"]):
         pass
 
-from tests.exchange.wire import GOLDEN, RUNS, own_bytes, random_data
+from tests.exchange.wire import RUNS, own_bytes, random_data
 
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout

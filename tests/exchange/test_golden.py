@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Mapping
 
 import pytest
-from tests.exchange.wire import GOLDEN, RUNS, recorded, take
+from tests.exchange.wire import RUNS, recorded, take
+from tests.recordings import GOLDEN, ROOT
 
 from gradientmail.exchange import compression, layout
 from gradientmail.exchange.payload import PayloadLayout, Slot, sha256_hex
@@ -96,7 +97,7 @@ def test_rounds_follow_their_arithmetic(run: str) -> None:
 
 @every_run
 def test_the_golden_runs_equal_the_original_recordings(run: str) -> None:
-    original = GOLDEN.parents[2] / "shared" / "fixtures" / run
+    original = ROOT.parent / "shared" / "fixtures" / run
     if not original.is_dir():
         pytest.skip("the recordings are not beside this clone")
     copied = recorded(run, "**/*.*")

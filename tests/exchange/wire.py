@@ -4,16 +4,15 @@ import ctypes
 import json
 import random
 from collections.abc import Callable, Mapping
-from pathlib import Path
 
 import safetensors
 from hypothesis import strategies as st
+from tests.recordings import GOLDEN
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.utils.schema import BITS, TensorSpec
 
-GOLDEN = Path(__file__).parents[1] / "golden"
 RUNS = sorted(path.parent.name for path in GOLDEN.glob("*/rounds"))
 
 # What the library's serializer calls our formats. It counts bytes of F4, not elements.

@@ -18,7 +18,7 @@ from tests.integrations import kit, test_lightning, test_transformers
 from tests.integrations.kit import RUN
 from tests.integrations.modules import QUIET
 from tests.promises.dealing import TRAINERS_LOADERS, check_goes_on
-from tests.promises.interface import GOLDEN
+from tests.recordings import GOLDEN
 from tests.session.data.test_loaders import ALL, Stream, life, node, rank_reads, train
 from tests.session.models import net
 from tests.session.ranks.launch import on_ranks

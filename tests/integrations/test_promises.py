@@ -6,7 +6,8 @@ import shutil
 import pytest
 from tests.promises.checkpoints import TRAINERS, resumed
 from tests.promises.commands import run_script, tokens_of_files
-from tests.promises.interface import GOLDEN, RELEASES, broken_promises
+from tests.promises.interface import RELEASES, broken_promises
+from tests.recordings import GOLDEN
 
 SINCE_THE_COMMAND = RELEASES[RELEASES.index("0.6.0") :]
 

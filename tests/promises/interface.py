@@ -7,10 +7,10 @@ import re
 from collections.abc import Iterator
 from functools import cache, reduce
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
-GOLDEN = Path(__file__).parents[1] / "golden"
+from tests.recordings import GOLDEN
+
 RELEASES = (
     "0.1.0",
     "e221aca",

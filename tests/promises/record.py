@@ -29,6 +29,7 @@ from tests.promises.programs import (
 )
 from tests.promises.reading import record_reading
 from tests.promises.values import values
+from tests.recordings import ARCHIVES, pack
 
 from gradientmail.commands import main
 
@@ -111,8 +112,8 @@ def record_run(program: Program, folder: Path) -> None:
     (folder / "reached.json").write_text(json.dumps(reached) + "\n")
 
 
-if __name__ == "__main__":
-    target = Path(sys.argv[1])
+def record_release(target: Path) -> None:
+    """Write all recordings of the installed version into the folder ``target``."""
     for name, program in PROGRAMS.items():
         record_run(program, target / name)
     take_units(target / "queue", "node-0", 3)
@@ -126,3 +127,10 @@ if __name__ == "__main__":
     (target / "training_files.json").write_text(json.dumps(tokens_of_files()) + "\n")
     record_interface(target / "interface.jsonl")
     (target / "values.pickle").write_bytes(pickle.dumps(list(values()), protocol=0))
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        recorded = Path(scratch, f"version-{sys.argv[1]}")
+        record_release(recorded)
+        pack(ARCHIVES / f"{recorded.name}.tar.xz", recorded)

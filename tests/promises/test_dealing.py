@@ -4,7 +4,7 @@ import json
 
 import pytest
 from tests.promises.dealing import LOADERS, check_goes_on, cursors, read
-from tests.promises.interface import GOLDEN
+from tests.recordings import GOLDEN
 
 pytestmark = [
     pytest.mark.parametrize("kind", LOADERS),

@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 from tests.promises.finished import JOB, exported
-from tests.promises.interface import GOLDEN
 from tests.promises.programs import values
+from tests.recordings import GOLDEN
 
 import gradientmail as gm
 from gradientmail.commands import main

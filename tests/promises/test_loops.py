@@ -4,9 +4,10 @@ import json
 import shutil
 
 import pytest
-from tests.promises.interface import GOLDEN, RELEASES
+from tests.promises.interface import RELEASES
 from tests.promises.loops import SUMMING, run_script
 from tests.promises.programs import train, values
+from tests.recordings import GOLDEN
 
 import gradientmail as gm
 from gradientmail.commands import main

@@ -3,8 +3,9 @@
 import pickle
 
 import pytest
-from tests.promises.interface import GOLDEN, RELEASES
+from tests.promises.interface import RELEASES
 from tests.promises.values import values
+from tests.recordings import GOLDEN
 
 
 @pytest.mark.parametrize("release", RELEASES)

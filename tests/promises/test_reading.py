@@ -5,8 +5,8 @@ import random
 import shutil
 
 import pytest
-from tests.promises.interface import GOLDEN
 from tests.promises.reading import BEGUN, PROGRAMS, harm, life, read
+from tests.recordings import GOLDEN
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 RECORDED = sorted(GOLDEN.glob("version-*/reading"))

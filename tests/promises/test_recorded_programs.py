@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from tests.promises.interface import GOLDEN, RELEASES
+from tests.promises.interface import RELEASES
 from tests.promises.programs import PROGRAMS, as_node, one_learner, take_units
+from tests.recordings import GOLDEN
 from tests.sizes import full_size
 
 from gradientmail.commands import main
