@@ -146,10 +146,10 @@ def test_status_shows_the_validation_loss_of_the_final_model(names, capsys):
 
 
 def test_the_moving_average_of_a_node_that_joins_begins_at_the_commit(names):
-    run(LOOP, "Moving averages", names)
+    run("special-cases.md", "Moving averages", names)
     nn.init.zeros_(names["model"][0].weight)
     names["loader"] = set_up()["loader"]
-    run(LOOP, "Moving averages", names)  # the run is finished, so it changes nothing
+    run("special-cases.md", "Moving averages", names)  # the run is finished, so it changes nothing
     assert same(names["average"], newest_commit(names))
 
 

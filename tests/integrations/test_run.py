@@ -48,6 +48,31 @@ def test_an_unchanged_command_shares_an_epoch_between_two_nodes(name, tmp_path):
     assert outcome.has_passed, outcome
 
 
+TRAIN = """
+import os, sys, torch
+from tests.integrations import kit
+from transformers import Trainer, TrainingArguments
+
+folder = sys.argv[sys.argv.index("--output_dir") + 1]
+arguments = TrainingArguments(folder, num_train_epochs=1, use_cpu=True, report_to="none")
+model = kit.language_model()
+Trainer(model, arguments, train_dataset=kit.rows(400)).train()
+torch.save((os.environ["CUDA_VISIBLE_DEVICES"], kit.weights(model)), f"{folder}/result.pt")
+"""
+
+
+def test_the_recipe_with_one_node_for_each_gpu_leaves_one_model_in_each_folder(monkeypatch):
+    page = (kit.ROOT / "docs/tools.md").read_text("utf-8")
+    recipe = page.partition("## One node for each GPU")[2].split("```")[1].removeprefix("sh")
+    Path("train.py").write_text(TRAIN)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    monkeypatch.setenv("PYTHONPATH", str(kit.ROOT))
+    subprocess.run(["/bin/sh", "-c", recipe], check=True)
+    results = dict(torch.load(f"out/gpu{gpu}/result.pt") for gpu in (0, 1))
+    assert kit.same(results["0"], results["1"])
+    assert not kit.same(results["0"], kit.weights(kit.language_model()))
+
+
 def test_without_the_command_the_entry_points_add_and_import_nothing():
     code = """if True:
         import sys
