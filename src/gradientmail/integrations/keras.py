@@ -286,7 +286,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         """After a NaN, set the optimizer's variables that are not finite to zero."""
         for variable in self._optimizer().variables:
             if not keras.ops.all(keras.ops.isfinite(variable)):
-                variable.assign(keras.ops.zeros_like(variable))
+                variable.assign(keras.ops.zeros(variable.shape, variable.dtype))
 
     # Training
 
