@@ -19,10 +19,10 @@ OPTIMIZERS = {
 }
 
 
-def train(script, steps, is_spoiled, **options):
+def train(script, steps, is_spoiled, algorithm=WAITING, **options):
     store = gm.MemoryMailbox()
     with script.session(
-        store, algorithm=WAITING, ema=script.average, ema_decay=0.5, **options
+        store, algorithm=algorithm, ema=script.average, ema_decay=0.5, **options
     ) as session:
         for step in session.steps(steps):
             script.step(ROWS * (math.nan if is_spoiled(step) else 1))
@@ -55,6 +55,14 @@ def test_nans_with_merged_steps_between_them_are_no_reason_to_fail():
     script.optimizer = torch.optim.Adam(script.model.parameters())
     train(script, 300, lambda step: step % 50 == 10)
     assert len(repairs(script)) == 6
+
+
+def test_discarded_steps_do_not_count_once_the_node_contributes_again(tmp_path):
+    script = Script()
+    script.optimizer = torch.optim.Adam(script.model.parameters())
+    algorithm = gm.DiLoCo(10, 1, overlap_steps=0, sync_warmup=0, flush_on_close=True)
+    with pytest.raises(gm.TrainingIncomplete, match="held 70%"):
+        train(script, 100, lambda step: step in (15, 45, 75), algorithm, rescue_dir=tmp_path)
 
 
 def test_a_node_fails_at_the_fourth_nan_in_a_row(tmp_path):

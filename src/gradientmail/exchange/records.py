@@ -457,6 +457,8 @@ class SnapshotRecord(_Record):
     """The ``local_step`` of the saved state that the node has resumed from."""
     resumed_from: _Learner = ""
     """The node that saved that state, if it had another name."""
+    recovered_at: _Count = 0
+    """The ``local_step`` at which the node has last discarded its steps, because of a NaN."""
     loop: _Loop = None
     counter: _Counter = None
     """A random number for the node's process, and that process's running count of samples.

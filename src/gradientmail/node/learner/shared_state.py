@@ -101,6 +101,7 @@ class Outgoing:
     """What the training loop has multiplied its learning rate by, as a mean over the ``steps``."""
     loop: LoopState | None = None
     counter: tuple[int, int] | None = None
+    recovered_at: int = 0
 
 
 @dataclass(frozen=True, slots=True)

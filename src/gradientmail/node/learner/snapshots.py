@@ -157,6 +157,7 @@ class Snapshots:
             round=round_number,
             fragment=fragment.index,
             local_step=self._counts.step,
+            recovered_at=self._counts.recovered_at,
             steps=steps,
             tokens=tokens,
             rounds_seen=shared_state.rounds_seen,

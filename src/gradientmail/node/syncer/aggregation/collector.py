@@ -287,6 +287,9 @@ def _new_samples(
     snapshot: SnapshotRecord, own: Participant | None, former: Participant | None
 ) -> int:
     """Like ``_new_steps``, in samples. They are exact between two counters of one process."""
+    if own is not None and snapshot.recovered_at > own.local_step:  # the steps between are lost
+        steps = max(snapshot.local_step - snapshot.recovered_at, 0)
+        return snapshot.tokens * steps // snapshot.steps
     if snapshot.counter and own and own.counter and snapshot.counter[0] == own.counter[0]:
         return max(snapshot.counter[1] - own.counter[1], 0)
     return snapshot.tokens * _new_steps(snapshot, own, former) // snapshot.steps
