@@ -18,6 +18,7 @@ class Unreliable(WrappedMailbox):
     def __init__(self, inner=None):
         super().__init__(inner or gm.MemoryMailbox())
         self.fault = None
+        self.failed = 0
         self._ends_at = float("inf")
 
     def strike(self, fault):
@@ -36,6 +37,7 @@ class Unreliable(WrappedMailbox):
     async def around(self, call, act):
         if time.monotonic() < self._ends_at:
             if self.fault == "outage":
+                self.failed += 1
                 raise gm.MailboxUnavailable("the host is down")
             if self.fault == "full" and call.operation == "put_if_absent":
                 raise OSError(errno.ENOSPC, "No space left on device")

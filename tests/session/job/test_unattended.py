@@ -162,3 +162,28 @@ def test_a_store_that_is_back_before_the_end_does_no_harm(nodes, tmp_path, monke
     accident = Accident("outage", 20, lasts=20, nodes=nodes, is_fine_tuning=True)
     assert [node.error for node in check(accident, tmp_path)] == [None] * nodes
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("carry", "kept"), [(0.5, 70), (0.25, 25)])
+def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch):
+    leave_quickly(monkeypatch)
+    store = Unreliable()
+    algorithm = gm.DiLoCo(
+        10, 1, outer_lr=1.0, outer_momentum=0.0, quorum_size=2, sync_warmup=0, momentum_warmup=0
+    )
+    models = [torch.nn.ParameterList([torch.zeros(3)]) for _ in range(2)]
+    options = {"algorithm": algorithm, "carry": carry, **PATIENT}
+    with gm.Session(models[0], store, **options) as a, gm.Session(models[1], store, **options) as b:
+        store.strike("outage")
+        for _ in range(70):
+            for model, session in zip(models, (a, b), strict=True):
+                model[0].data.add_(1)
+                session.step(samples=1)
+        failed = store.failed
+        while store.failed < failed + 20:  # so that both nodes see the outage at this step
+            time.sleep(0.01)
+        store.recover()
+        while a.rounds_seen < 0:
+            a.step(samples=1)
+            time.sleep(0.01)
+        assert steps_in(models[0].state_dict()) == pytest.approx(kept)

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from gradientmail.algorithm.rules import CARRY
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite
 from gradientmail.exchange.records import RoundRecord
@@ -94,10 +95,20 @@ class Aligner:
 
     def _share_to_carry(self, record: RoundRecord, merged: int) -> float:
         """Return the fraction to keep of the steps after the ``merged`` ones; 1 during a flush."""
-        if self._snapshots.is_flushing:
+        if self._snapshots.is_flushing or self._was_held_up(record):
             return 1.0
         made, _ = self._counts.unmerged(record.fragment)
         return self._run.carry_at(self._carry, record, made=made, merged=merged)
+
+    def _was_held_up(self, record: RoundRecord) -> bool:
+        """Whether an outage has delayed this node's round by more steps than that round merges.
+
+        Those steps may be much of the job, so the default ``carry`` keeps them all.
+        """
+        part = record.part_of(self._name)
+        if part is None or self._carry != CARRY:
+            return False
+        return self._shared_state.outage_step - part.local_step > part.steps
 
     def keeps_steps(self) -> bool:
         """Whether applying a commit may leave some local steps in a fragment."""

@@ -204,6 +204,8 @@ class SharedState:
 
     has_had_fault: bool = False
     """Whether the store has failed, or a NaN has occurred. Either thread may set it."""
+    outage_step: int = 0
+    """The node's step when the store has last failed. The background thread sets it."""
 
     # From the session's data services, on either thread
 

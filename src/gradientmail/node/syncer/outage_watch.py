@@ -81,6 +81,7 @@ class OutageWatch(WrappedMailbox):
         if not self.is_training:
             return
         now = self._clock.now()
+        self._shared_state.outage_step = self._shared_state.counts.step
         if self._failing != layout.BLOBS:
             self._failing = written or self._failing
         if self._began_at is None:
