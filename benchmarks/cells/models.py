@@ -1,10 +1,4 @@
-"""Three tiny models and their data. Each kind of data has a variant for pretraining."""
-
-import functools
-import re
-import sysconfig
-from pathlib import Path
-from pydoc_data.topics import topics
+"""The tiny models of the benchmark."""
 
 import torch
 from torch import Tensor, nn
@@ -13,53 +7,7 @@ from torch.nn import functional
 CONTEXT = 32
 SYMBOLS = 96
 CLASSES = 32
-
-
-class Text:
-    """Windows of characters from Python's standard library, or else from its manual."""
-
-    def __init__(self, *, for_pretraining: bool) -> None:
-        if for_pretraining:
-            text = re.sub(r"[\s*=+|-]+", " ", " ".join(topics.values()))
-        else:
-            files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-            text = re.sub(" +", " ", "".join(file.read_text("utf-8") for file in files))
-        raw = torch.frombuffer(bytearray(text.encode("ascii", "ignore")), dtype=torch.uint8).long()
-        tokens = torch.where((raw >= 32) & (raw < 127), raw - 31, 0)
-        pages = tokens[: len(tokens) // 5120 * 5120].view(-1, 10, 512)
-        self._training = pages[:, 1:].flatten().unfold(0, CONTEXT + 1, 1)
-        held_out = pages[:, 0].flatten().unfold(0, CONTEXT + 1, CONTEXT + 1)
-        rows = held_out[:: max(len(held_out) // 1500, 1)]
-        self.held_out = rows[:, :-1], rows[:, 1:].flatten()
-
-    def draw(self, count: int, random: torch.Generator) -> tuple[Tensor, Tensor]:
-        """Return inputs and targets for training."""
-        rows = self._training[torch.randint(len(self._training), (count,), generator=random)]
-        return rows[:, :-1], rows[:, 1:].flatten()
-
-
-class Glyphs:
-    """Noisy pictures of 12 × 12 pixels, each with one of 32 smooth shapes at any position."""
-
-    def __init__(self, *, for_pretraining: bool) -> None:
-        random = torch.Generator().manual_seed(int(for_pretraining))
-        shapes = functional.avg_pool2d(torch.randn(CLASSES, 1, 9, 9, generator=random), 2, 1)
-        margins = [(left, 4 - left, top, 4 - top) for left in range(5) for top in range(5)]
-        self._clean = torch.stack([functional.pad(shapes / shapes.std(), one) for one in margins])
-        self.held_out = self.draw(6000, random)
-
-    def draw(self, count: int, random: torch.Generator) -> tuple[Tensor, Tensor]:
-        """Return inputs and targets for training."""
-        labels = torch.randint(CLASSES, (count,), generator=random)
-        positions = torch.randint(len(self._clean), (count,), generator=random)
-        noise = torch.randn(count, 1, 12, 12, generator=random)
-        return 0.75 * (self._clean[positions, labels] + 1.1 * noise), labels
-
-
-@functools.cache
-def data_of(kind: type[Text | Glyphs], *, for_pretraining: bool) -> Text | Glyphs:
-    """Return the data of this kind, which is built once."""
-    return kind(for_pretraining=for_pretraining)
+NOISE_LEVELS = 16
 
 
 class Transformer(nn.Module):
@@ -104,3 +52,32 @@ def convolutions() -> nn.Sequential:
 
     stages = (stage(1, 16, 1), stage(16, 32, 2), stage(32, 32, 1))
     return nn.Sequential(*stages, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(32, CLASSES))
+
+
+def narrow_mlp() -> nn.Sequential:
+    """A classifier of 6,000 parameters, for 16 features and ten classes."""
+    hidden = (nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU())
+    return nn.Sequential(*hidden, nn.Linear(64, 10))
+
+
+def denoiser() -> nn.Sequential:
+    """A network of 24,000 parameters that maps a picture and its noise level to a picture."""
+    hidden = (nn.Linear(144 + NOISE_LEVELS, 64), nn.SiLU(), nn.Linear(64, 64), nn.SiLU())
+    return nn.Sequential(*hidden, nn.Linear(64, 144))
+
+
+class Gan(nn.Module):
+    """A generator and its critic, with batch norm as in DCGAN; 5,000 parameters."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        hidden = (nn.Linear(16, 64), nn.BatchNorm1d(64, track_running_stats=False), nn.ReLU())
+        self.generator = nn.Sequential(*hidden, nn.Linear(64, 32), nn.Tanh())
+        self.critic = nn.Sequential(
+            nn.Linear(32, 32),
+            nn.LeakyReLU(0.2),
+            nn.Linear(32, 32),
+            nn.BatchNorm1d(32, track_running_stats=False),
+            nn.LeakyReLU(0.2),
+            nn.Linear(32, 1),
+        )

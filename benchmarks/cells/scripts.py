@@ -8,10 +8,11 @@ from dataclasses import dataclass
 
 import torch
 from torch import nn
-from torch.nn.functional import cross_entropy
-from torch.optim import SGD, AdamW, Muon, Optimizer
+from torch.optim import SGD, Adam, AdamW, Muon, Optimizer
 
-from cells.models import Glyphs, Text, Transformer, convolutions, data_of, mlp
+from cells.lion import Lion
+from cells.models import Gan, Transformer, convolutions, denoiser, mlp, narrow_mlp
+from cells.tasks import Denoising, FewExamples, Glyphs, Guessing, Imitation, Task, Text, task_of
 
 PRETRAINING_STEPS = 2400
 WARMUP = 0.03
@@ -34,33 +35,66 @@ def _sgd(model: nn.Module) -> list[Optimizer]:
     return [SGD(model.parameters(), momentum=0.9, weight_decay=5e-4, fused=True)]
 
 
+def _lion(model: nn.Module) -> list[Optimizer]:
+    return [Lion(model.parameters())]
+
+
+def _adam(model: nn.Module) -> list[Optimizer]:
+    return [Adam(model.parameters(), fused=True)]
+
+
+def _adversaries(model: Gan) -> list[Optimizer]:
+    networks = (model.critic, model.generator)
+    return [Adam(network.parameters(), betas=(0.5, 0.999), fused=True) for network in networks]
+
+
 @dataclass(frozen=True)
-class Recipe:
+class Setup:
     """A model with its optimizers."""
 
     model: Callable[[], nn.Module]
     optimizers: Callable[..., list[Optimizer]]
-    data: type[Text | Glyphs]
+    task: type[Task]
     batch: int
     best_rates: tuple[float, float]
     """One machine's best peak learning rate in a short job: for a new and a pretrained model."""
     clips: bool = False
+    decays: bool = True
+    """Whether the learning rate has a warmup and a cosine decay. Otherwise it is constant."""
+    alternates: bool = False
+    """Whether each optimizer has a loss of its own."""
+    improves: bool = True
+    """Whether longer training gives a better model."""
 
 
-RECIPES = {
-    "adamw": Recipe(Transformer, _adamw, Text, 4, (1e-2, 8e-3), clips=True),
-    "muon": Recipe(Transformer, _muon, Text, 4, (1e-2, 1e-2), clips=True),
-    "sgd": Recipe(Transformer, _sgd, Text, 4, (0.06, 0.06)),
-    "mlp": Recipe(mlp, _sgd, Glyphs, 64, (0.1, 0.05)),
-    "conv": Recipe(convolutions, _sgd, Glyphs, 32, (0.24, 0.24)),
+SETUPS = {
+    "adamw": Setup(Transformer, _adamw, Text, 4, (1e-2, 8e-3), clips=True),
+    "muon": Setup(Transformer, _muon, Text, 4, (1e-2, 1e-2), clips=True),
+    "sgd": Setup(Transformer, _sgd, Text, 4, (0.06, 0.06)),
+    "mlp": Setup(mlp, _sgd, Glyphs, 64, (0.1, 0.05)),
+    "conv": Setup(convolutions, _sgd, Glyphs, 32, (0.24, 0.24)),
+    "lion": Setup(Transformer, _lion, Text, 4, (1.2e-3, 1.2e-3), clips=True),
+    "denoiser": Setup(denoiser, _adam, Denoising, 32, (8e-3, 8e-3)),
+    "policy": Setup(mlp, _adam, Guessing, 32, (2e-3, 4e-3), clips=True),
+    "few": Setup(narrow_mlp, _adam, FewExamples, 48, (1e-3, 1e-3), decays=False, improves=False),
+    "gan": Setup(
+        Gan,
+        _adversaries,
+        Imitation,
+        64,
+        (2e-3, 2e-3),
+        decays=False,
+        alternates=True,
+        improves=False,
+    ),
 }
 
 
 @dataclass(frozen=True)
 class Script:
-    """A loop with a short warmup and a cosine decay."""
+    """A training loop."""
 
-    recipe: str
+    setup: str
     is_pretrained: bool
     rate: float
     steps: int
@@ -70,22 +104,24 @@ class Script:
 
     def __str__(self) -> str:
         start = "pretrained" if self.is_pretrained else "new"
-        return f"{self.recipe} {start} rate={self.rate:g} steps={self.steps} seed={self.seed}"
+        return f"{self.setup} {start} rate={self.rate:g} steps={self.steps} seed={self.seed}"
 
     def rate_at(self, step: float) -> float:
         """The learning rate after this many of the script's steps."""
+        if not SETUPS[self.setup].decays:
+            return self.rate
         warmup = min((step + 1) / (WARMUP * self.steps), 1)
         return self.rate * warmup * (1 + math.cos(math.pi * step / self.steps)) / 2
 
     def initial_model(self) -> nn.Module:
         """A new model, or a pretrained one. A pretrained classifier gets a new head."""
         torch.manual_seed(int(self.is_pretraining))
-        model = RECIPES[self.recipe].model()
+        model = SETUPS[self.setup].model()
         if not self.is_pretrained:
             return model
         if isinstance(model, Transformer):
             return copy.deepcopy(_pretrained("adamw"))
-        base = copy.deepcopy(_pretrained(self.recipe))
+        base = copy.deepcopy(_pretrained(self.setup))
         base[-1] = model[-1]
         return base
 
@@ -98,33 +134,33 @@ class Trainer:
     """One machine's model and optimizers."""
 
     def __init__(self, script: Script, batches: torch.Generator) -> None:
-        self._recipe = RECIPES[script.recipe]
-        self._data = data_of(self._recipe.data, for_pretraining=script.is_pretraining)
+        self._setup = SETUPS[script.setup]
+        self._task = task_of(self._setup.task, for_pretraining=script.is_pretraining)
         self._batches = batches
         self.model = script.initial_model()
         self._parameters = list(self.model.parameters())
-        self.optimizers = self._recipe.optimizers(self.model)
+        self.optimizers = self._setup.optimizers(self.model)
         for optimizer in self.optimizers:
             optimizer.param_groups[0]["lr"] = script.rate
 
     def step(self, rate: float, machines: int = 1) -> None:
         """Train on the batches of this many machines at once."""
-        inputs, targets = self._data.draw(machines * self._recipe.batch, self._batches)
-        loss = cross_entropy(self.model(inputs), targets)
-        gradients = torch.autograd.grad(loss, self._parameters)
-        for parameter, gradient in zip(self._parameters, gradients, strict=True):
-            parameter.grad = gradient
-        if self._recipe.clips:
-            nn.utils.clip_grad_norm_(self._parameters, 1.0, foreach=True)
-        for optimizer in self.optimizers:
-            optimizer.param_groups[0]["lr"] = rate
-            optimizer.step()
+        setup = self._setup
+        turns = [[one] for one in self.optimizers] if setup.alternates else [self.optimizers]
+        losses = self._task.losses(self.model, machines * setup.batch, self._batches)
+        for loss, optimizers in zip(losses, turns, strict=True):
+            self.model.zero_grad()
+            loss.backward()
+            if setup.clips:
+                nn.utils.clip_grad_norm_(self._parameters, 1.0, foreach=True)
+            for optimizer in optimizers:
+                optimizer.param_groups[0]["lr"] = rate
+                optimizer.step()
 
     @torch.no_grad()
     def loss(self) -> float:
-        """The validation loss in nats."""
-        inputs, targets = self._data.held_out
-        loss = float(cross_entropy(self.model(inputs), targets))
+        """The validation loss."""
+        loss = float(self._task.validate(self.model))
         return round(loss, 4) if loss < DIVERGED else DIVERGED
 
 
@@ -137,7 +173,7 @@ def train_alone(script: Script, machines: int = 1, factor: float = 1.0) -> Train
 
 
 @functools.cache
-def _pretrained(recipe: str) -> nn.Module:
-    rate, _ = RECIPES[recipe].best_rates
-    script = Script(recipe, False, rate / 2, PRETRAINING_STEPS, is_pretraining=True)
+def _pretrained(setup: str) -> nn.Module:
+    rate, _ = SETUPS[setup].best_rates
+    script = Script(setup, False, rate / 2, PRETRAINING_STEPS, is_pretraining=True)
     return train_alone(script).model

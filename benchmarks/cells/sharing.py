@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import gradientmail as gm
-from cells.scripts import RECIPES, Script, Trainer
+from cells.scripts import SETUPS, Script, Trainer
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 from gradientmail.testing.simulation.store import Connection, SimulatedStore
@@ -23,7 +23,8 @@ def train_together(
     script: Script, nodes: int, *, is_slow: bool, options: Mapping[str, Any]
 ) -> float:
     """Return the final loss of nodes that pass these ``options`` to ``DiLoCo.auto``."""
-    batch = RECIPES[script.recipe].batch
+    batch = SETUPS[script.setup].batch
+    examples = SETUPS[script.setup].task.examples
     algorithm = gm.DiLoCo.auto(total_samples=script.steps * batch, **options)
     batches = script.batches()
     steps = iter(range(script.steps))
@@ -52,7 +53,8 @@ def train_together(
                 lambda: node.learner.run_state().momentum_power,
             )
         await node.join()
-        for step in steps:  # noqa: B007 - ``training`` reads it
+        for step in steps:
+            node.shared_state.passes = step * batch / examples  # as a sharded loader reports them
             await node.train(1)
         await node.close()
         return node, trainer

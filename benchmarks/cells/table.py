@@ -1,8 +1,8 @@
-"""The cells of the benchmark. Together they cover each pair of values of any two columns."""
+"""The cells of the benchmark."""
 
 from dataclasses import dataclass
 
-from cells.scripts import RECIPES, Script
+from cells.scripts import SETUPS, Script
 
 STEPS = {"short": 800, "long": 3200}
 USUAL = 1 / 8
@@ -13,7 +13,7 @@ USUAL = 1 / 8
 class Cell:
     """A script, and the fleet that shares its steps."""
 
-    recipe: str
+    setup: str
     start: str
     rate: str
     length: str
@@ -21,17 +21,17 @@ class Cell:
     link: str
 
     def __str__(self) -> str:
-        return f"{self.recipe} {self.start} {self.rate} {self.length} {self.nodes} {self.link}"
+        return f"{self.setup} {self.start} {self.rate} {self.length} {self.nodes} {self.link}"
 
     def script(self, seed: int = 0) -> Script:
         """The script that the nodes share."""
         is_pretrained = self.start == "pretrained"
-        best = RECIPES[self.recipe].best_rates[is_pretrained]
+        best = SETUPS[self.setup].best_rates[is_pretrained]
         rate = best if self.rate == "tuned" else USUAL * best
-        return Script(self.recipe, is_pretrained, rate, STEPS[self.length], seed)
+        return Script(self.setup, is_pretrained, rate, STEPS[self.length], seed)
 
 
-CELLS = (
+GRID = (
     Cell("adamw", "new", "tuned", "short", 8, "fast"),
     Cell("adamw", "new", "tuned", "long", 8, "fast"),
     Cell("adamw", "new", "tuned", "long", 4, "slow"),
@@ -65,3 +65,21 @@ CELLS = (
     Cell("conv", "pretrained", "usual", "short", 2, "fast"),
     Cell("conv", "pretrained", "tuned", "short", 16, "fast"),
 )
+"""Together these cover each pair of values of any two columns."""
+
+OTHER_JOBS = (
+    Cell("muon", "pretrained", "usual", "short", 4, "fast"),
+    Cell("lion", "pretrained", "usual", "short", 4, "fast"),
+    Cell("lion", "pretrained", "tuned", "short", 8, "slow"),
+    Cell("denoiser", "new", "usual", "short", 2, "fast"),
+    Cell("denoiser", "new", "tuned", "long", 8, "slow"),
+    Cell("policy", "new", "usual", "long", 2, "slow"),
+    Cell("policy", "new", "tuned", "short", 4, "fast"),
+    Cell("policy", "pretrained", "usual", "short", 4, "fast"),
+    Cell("few", "new", "tuned", "short", 4, "fast"),
+    Cell("gan", "new", "tuned", "short", 2, "fast"),
+    Cell("gan", "new", "tuned", "short", 4, "fast"),
+)
+"""Other kinds of job that users bring."""
+
+CELLS = GRID + OTHER_JOBS

@@ -286,8 +286,9 @@ class Simulation:
 
         def train_step(_model: object, step: int) -> Any:
             place = done() + step / speed
-            power = node.learner.snapshots.rate_factor.momentum_power
-            return trainer.step(rate(place, fleet.steps, task.fleet_rate), power)
+            scaling = node.learner.snapshots.rate_factor
+            peak = scaling.at(node.learner.counts.step) * task.fleet_rate
+            return trainer.step(rate(place, fleet.steps, peak), scaling.momentum_power)
 
         fleet = self.fleet
         task = self._task

@@ -11,7 +11,7 @@ from tests.backend.arrays import blank as blank_array
 from tests.recordings import GOLDEN
 
 from gradientmail.algorithm.merge import Merge
-from gradientmail.algorithm.merge_rules import rule_of_round
+from gradientmail.algorithm.merge_rules import Spectral, UnboundedSpectral
 from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend.base import Array, Backend
@@ -45,10 +45,11 @@ def merge_of(
     zeros = {
         x.name: backend.array(memoryview(bytearray(4 * x.count)), "F32", x.shape) for x in specs
     }
-    rule = rule_of_round(method, mean=False, bounded=bounded)
+    rule = UnboundedSpectral() if method == Spectral() and not bounded else method
     merge = Merge(rule, measured, backend, take, averaged, zeros)
     tensors = {}
-    return tensors, merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
+    cosines = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
+    return tensors, None if cosines is None else cosines.whole
 
 
 class RecordedRun:

@@ -41,6 +41,8 @@ DEFAULTS: dict[str, Any] = {
     "fine_tuning": None,
     "best_metric": None,
     "best_mode": "min",
+    "recipes": None,
+    "raises_rate": None,
 }
 
 NO_COUNTS: list[Any] = [0, -1, True, False, 1.0, 2.5, "3", math.nan, math.inf, [], 2**53 + 1]
@@ -62,6 +64,8 @@ BAD: dict[str, list[Any]] = {
     "rate_factor": [0, "auto", *(x for x in NO_FRACTIONS if x is not None)],
     "best_metric": ["", 1, True],
     "best_mode": ["highest", None, "max"],
+    "recipes": [0, 1, "pretraining"],
+    "raises_rate": [0, 1, "yes"],
     "sync_every": NO_COUNTS,
     "fragments": [*NO_COUNTS, 101],
     "in_flight": [*NO_COUNTS, 9],

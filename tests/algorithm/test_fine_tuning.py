@@ -11,7 +11,8 @@ from tests.node.syncer.worlds import World
 from tests.session.models import QUICK, Events
 
 import gradientmail as gm
-from gradientmail.algorithm.rate_factor import CHANGE, LARGEST
+from gradientmail.algorithm.node_rates import CHANGE
+from gradientmail.algorithm.rate_factor import LARGEST
 from gradientmail.commands import main
 from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.testing.simulation.world import train_together
@@ -139,7 +140,7 @@ def test_one_argument_sets_the_kind_of_job_which_is_logged_but_not_stored(
 
 @pytest.mark.parametrize(
     "options",
-    [{"merge": gm.Rda()}, {"outer_momentum": 0.9}, {"rate_factor": 1}, {"total_samples": None}],
+    [{"merge": gm.Rda()}, {"outer_momentum": 0.8}, {"rate_factor": 1}, {"total_samples": None}],
 )
 def test_options_that_were_tuned_for_an_average_keep_it(options):
     assert run_of(adapted(), **options).merge == gm.Rda()

@@ -2,14 +2,16 @@
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from tests.node.syncer.worlds import World
 
 import gradientmail as gm
-from gradientmail.algorithm.gain import applied_gain, next_gain
-from gradientmail.algorithm.rate_factor import MEASURED, SQRT, RateFactor
+from gradientmail.algorithm.node_rates import RateFactor
+from gradientmail.algorithm.rate_factor import MEASURED, SQRT, effective_nodes
+from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
 from gradientmail.algorithm.resolved import resolve
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange.records import RoundRecord
@@ -33,14 +35,11 @@ FOUR = [8] * 4
     ],
 )
 def test_the_gain_follows_the_agreement_within_its_limits(agreement, cosine, expected):
-    found = next_gain(1.5, agreement=agreement, cosine=cosine, samples=FOUR, steps=10**9)
-    assert found == pytest.approx(expected)
-
-
-def test_a_fragment_may_fall_behind_the_others_but_not_run_ahead():
-    assert applied_gain(1.0, [1.0, 2.0], FOUR) == 1
-    assert applied_gain(2.0, [1.0, 2.0], FOUR) == pytest.approx(2**0.5)
-    assert applied_gain(2.0, [2.0, 2.0], [8]) == 1
+    """A stored run of version 0.9.0 expects an agreement of up to a half."""
+    merged = [SimpleNamespace(steps=10**9, tokens=8, rate_factor=1.0)] * 4
+    signal = Signal(agreement, 0.0, cosine, momentum=0.5, repeats=False)
+    found = resolve(RUN.to_json()).recipe.measure(Round(9, merged, Choice()), Measured(1.5), signal)
+    assert found.next_gain == pytest.approx(expected)
 
 
 def descend(rate, algorithm=RUN, steps=48):
@@ -124,24 +123,23 @@ def test_verify_recomputes_the_commits_with_the_recorded_gain(gain, fault):
     assert fault in str(report.violations)
 
 
-def test_only_a_measured_run_lowers_the_cap_of_its_momentum():
-    measured, other = (resolve(run.to_json()).rules for run in (RUN, replace(RUN, rate_factor=1)))
-    commits = (0, 60, 80, 1000)
-    assert list(map(measured.momentum_cap, commits)) == pytest.approx([0.8, 0.8, 0.6, 0.5])
-    assert set(map(other.momentum_cap, commits)) == {0.8}
-
-
 @pytest.mark.parametrize(
-    ("option", "ramps", "factors"),
-    [(SQRT, False, {1, 2, 3, 4, 6, 9}), (MEASURED, True, {1}), (SQRT, True, None)],
+    ("options", "squares"),
+    [
+        ({"rate_factor": SQRT, "merge": gm.Sum()}, {1, 2, 3, 4, 6, 9}),
+        ({"rate_factor": MEASURED}, {1}),
+        ({"rate_factor": MEASURED, "recipes": True, "raises_rate": True}, {1, 2, 3, 4, 6, 9}),
+        ({"rate_factor": SQRT}, None),
+    ],
 )
-def test_the_optimizer_gets_few_values_however_the_nodes_vary(option, ramps, factors):
-    factor = RateFactor(option, fragments=2, ramps=ramps)
+def test_the_optimizer_gets_few_values_however_the_nodes_vary(options, squares):
+    factor = RateFactor(resolve(gm.DiLoCo.auto(**options).to_json()).recipe, fragments=2)
     draw = np.random.default_rng(0)
     seen = []
     for step in range(600):
-        factor.note_round(step % 2, draw.integers(50, 100, 1 + step // 50).tolist(), step)
+        nodes = effective_nodes(draw.integers(50, 100, 1 + step // 50).tolist())
+        factor.note_round(step % 2, step, nodes=nodes, gain=draw.uniform(2, 3))
         seen.append((round(factor.at(step + 1) ** 2, 6), factor.momentum_power))
-    squares, powers = map(set, zip(*seen, strict=True))
+    found, powers = map(set, zip(*seen, strict=True))
     assert powers == {1, 2, 3, 4, 6, 9}
-    assert factors in (None, squares)
+    assert squares in (None, found)

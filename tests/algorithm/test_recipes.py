@@ -1,245 +1,274 @@
-"""The named recipes against straight implementations of the published algorithms, to 1e-5.
+"""The two recipes of a new run: when each applies, and what each of its rules does."""
 
-The straight ones train all learners in turn in one loop, know nothing of rounds, records or
-mailboxes, and are written from the papers: DiLoCo (arXiv 2311.08105), Streaming DiLoCo
-(arXiv 2501.18512), local SGD (arXiv 1805.09767). The library runs one thread a learner.
-"""
+import asyncio
+import json
+from dataclasses import replace
+from types import SimpleNamespace
 
-import threading
-import time
-from collections.abc import Callable, Mapping
-
+import numpy as np
 import pytest
 import torch
-from tests.session.models import QUICK, parameters, together
+from tests.node.syncer.worlds import World
 
 import gradientmail as gm
-from gradientmail.algorithm.partition import partition
-from gradientmail.utils.schema import TensorSpec
+from gradientmail.algorithm.auto import for_job
+from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
+from gradientmail.algorithm.recipes.classic import Classic
+from gradientmail.algorithm.recipes.fine_tuning import FineTuning
+from gradientmail.algorithm.recipes.pretraining import Pretraining
+from gradientmail.algorithm.resolved import resolve
+from gradientmail.backend import NumpyBackend
+from gradientmail.errors import ProtocolError
+from gradientmail.exchange.records import Manifest, RoundRecord
+from gradientmail.node.run import read_run
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import train_together
+from gradientmail.verification import verify
 
-pytestmark = pytest.mark.usefixtures("patient_sessions")
-
-type Values = dict[str, torch.Tensor]
-
-LEARNERS = 2
-
-
-class Blocks(torch.nn.Module):
-    """A small residual network whose blocks are numbered, as a transformer's are."""
-
-    def __init__(self, seed: int) -> None:
-        super().__init__()
-        torch.manual_seed(seed)
-        self.embed = torch.nn.Linear(4, 6)
-        self.blocks = torch.nn.ModuleList(torch.nn.Linear(6, 6) for _ in range(4))
-        self.head = torch.nn.Linear(6, 2)
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        x = self.embed(x)
-        for block in self.blocks:
-            x = x + torch.tanh(block(x))
-        return self.head(x)
+TIMING = {"sync_every": 4, "sync_warmup": 0, "fragments": 2}
+SLOPE = 0.01 * np.sign(np.random.default_rng(1).standard_normal((8, 32)))
 
 
-def optimizer_of(model: torch.nn.Module) -> torch.optim.Optimizer:
-    """The inner optimizer, whose state goes on from round to round."""
-    return torch.optim.AdamW(model.parameters(), lr=0.02, weight_decay=0.01)
+class Job:
+    """Nodes whose steps add ``move(values)`` and ``noise`` to two matrices, at the run's factor."""
+
+    def __init__(self, move, *, nodes=4, steps=48, noise=0.0, passes=0, scales=True, **options):
+        self.world = World(gm.DiLoCo.auto(total_samples=8 * nodes * steps, **TIMING | options))
+        self.factors = []
+        """The factors of the first node's steps."""
+        self._draw = np.random.default_rng(0)
+        for number in range(nodes):
+            self._add_node(number, move, noise, passes, scales=scales)
+        run_virtual(lambda: train_together(self.world.nodes, steps))
+        stored = sorted(self.world.archive.ever.items())
+        self.objects = {key: found[0] for key, found in stored if not key.startswith("leases/")}
+        rounds = (data for key, data in self.objects.items() if key.startswith("rounds/"))
+        self.records = list(map(RoundRecord.from_bytes, rounds))
+
+    def _add_node(self, number, move, noise, passes, *, scales):
+        def change(model, _):
+            node.shared_state.passes = passes
+            factor = node.learner.run_state().rate_factor if scales else 1.0
+            if number == 0:
+                self.factors.append(factor)
+            for values in model.values():
+                jitter = noise * self._draw.standard_normal(values.shape)
+                values[:] += factor * (move(values) + jitter)
+
+        model = {name: np.zeros((8, 32), np.float32) for name in "ab"}
+        node = self.world.node(f"n{number}", model=model, change=change)
+        node.training = replace(node.training, optimizer="ordinary", scales_rate=scales)
+
+    @property
+    def result(self):
+        newest = max(self.world.nodes, key=lambda node: node.learner.rounds_seen)
+        return np.stack(list(newest.training.model.values()))
+
+    @property
+    def descended(self):
+        """How far the model has moved down the slope, in steps of the script."""
+        return float(np.mean(self.result / SLOPE))
+
+    def violations(self, record=None):
+        objects = self.objects | ({record.key: record.to_bytes()} if record else {})
+        report = asyncio.run(verify(objects, backend=NumpyBackend(), swept=False))
+        assert record or report.recomputed == len(self.records)
+        return report.violations
 
 
-def inner_step(
-    model: torch.nn.Module, optimizer: torch.optim.Optimizer, learner: int, step: int
-) -> None:
-    """One step on data of the learner's own."""
-    draw = torch.Generator().manual_seed(7919 * learner + step)
-    x = torch.randn(8, 4, generator=draw)
-    loss = (model(x) - x[:, :2] * (1 + learner)).square().mean()
-    optimizer.zero_grad()
-    loss.backward()
-    optimizer.step()
+def down_a_slope(_):
+    return SLOPE
 
 
-def load(model: torch.nn.Module, values: Mapping[str, torch.Tensor]) -> None:
-    with torch.no_grad():
-        for name, value in values.items():
-            model.get_parameter(name).copy_(value)
+def to_a_minimum(values):
+    return 0.2 * (1 - values)
 
 
-def run_with_sessions(
-    algorithm: gm.DiLoCo,
-    steps: int,
-    check: Callable[[int, int, Values], None],
-    *,
-    carry: float = 0.5,
-) -> None:
-    """Train in sessions, and ``check(learner, step, parameters)`` after every step of them."""
-    box = gm.MemoryMailbox()
-    ready = [False] * LEARNERS
-    # In step, as the papers' learners are: who lags behind would publish early, when others have.
-    lockstep = threading.Barrier(LEARNERS, timeout=90)
-    models = [Blocks(0) for _ in range(LEARNERS)]  # not in the threads, which share a generator
-
-    def life(learner: int) -> None:
-        model = models[learner]
-        optimizer = optimizer_of(models[learner])
-        with gm.Session(
-            model,
-            algorithm=algorithm,
-            mailbox=box,
-            learner_id=f"n{learner}",
-            carry=carry,
-            **QUICK,
-        ) as session:
-            while not all(ready):  # both know of both, so that no round closes without one
-                ready[learner] = ready[learner] or session.batch_size == 1
-                time.sleep(0.005)
-            for step in range(steps):
-                inner_step(model, optimizer, learner, step)
-                lockstep.wait()
-                session.step(samples=8)
-                check(learner, step, parameters(model))
-                checked[learner] += 1
-
-    checked = [0] * LEARNERS
-    together(*(lambda learner=learner: life(learner) for learner in range(LEARNERS)))
-    assert checked == [steps] * LEARNERS
+def around_a_saddle(values):
+    """Two players spiral towards 1, as a GAN's networks do."""
+    first, second = np.split(values - 1, 2, axis=1)
+    return 0.25 * np.concatenate([-second, first], axis=1) - 0.06 * (values - 1)
 
 
-class Straight:
-    """All learners of a run, in one loop."""
-
-    def __init__(self) -> None:
-        self.models = [Blocks(0) for _ in range(LEARNERS)]
-        self.optimizers = [optimizer_of(model) for model in self.models]
-        self.theta = parameters(self.models[0])
-        self.momentum = {name: torch.zeros_like(x) for name, x in self.theta.items()}
-
-    def inner(self, step: int) -> None:
-        for learner, (model, optimizer) in enumerate(
-            zip(self.models, self.optimizers, strict=True)
-        ):
-            inner_step(model, optimizer, learner, step)
-
-    def outer(self, names: list[str], lr: float, beta: float) -> Values:
-        """The Nesterov step on the mean of the learners' moves; the new parameters."""
-        for name in names:
-            moves = [self.theta[name] - model.get_parameter(name) for model in self.models]
-            gradient = sum(move.detach() for move in moves) / LEARNERS
-            self.momentum[name] = beta * self.momentum[name] + gradient
-            self.theta[name] = self.theta[name] - lr * (gradient + beta * self.momentum[name])
-        return {name: self.theta[name] for name in names}
+# Pretraining
 
 
-def diloco(steps: int, every: int, lr: float, beta: float) -> list[list[Values]]:
-    """Every learner's parameters after every step; ``lr=1, beta=0`` is local SGD."""
-    run = Straight()
-    found: list[list[Values]] = []
-    for step in range(steps):
-        run.inner(step)
-        if (step + 1) % every == 0:
-            new = run.outer(list(run.theta), lr, beta)
-            for model in run.models:
-                load(model, new)
-        found.append([parameters(model) for model in run.models])
-    return found
+def test_steps_that_fall_short_raise_the_nodes_learning_rate():
+    job = Job(down_a_slope, noise=0.001)
+    assert job.factors[0] == 1
+    assert set(job.factors[20:]) == {2}
+    assert job.violations() == ()
 
 
-def streaming_diloco(
-    steps: int, every: int, plan: list[list[str]], *, overlap: int, mixing: float, carry: float
-) -> list[list[Values]]:
-    """One fragment after the other, its outer step applied ``overlap`` steps later.
-
-    ``mixing`` keeps a share of the learner's parameters, ``carry`` one of its steps meanwhile.
-    """
-    run = Straight()
-    found: list[list[Values]] = []
-    on_its_way: list[tuple[int, Values, list[Values]]] = []
-    gap = every // len(plan)
-    for step in range(1, steps + 1):
-        run.inner(step - 1)
-        while on_its_way and on_its_way[0][0] == step:
-            _, new, merged = on_its_way.pop(0)
-            for model, before in zip(run.models, merged, strict=True):
-                mine = parameters(model)
-                moved = {n: carry * (mine[n] - before[n]) for n in new}
-                load(
-                    model,
-                    {n: mixing * mine[n] + (1 - mixing) * x + moved[n] for n, x in new.items()},
-                )
-        if step % gap == 0:
-            names = plan[(step // gap - 1) % len(plan)]
-            merged = [parameters(model) for model in run.models]
-            on_its_way.append((step + overlap, run.outer(names, 0.7, 0.9), merged))
-        found.append([parameters(model) for model in run.models])
-    return found
+@pytest.mark.parametrize("options", [{"raises_rate": False}, {"scales": False}])
+def test_the_outer_step_supplies_the_gain_that_the_nodes_do_not_apply(options):
+    job = Job(down_a_slope, noise=0.001, **options)
+    assert set(job.factors) == {1}
+    assert job.descended == pytest.approx(Job(down_a_slope, noise=0.001).descended, rel=0.15)
+    assert job.violations() == ()
 
 
-def compare(expected: list[list[Values]]) -> Callable[[int, int, Values], None]:
-    def check(learner: int, step: int, values: Values) -> None:
-        for name, value in values.items():
-            error = float((value - expected[step][learner][name]).abs().max())
-            assert error < 1e-5, f"step {step}, learner {learner}, {name}: off by {error}"
-
-    return check
+def test_steps_that_reach_the_minimum_keep_the_learning_rate():
+    job = Job(to_a_minimum, noise=0.1)
+    assert set(job.factors[24:]) == {1}
+    assert job.result.mean() == pytest.approx(1, abs=0.05)
 
 
-def test_standard_diloco_matches_a_plain_implementation() -> None:
-    algorithm = gm.DiLoCo(
-        sync_every=5,
-        fragments=1,
-        in_flight=1,
-        overlap_steps=0,
-        merge=gm.WeightedMean(),
-        momentum_warmup=0,
-        quorum_size=LEARNERS,
-        global_batch_size=LEARNERS,
+def test_an_oscillating_run_backs_off_and_converges():
+    job = Job(around_a_saddle, nodes=2, steps=160, noise=0.0001)
+    without = Job(around_a_saddle, nodes=2, steps=160, noise=0.0001, recipes=False)
+    assert max(record.damping for record in job.records) == 1
+    assert {record.momentum for record in job.records if record.damping == 1} == {0}
+    assert abs(job.result - 1).max() < 0.25
+    assert abs(without.result - 1).max() > 100
+    assert job.violations() == ()
+
+
+def test_on_repeated_data_an_oscillating_run_takes_plain_steps_at_its_own_rate():
+    def turning_slowly(values):
+        return 0.4 * around_a_saddle(values)
+
+    fresh, repeated = (Job(turning_slowly, nodes=2, steps=120, passes=n) for n in (0, 5))
+    assert max(fresh.factors[60:]) > 1
+    assert set(repeated.factors[60:]) == {1}
+
+
+@pytest.mark.parametrize(
+    ("repeats", "damping", "turning"), [(True, 0.5, 0.2), (True, 0.3, 0.1), (False, 0.5, 0.1)]
+)
+def test_strong_damping_sustains_itself_on_repeated_data(repeats, damping, turning):
+    merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)] * 2
+    signal = Signal(0.3, 0.5, 0.5, momentum=0.2, repeats=repeats)
+    found = created({}).recipe.measure(
+        Round(9, merged, Choice(damping=damping)), Measured(), signal
     )
-    expected = diloco(30, 5, lr=0.7, beta=0.9)
-    # Not what other settings give: learners apart between rounds, and momentum that matters.
-    assert not torch.equal(expected[3][0]["head.weight"], expected[3][1]["head.weight"])
-    plain = diloco(30, 5, lr=0.7, beta=0.0)[-1][0]["head.weight"]
-    assert float((expected[-1][0]["head.weight"] - plain).abs().max()) > 1e-3
-    run_with_sessions(algorithm, 30, compare(expected))
+    assert found.turning == pytest.approx(turning)
 
 
-@pytest.mark.full_size
-def test_local_sgd_matches_a_plain_implementation() -> None:
-    algorithm = gm.DiLoCo(
-        sync_every=4,
-        fragments=1,
-        in_flight=1,
-        overlap_steps=0,
-        merge=gm.WeightedMean(),
-        momentum_warmup=0,
-        outer_lr=1.0,
-        outer_momentum=0.0,
-        quorum_size=LEARNERS,
-        global_batch_size=LEARNERS,
-    )
-    expected = diloco(24, 4, lr=1.0, beta=0.0)
-    run_with_sessions(algorithm, 24, compare(expected))
+def test_a_steady_descent_is_not_damped():
+    assert {record.damping for record in Job(down_a_slope, noise=0.01).records} == {0}
 
 
-@pytest.mark.parametrize(("mixing", "carry"), [(0.0, 0.0), (0.5, 0.0), (0.0, 0.5), (0.0, 1.0)])
+def test_buffers_that_agree_on_any_data_do_not_count_as_an_oscillation():
+    world = World(gm.DiLoCo.auto(**TIMING | {"fragments": 1}))
+    draw = torch.Generator().manual_seed(0)
+
+    def change(model, _):
+        model.running_mean += 100
+        model.weight.data += 0.01 * torch.randn(model.weight.shape, generator=draw)
+
+    for name in "ab":
+        node = world.node(name, model=torch.nn.BatchNorm1d(4096), change=change)
+        node.training = replace(node.training, average_buffers=True)
+    run_virtual(lambda: train_together(world.nodes, 24))
+    found = (ever[0] for key, ever in world.archive.ever.items() if key.startswith("rounds/"))
+    records = list(map(RoundRecord.from_bytes, found))
+    assert min(record.cosine for record in records) > 0.99
+    assert {record.damping for record in records} == {0}
+
+
+def test_on_repeated_data_the_gain_stops_at_the_sum_of_the_nodes_steps():
+    fresh, repeated = (Job(down_a_slope, steps=120, noise=0.04, passes=n) for n in (4, 5))
+    assert repeated.descended < 4 * 120 < fresh.descended
+
+
+@pytest.mark.parametrize("change", [{"damping": 0.5}, {"damping": 2.0}, {"gain": 2.5}])
 @pytest.mark.one_case
-def test_streaming_diloco_matches_a_plain_implementation(mixing: float, carry: float) -> None:
-    """Fragments in strides of the depth, and an outer step that overlaps with training."""
-    algorithm = gm.DiLoCo(
-        sync_every=6,
-        fragments=3,
-        in_flight=2,
-        overlap_steps=1,
-        mixing=mixing,
-        merge=gm.WeightedMean(),
-        momentum_warmup=0,
-        partition=gm.Strided(),
-        quorum_size=LEARNERS,
-        global_batch_size=LEARNERS,
-    )
-    specs = [TensorSpec(n, "F32", tuple(x.shape)) for n, x in parameters(Blocks(0)).items()]
-    plan = [list(names) for names in partition(specs, algorithm.partition, 3)]
-    # Blocks 0 and 3 are in the first fragment, 1 and 2 in the others.
-    assert {n for n in plan[0] if n.startswith("blocks")} == {
-        f"blocks.{i}.{kind}" for i in (0, 3) for kind in ("weight", "bias")
-    }
-    expected = streaming_diloco(36, 6, plan, overlap=1, mixing=mixing, carry=carry)
-    run_with_sessions(algorithm, 36, compare(expected), carry=carry)
+def test_verify_notices_a_step_that_does_not_follow_the_recipe(change):
+    job = Job(down_a_slope, steps=24, noise=0.001)
+    assert job.violations(replace(job.records[7], **change))
+
+
+# Fine-tuning
+
+
+def test_fine_tuning_sums_the_steps_while_they_fall_short():
+    job = Job(down_a_slope, nodes=9, noise=0.01, fine_tuning=True)
+    assert set(job.factors[6:]) == {3}
+    assert {record.gain for record in job.records} == {1}
+
+
+def test_fine_tuning_backs_off_once_its_steps_are_long_enough():
+    job = Job(to_a_minimum, nodes=9, noise=0.1, fine_tuning=True)
+    without = Job(to_a_minimum, nodes=9, noise=0.1, fine_tuning=True, recipes=False)
+    assert set(job.factors[24:]) == {1.5}
+    assert max(record.momentum for record in job.records[12:]) == 0.58
+    assert job.records[-1].mean
+    assert np.std(job.result) < 0.8 * np.std(without.result)
+    assert job.violations() == ()
+    assert job.violations(replace(job.records[14], gain=1.0))
+
+
+# Which runs have a recipe
+
+
+def created(options, *, is_fine_tuning=False, optimizer="ordinary"):
+    wanted = gm.DiLoCo.auto(total_samples=1000, **options)
+    run = for_job(wanted, is_fine_tuning=is_fine_tuning, shares_steps=True, optimizer=optimizer)
+    return resolve(replace(run, automatic=()).to_json())
+
+
+@pytest.mark.parametrize(
+    ("is_fine_tuning", "optimizer", "recipe", "raises_rate"),
+    [
+        (False, "ordinary", Pretraining, True),
+        (False, "high_rate_sgd", Pretraining, None),
+        (False, None, Pretraining, None),
+        (True, "ordinary", FineTuning, None),
+        (True, "high_rate_sgd", Pretraining, None),
+        (True, None, FineTuning, None),
+    ],
+)
+def test_stating_what_the_run_would_choose_changes_nothing(
+    is_fine_tuning, optimizer, recipe, raises_rate
+):
+    job = {"is_fine_tuning": is_fine_tuning, "optimizer": optimizer}
+    usual = created({}, **job)
+    assert (type(usual.recipe), usual.options.raises_rate) == (recipe, raises_rate)
+    names = ("outer_lr", "outer_momentum", "momentum_warmup", "mixing", "weights", "merge")
+    chosen = {name: getattr(usual.options, name) for name in (*names, "rate_factor", "recipes")}
+    for stated in (chosen, *({name: value} for name, value in chosen.items())):
+        assert created(stated, **job).options == usual.options, stated
+
+
+@pytest.mark.parametrize("is_fine_tuning", [False, True])
+@pytest.mark.parametrize(
+    ("options", "is_named"),
+    [
+        ({"outer_momentum": 0.9}, False),
+        ({"keep_every": 5}, False),
+        ({"outer_momentum": 0.8}, True),
+        ({"outer_lr": 0.5, "mixing": 0.5}, True),
+        ({"merge": gm.Rda()}, True),
+        ({"rate_factor": 1}, True),
+        ({"rate_factor": 2}, True),
+        ({"recipes": False}, True),
+    ],
+)
+def test_the_log_names_an_option_that_switches_a_recipe_off(options, is_named, is_fine_tuning):
+    job = Job(down_a_slope, nodes=1, steps=1, fine_tuning=is_fine_tuning, **options)
+    told = [event for event in job.world.nodes[0].events if type(event) is gm.events.RecipeOff]
+    assert [event.options for event in told] == [tuple(options)] * is_named
+
+
+@pytest.mark.parametrize("is_fine_tuning", [False, True])
+def test_a_run_without_recipes_is_stored_as_before_and_keeps_its_rules(is_fine_tuning):
+    old = created({"recipes": False}, is_fine_tuning=is_fine_tuning)
+    assert type(old.recipe) is Classic
+    assert old.options.to_json().keys().isdisjoint(("recipes", "raises_rate"))
+    assert old.options.to_json()["outer_momentum"]["needs"] == "version 0.7.0 or newer"
+    assert gm.DiLoCo.auto(outer_momentum=0.9, recipes=True).differences(old.options) == []
+
+
+def test_a_fork_with_hand_tuned_options_has_no_recipe():
+    forked = replace(created({}).options, outer_lr=0.5)
+    assert type(resolve(forked.to_json()).recipe) is Classic
+
+
+@pytest.mark.parametrize("newer", [{"merge": {"kind": "median"}}, {"rate_factor": "x"}, {"x": 1}])
+def test_a_node_that_refuses_the_options_of_a_newer_version_says_to_upgrade(newer):
+    stored = json.loads(Job(down_a_slope, nodes=1, steps=1).objects["manifest.json"])
+    stored["algorithm"] |= newer
+    with pytest.raises(ProtocolError) as refusal:
+        read_run(Manifest.from_bytes(json.dumps(stored).encode()))
+    assert str(refusal.value).count("upgrade") == 1

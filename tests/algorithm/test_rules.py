@@ -1,26 +1,39 @@
 """The formulas that change the outer rate, the momentum and the carry, and those of the guard."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
 from gradientmail import DiLoCo
-from gradientmail.algorithm import guard, rules
+from gradientmail.algorithm import guard
 from gradientmail.algorithm.guard import Move
-from gradientmail.algorithm.option_codec import Generation, generation_of
+from gradientmail.algorithm.recipes.base import Choice, History, LateSteps, Measured, Norms, Round
+from gradientmail.algorithm.resolved import resolve
 from gradientmail.backend import NumpyBackend
 
 NEW = DiLoCo(momentum_warmup=60)
+MEASURED = DiLoCo.auto(rate_factor="measured")
+"""As version 0.9.0 stores a new model's options: without ``recipes``."""
+DELTA = SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)
+
+
+def stored(options):
+    return resolve(options.to_json()).recipe
+
+
+def after(commits, learners=4):
+    return Round(commits, [DELTA] * learners, Choice())
+
+
+def momentum(options, commits, *, old=0.0, deltas=1.0, learners=4):
+    return stored(options).momentum(after(commits, learners), lambda: Norms(old, deltas))
 
 
 def test_the_default_rate_falls_from_one_and_any_other_holds():
-    found = [
-        rules.rules_of(NEW, Generation.PLAIN).outer_lr(commits) for commits in (0, 10, 20, 500)
-    ]
+    found = [stored(NEW).outer_lr(after(commits)) for commits in (0, 10, 20, 500)]
     assert found == pytest.approx([1, 0.85, 0.7, 0.7])
-    assert (
-        rules.rules_of(DiLoCo(outer_lr=0.5, momentum_warmup=60), Generation.PLAIN).outer_lr(0)
-        == 0.5
-    )
+    assert stored(DiLoCo(outer_lr=0.5, momentum_warmup=60)).outer_lr(after(0)) == 0.5
 
 
 @pytest.mark.parametrize(
@@ -35,24 +48,41 @@ def test_the_default_rate_falls_from_one_and_any_other_holds():
     ],
 )
 def test_the_carried_share_follows_its_formula(wanted, commits, learners, is_short, share):
-    found = rules.rules_of(NEW, Generation.PLAIN).carry(
-        wanted, commits, late=0.15, learners=learners, is_short=is_short
-    )
-    assert found == share
+    assert stored(NEW).carry(wanted, after(commits), LateSteps(0.15, learners, is_short)) == share
 
 
 @pytest.mark.parametrize(
     ("options", "betas"), [(DiLoCo(), [0, 0.15, 0.9, 0.9]), (DiLoCo.auto(), [0, 0.6, 0.9, 0.9])]
 )
 def test_the_momentum_of_an_automatic_run_comes_sooner(options, betas):
-    found = rules.rules_of(options, generation_of(options.to_json()))
-    assert [found.beta(options, commits) for commits in (0, 10, 60, 999)] == pytest.approx(betas)
+    assert [momentum(options, commits) for commits in (0, 10, 60, 999)] == pytest.approx(betas)
 
 
 def test_the_momentum_counts_with_a_length_that_follows_the_deltas():
-    assert rules.momentum(0.9, old=1.5, deltas=1.0, learners=4) == 0.9
-    assert rules.momentum(0.9, old=16.0, deltas=1.0, learners=4) == pytest.approx(0.09)
-    assert rules.momentum(0.9, old=0.0, deltas=0.0, learners=0) == 0.9
+    assert momentum(NEW, 60, old=1.5) == 0.9
+    assert momentum(NEW, 60, old=16.0) == pytest.approx(0.09)
+    assert momentum(NEW, 60, old=0.0, deltas=0.0, learners=0) == 0.9
+
+
+@pytest.mark.parametrize(
+    ("options", "caps"), [(MEASURED, [0.8, 0.6, 0.5]), (DiLoCo.auto(), [0.8, 0.8, 0.8])]
+)
+def test_only_a_stored_measured_run_lowers_the_cap_of_its_momentum(options, caps):
+    """The cap counts twice for four learners, so 18 times their norm gives a tenth of it as β."""
+    found = [momentum(options, commits, old=18.0) for commits in (60, 80, 1000)]
+    assert found == pytest.approx([cap / 10 for cap in caps])
+
+
+@pytest.mark.parametrize("options", [MEASURED, DiLoCo.auto(rate_factor="measured", recipes=True)])
+@pytest.mark.parametrize(
+    ("own", "other", "learners", "gain"), [(1, 2, 4, 1), (2, 1, 4, 2**0.5), (2, 2, 1, 1)]
+)
+def test_a_fragments_gain_may_fall_behind_the_others_but_not_run_ahead(
+    options, own, other, learners, gain
+):
+    fragments = [Measured(own), Measured(other)]
+    history = History(is_alone=False, is_ending=False, own=fragments[0], fragments=fragments)
+    assert stored(options).choose(history, [DELTA] * learners).gain == pytest.approx(gain)
 
 
 def move(length, local_step=1000, steps=100, batch=8):

@@ -1,13 +1,14 @@
-"""The options that ``DiLoCo.auto`` chooses for a new run: its dtypes, fragments and merge rule."""
+"""The options that ``DiLoCo.auto`` chooses for a new run: its dtypes, fragments and recipe."""
 
 import math
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from dataclasses import replace
 from typing import Any, Literal
 
 from gradientmail.algorithm.cutting import needs_cut
-from gradientmail.algorithm.diloco import DiLoCo, shortest_period
+from gradientmail.algorithm.diloco import OUTER_LR, DiLoCo, shortest_period, with_warmups
 from gradientmail.algorithm.merge_rules import Rda, Spectral, Sum
+from gradientmail.algorithm.option_codec import DEFAULT_WARMUPS
 from gradientmail.algorithm.partition import ByBytes
 from gradientmail.algorithm.rate_factor import MEASURED, SQRT
 from gradientmail.utils.schema import Schema
@@ -23,9 +24,14 @@ one before is merged, and a commit goes up."""
 MOST_FRAGMENTS = 24
 """A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
 commits less late, but each round takes its polls."""
-OUTER_OPTIONS = frozenset({"outer_lr", "outer_momentum", "momentum_warmup", "mixing", "weights"})
-"""A user who sets one of these has tuned it for an average, so the run chooses neither ``Sum`` nor
-a measured gain."""
+OUTER_DEFAULTS: dict[str, Any] = {
+    "outer_lr": OUTER_LR,
+    "outer_momentum": 0.9,
+    "momentum_warmup": DEFAULT_WARMUPS["momentum_warmup"],
+    "mixing": 0.0,
+    "weights": "samples**2/steps",
+}
+"""A user who gives one of these another value has tuned it for an average, and gets no recipe."""
 SGD_FINE_TUNING: dict[str, Any] = {"outer_momentum": 0.5, "momentum_warmup": 10}
 """With the usual outer momentum, a long job would move much further than on one machine."""
 
@@ -106,17 +112,67 @@ def for_job(
     if automatic is None:
         return options
     is_shared = shares_steps and options.total_samples is not None
-    chooses_merge = "merge" in automatic and options.merge == Spectral()
-    is_untuned = is_shared and chooses_merge and OUTER_OPTIONS.issubset(automatic)
-    if is_untuned and optimizer and options.rate_factor in (None, MEASURED):
-        if not is_fine_tuning:
-            return replace(options, rate_factor=MEASURED)
-        if optimizer == "high_rate_sgd":
-            return replace(options, rate_factor=MEASURED, **SGD_FINE_TUNING)
+    if "merge" in automatic and options.merge != Spectral():  # it was replaced, and so is stated
+        automatic = tuple(name for name in automatic if name != "merge")
+    is_untuned = is_shared and not _changed(options, OUTER_DEFAULTS)
+    may_measure = options.merge == Spectral() and options.rate_factor in (None, MEASURED)
+    if is_shared and may_measure and is_fine_tuning and optimizer == "high_rate_sgd":
+        left_open = {name: SGD_FINE_TUNING[name] for name in SGD_FINE_TUNING if name in automatic}
+        gentle = replace(options, **left_open)
+        if not _changed(gentle, OUTER_DEFAULTS | SGD_FINE_TUNING):
+            return _with_recipe(replace(gentle, rate_factor=MEASURED), optimizer)
+        is_fine_tuning = not is_untuned  # the user has stated the momentum of a new model
     if not is_fine_tuning:
-        return options
+        if is_untuned and may_measure and optimizer:
+            options = replace(options, rate_factor=MEASURED)
+        return _with_recipe(options, optimizer)
     if is_shared and options.rate_factor is None:
         options = replace(options, rate_factor=SQRT)
-    if not chooses_merge:
+    if "merge" in automatic:
+        sums = is_untuned and options.rate_factor == SQRT
+        options = replace(options, merge=Sum() if sums else Rda())
+    return _with_recipe(options, optimizer)
+
+
+def _with_recipe(options: DiLoCo, optimizer: OptimizerKind | None) -> DiLoCo:
+    """Turn ``recipes`` and ``raises_rate`` on where they apply, unless the user has decided."""
+    if options.recipes is False or not suits_recipe(options):
         return options
-    return replace(options, merge=Sum() if is_untuned and options.rate_factor == SQRT else Rda())
+    if options.raises_rate is None and options.rate_factor == MEASURED and optimizer == "ordinary":
+        options = replace(options, raises_rate=True)
+    return replace(options, recipes=True)
+
+
+def suits_recipe(options: DiLoCo) -> bool:
+    """Whether these are options that one of the two recipes was made for."""
+    if options.automatic is None:
+        return False
+    is_untuned = not _changed(options, OUTER_DEFAULTS)
+    if options.merge == Sum():
+        return is_untuned and options.rate_factor == SQRT
+    if options.merge != Spectral() or options.rate_factor not in (None, 1, MEASURED):
+        return False
+    is_gentle = not _changed(options, OUTER_DEFAULTS | SGD_FINE_TUNING)
+    return is_untuned or (is_gentle and options.rate_factor == MEASURED)
+
+
+def overriding(options: DiLoCo, usual: DiLoCo) -> tuple[str, ...]:
+    """Name the options that switch off all or part of the recipe that ``usual`` has.
+
+    Both are results of ``for_job``. The names are those that the user has most likely passed.
+    """
+    if not usual.recipes or (options.recipes and options.rate_factor == usual.rate_factor):
+        return ()
+    usual = with_warmups(usual)
+    tuned = _changed(options, {name: getattr(usual, name) for name in OUTER_DEFAULTS})
+    if tuned:
+        return _changed(options, OUTER_DEFAULTS) or tuned
+    if options.rate_factor not in (None, usual.rate_factor) and options.merge != Sum():
+        return ("rate_factor",)
+    return ("merge",) if options.merge != usual.merge else ("recipes",)
+
+
+def _changed(options: DiLoCo, usual: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the names of the options whose values differ from the ``usual`` ones."""
+    options = with_warmups(options)
+    return tuple(name for name, value in usual.items() if getattr(options, name) != value)

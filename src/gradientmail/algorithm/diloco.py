@@ -106,8 +106,8 @@ class DiLoCo:
         node that joins follows the run.
     rate_factor: a learning-rate multiplier that compensates for splitting the steps among nodes: a
         number (1 disables it); "sqrt" for the square root of the number of contributing nodes, up
-        to 3; or "measured", which scales only the outer learning rate, by as much of that as the
-        deltas allow. All three also shorten the optimizer's momentum. Default: chosen by
+        to 3; or "measured", for as much of that as the deltas allow, in the outer learning rate or
+        as ``raises_rate`` says. All three also shorten the optimizer's momentum. Default: chosen by
         ``DiLoCo.auto`` for a run with ``total_samples`` (in a callback: "trainer"), else none. A
         node that joins follows the run.
     fine_tuning: whether a new run of ``DiLoCo.auto`` fine-tunes a pretrained model, which decides
@@ -116,6 +116,12 @@ class DiLoCo:
     best_metric: the name of the evaluation metric that selects the run's best state. Default: the
         validation loss. A node that joins follows the run.
     best_mode: "min", or "max" if a higher ``best_metric`` is better.
+    recipes: whether a new run of ``DiLoCo.auto`` follows the recipe for pretraining or fine-tuning.
+        False selects the update rule of version 0.9.0. Default: True, unless other options rule
+        that out. A node that joins follows the run.
+    raises_rate: whether the nodes apply a "measured" factor to their own learning rate, instead of
+        leaving it all to the outer step. Default: True in a recipe if the session has the
+        optimizer, unless that is SGD at a high rate. A node that joins follows the run.
     """
 
     sync_every: _FilledInt = _UNSET
@@ -146,6 +152,8 @@ class DiLoCo:
     fine_tuning: bool | None = None
     best_metric: str | None = None
     best_mode: str = "min"
+    recipes: bool | None = None
+    raises_rate: bool | None = None
 
     __setstate__ = set_fields
 
@@ -240,6 +248,8 @@ class DiLoCo:
         options = _values(self) | _warmups_of_new_run(self)
         if self.rate_factor == 1:
             options["rate_factor"] = None  # an option that is off is not written
+        for name in ("recipes", "raises_rate"):
+            options[name] = options[name] or None
         return option_codec.encode(options, _DEFAULTS, has_buffers=has_buffers)
 
     @classmethod
@@ -274,7 +284,8 @@ class DiLoCo:
 
     def _left_to_run(self) -> set[str]:
         """Return the options for which a node with these options accepts any run's value."""
-        names = {"automatic", "cut_tensors", "fine_tuning", *(self.automatic or ())}
+        names = {"automatic", "cut_tensors", "fine_tuning", "recipes", "raises_rate"}
+        names.update(self.automatic or ())
         names.update(name for name in DEFAULT_WARMUPS if getattr(self, name) is None)
         if self.automatic is not None:
             unlisted = _DEFAULTS.keys() - _LISTED_AS_AUTOMATIC
@@ -319,6 +330,8 @@ _CHECKS: dict[str, checks.OptionCheck] = {
     "fine_tuning": checks.optional_flag,
     "best_metric": checks.optional_name,
     "best_mode": checks.one_of("min", "max"),
+    "recipes": checks.optional_flag,
+    "raises_rate": checks.optional_flag,
 }
 
 _DEFAULTS = {option.name: option.default for option in fields(DiLoCo)}

@@ -1,4 +1,4 @@
-"""The measured gain: a factor for the outer learning rate, while the nodes' steps are too short.
+"""Measures whether a run's steps fall short, overshoot or oscillate, from two cosines.
 
 N nodes that share a job each make an N-th of its steps. At a low learning rate, the model must move
 further than their average to make up for that. At a tuned one, it must not. The deltas show which
@@ -15,44 +15,59 @@ If the last outer steps were too short, the shared part still points along the o
 
 The noise agrees with the momentum too, since the nodes' own momentum carries it from one delta into
 the next. That adds about ``3 / k`` for deltas of ``k`` steps in all, and is no reason to move
-further. So each commit changes the gain of its fragment::
+further. So each commit changes the *gain* of its fragment::
 
-    gain ← gain · 8^(a − s/2 − 3·(1 − s) / k)        from 1 to √N, and at most 3
+    gain ← gain · 8^(a − min(s/2, 0.35) − 3·(1 − s) / k)
+
+If the nodes agree with each other more than with the momentum, they are all *turning* away from it,
+as they do when the model oscillates. The turning is ``c·(c − a)``.
 """
 
 import math
 from collections.abc import Sequence
-from statistics import geometric_mean
 
 from gradientmail.algorithm.rate_factor import LARGEST, effective_nodes
+from gradientmail.algorithm.summing import DeltaCounts
 
-BALANCE = 0.5
-"""The gain is constant while the agreement is this multiple of the shared fraction."""
 GROWTH = 8.0
+MOST_EXPECTED = 0.35
+"""An agreement above this always raises the gain. In a long sync interval the shared part changes
+its direction, even if the steps are far too short."""
 CARRIED_STEPS = 3.0
 """The agreement of pure noise, times the steps in a round, for an inner momentum of 0.9."""
 
 
-def largest_gain(samples: Sequence[int]) -> float:
-    """The limit in a round that merges deltas of this many samples."""
+def largest(samples: Sequence[int]) -> float:
+    """The largest gain of a round that merges deltas of this many samples: √N, and at most 3."""
     return min(math.sqrt(effective_nodes(samples)), LARGEST)
 
 
-def next_gain(
-    gain: float, *, agreement: float, cosine: float, samples: Sequence[int], steps: int
-) -> float:
-    """Return a fragment's gain after a round that merged these ``samples``, in ``steps`` in all."""
-    count = len(samples)
+def shared_fraction(cosine: float, count: int) -> float:
+    """Return ``s`` for ``count`` deltas that have this mean cosine."""
     cosine = max(cosine, 0.0)
-    shared = count * cosine / (1 + (count - 1) * cosine)
-    carried = (1 - shared) * CARRIED_STEPS / max(steps, 1)
-    wanted = gain * GROWTH ** (agreement - BALANCE * shared - carried)
-    return min(max(wanted, 1.0), largest_gain(samples))
+    return count * cosine / (1 + (count - 1) * cosine)
 
 
-def applied_gain(own: float, of_all_fragments: Sequence[float], samples: Sequence[int]) -> float:
-    """Return the gain of an outer step. A fragment may fall behind the others, but not run ahead.
+def growth(
+    agreement: float,
+    cosine: float,
+    merged: Sequence[DeltaCounts],
+    *,
+    most_expected: float | None = None,
+) -> float:
+    """Return the factor by which a round with these deltas changes its fragment's gain."""
+    shared = shared_fraction(cosine, len(merged))
+    expected = min(shared / 2, most_expected or MOST_EXPECTED)
+    carried = (1 - shared) * CARRIED_STEPS / max(sum(part.steps for part in merged), 1)
+    return GROWTH ** (agreement - expected - carried)
 
-    Long steps in one fragment can make others oscillate, and one that oscillates must slow down.
-    """
-    return min(own, geometric_mean(of_all_fragments), largest_gain(samples))
+
+def turning(agreement: float, cosine: float) -> float:
+    """Return how strongly all nodes turn away from the momentum; negative if they follow it."""
+    cosine = max(cosine, 0.0)
+    return cosine * (cosine - agreement)
+
+
+def mean_length(cosine: float, count: int) -> float:
+    """Return the norm of the mean of ``count`` unit vectors that have this mean cosine."""
+    return math.sqrt((1 + (count - 1) * max(cosine, 0.0)) / count)

@@ -8,6 +8,7 @@ pseudo-gradients, each taken as one vector over the whole fragment. With their u
 import math
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from gradientmail.algorithm.merge_rules import RoundRule, Sum, WeightedMean
 from gradientmail.algorithm.tensor_deltas import Delta, TensorDeltas
@@ -20,6 +21,13 @@ from gradientmail.utils.schema import TensorSpec
 def contribution_weight(tokens: int, steps: int) -> float:
     """``tokens² / steps``, or 0 for a contribution without tokens or without steps."""
     return tokens * tokens / steps if steps > 0 and tokens > 0 else 0.0
+
+
+class Cosines(NamedTuple):
+    """The mean cosine between a round's deltas: over the whole fragment, and without buffers."""
+
+    whole: float
+    trained: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +56,8 @@ class Merge:
         specs: Sequence[TensorSpec],
         use: Callable[[TensorSpec, Combination], object],
         spare: Mapping[str, memoryview] | None = None,
-    ) -> float | None:
-        """Pass each merged tensor to ``use``, on any thread. Return the cosine, if there is one.
+    ) -> Cosines | None:
+        """Pass each merged tensor to ``use``, on any thread. Return the cosines of several deltas.
 
         A tensor that has an F32 buffer in ``spare`` is summed there, which saves a buffer.
         """
@@ -71,12 +79,24 @@ class Merge:
             use(spec, merged)
             return deltas.pair_products()
 
-        pair_products = math.fsum(each_tensor(merge_tensor, specs).values())
+        products = each_tensor(merge_tensor, specs)
         learners = len(self.deltas)
         if learners < 2:
             return None
-        cosine = pair_products / (learners * (learners - 1))
-        return min(max(cosine, -1.0), 1.0)
+        whole = math.fsum(products.values()) / (learners * (learners - 1))
+        trained = self._cosine_over(
+            [name for name in products if name not in self.averaged], products
+        )
+        return Cosines(min(max(whole, -1.0), 1.0), min(max(trained, -1.0), 1.0))
+
+    def _cosine_over(self, names: Sequence[str], products: Mapping[str, float]) -> float:
+        """The mean cosine over these tensors, given each one's part of ``Σ uᵢ·uⱼ``."""
+        lengths = [
+            math.sqrt(math.fsum(delta.squares[name] for name in names)) / (delta.norm or 1.0)
+            for delta in self.deltas
+        ]
+        if_parallel = math.fsum(lengths) ** 2 - math.sumprod(lengths, lengths)
+        return math.fsum(products[name] for name in names) / if_parallel if if_parallel > 0 else 0.0
 
     def _is_direct(self, spec: TensorSpec) -> bool:
         """Whether a tensor gets the weighted mean in place of the rule.

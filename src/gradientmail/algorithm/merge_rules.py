@@ -96,6 +96,7 @@ class Sum:
     Nodes that share a fine-tuning job thus follow one machine's path. A commit applies a part of
     that sum, and the outer momentum applies the rest in the next few commits. For that, β is chosen
     for each round, up to 0.75 or a lower ``outer_momentum``. The default η and ``carry`` are 1.
+    The recipe for fine-tuning backs off from this rule while its steps are longer than useful.
     """
 
     kind = "sum"
@@ -124,15 +125,6 @@ class UnboundedSpectral:
 
 RoundRule = MergeRule | UnboundedSpectral
 """The rules that a round can have."""
-
-
-def rule_of_round(run_rule: MergeRule, *, mean: bool, bounded: bool) -> RoundRule:
-    """Return the rule of a round whose record has these values of ``mean`` and ``bounded``."""
-    if mean:
-        return WeightedMean()
-    if isinstance(run_rule, Spectral) and not bounded:
-        return UnboundedSpectral()
-    return run_rule
 
 
 def _mean_direction(deltas: TensorDeltas) -> DeltaSum:

@@ -34,6 +34,8 @@ FEATURES = {
     "fine_tuning": "0.8.0",
     "best_metric": "0.8.0",
     "best_mode": "0.8.0",
+    "recipes": "0.10.0",
+    "raises_rate": "0.10.0",
 }
 """The options that a node must know if a run uses them, and the release that added each."""
 

@@ -5,9 +5,15 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from gradientmail.algorithm import option_codec
+from gradientmail.algorithm.auto import suits_recipe
 from gradientmail.algorithm.diloco import DiLoCo, with_warmups
 from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum
-from gradientmail.algorithm.rules import OuterRules, rules_of
+from gradientmail.algorithm.option_codec import Generation
+from gradientmail.algorithm.recipes.base import Recipe
+from gradientmail.algorithm.recipes.classic import Classic
+from gradientmail.algorithm.recipes.fine_tuning import FineTuning
+from gradientmail.algorithm.recipes.pretraining import Pretraining
+from gradientmail.algorithm.rules import Rules, rules_of
 from gradientmail.events import JobCaution
 from gradientmail.events.process import announce_in_process
 from gradientmail.utils.schema import Schema
@@ -19,7 +25,8 @@ class ResolvedOptions:
 
     options: DiLoCo
     """Every option has the run's value, also the warmups and what ``DiLoCo.auto`` left open."""
-    rules: OuterRules
+    rules: Rules
+    recipe: Recipe
     exact_buffers: bool
     """Whether the changes of averaged buffers stay in F32, whatever the run's dtypes."""
 
@@ -35,7 +42,7 @@ class ResolvedOptions:
             return []
         if run.fragments == tensors:  # asking for more also gives one fragment per tensor
             passed = _limit_fragments(passed, tensors)
-        if self.rules.warmup and run.flush_on_close:
+        if self.rules.records_norms and run.momentum_warmup and run.flush_on_close:
             passed = replace(passed, flush_on_close=True)
         if (
             run.automatic is not None
@@ -54,11 +61,20 @@ class ResolvedOptions:
 def resolve(stored: Mapping[str, Any]) -> ResolvedOptions:
     """Read a manifest's ``algorithm``. Raises ``ValueError`` if this version cannot follow it."""
     options = with_warmups(DiLoCo.from_json(stored, strict=True))
+    generation = option_codec.generation_of(stored)
     return ResolvedOptions(
         options=options,
-        rules=rules_of(options, option_codec.generation_of(stored)),
+        rules=rules_of(options, generation),
+        recipe=recipe_of(options, generation),
         exact_buffers=option_codec.has_exact_buffers(stored),
     )
+
+
+def recipe_of(options: DiLoCo, generation: Generation) -> Recipe:
+    """Return the recipe of a run with these options. A fork may have changed any of them."""
+    if not (options.recipes and suits_recipe(options)):
+        return Classic(options, generation)
+    return FineTuning(options) if isinstance(options.merge, Sum) else Pretraining(options)
 
 
 def _limit_fragments(options: DiLoCo, most: int) -> DiLoCo:

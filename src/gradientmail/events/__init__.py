@@ -92,6 +92,7 @@ from gradientmail.events.problems import (
     TrainsWithout,
     UntrainedPartsDiffer,
 )
+from gradientmail.events.recipes import RecipeOff
 from gradientmail.events.reporting import log_events
 from gradientmail.events.resources import (
     Downloading,
@@ -169,6 +170,7 @@ __all__ = [
     "RankCaution",
     "RanksDiffer",
     "RateScaled",
+    "RecipeOff",
     "RoundClaimed",
     "RoundCommitted",
     "RoundSeen",

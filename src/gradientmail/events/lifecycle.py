@@ -92,9 +92,9 @@ class RateScaled(Event):
             )
         return as_user_writes(
             "the nodes split this job's training steps. To make up for that, this node multiplies "
-            "its learning rate by the square root of the number of nodes, up to 3, and shortens "
-            "its momentum. If you already raised the learning rate, undo that, or start a new run "
-            "with DiLoCo.auto(rate_factor=1)"
+            "its learning rate by up to the square root of the number of nodes, at most 3, and "
+            "shortens its momentum. If you already raised the learning rate, undo that, or start a "
+            "new run with DiLoCo.auto(rate_factor=1)"
         )
 
 
@@ -105,8 +105,9 @@ class MomentumShortened(Event):
     def __str__(self) -> str:
         return as_user_writes(
             "the nodes split this job's training steps. To make up for that, this node shortens "
-            "its optimizer's momentum, and the run lengthens its outer steps while they fall "
-            "short. To turn both off, start a new run with DiLoCo.auto(rate_factor=1)"
+            "its optimizer's momentum, and while the steps fall short, the run raises the learning "
+            "rate or the outer step. To turn both off, start a new run with "
+            "DiLoCo.auto(rate_factor=1)"
         )
 
 

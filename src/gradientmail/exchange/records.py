@@ -452,7 +452,7 @@ class SnapshotRecord(_Record):
     """Whether the node's traffic costs money."""
     rate_factor: _RateFactor = 1.0
     """What the node multiplied its learning rate by, as a mean over the pseudo-gradient's steps.
-    It is written only in a run that merges by ``Sum``."""
+    It is written only in a run that has a recipe, or merges by ``Sum``."""
     resumed_at: _Count = 0
     """The ``local_step`` of the saved state that the node has resumed from."""
     resumed_from: _Learner = ""
@@ -468,6 +468,8 @@ class SnapshotRecord(_Record):
     settings: _Settings = ""
     """The digest of the settings that the node has stored, if it knows its job's."""
     timesheet: Annotated[Timesheet | None, or_default(annotated(Timesheet), None)] = None
+    repeats: Annotated[bool, boolean] = False
+    """Whether the nodes have read their data so often that the recipe limits its gain."""
 
     def __post_init__(self) -> None:
         """Refuse a payload of another round or node."""
@@ -637,11 +639,15 @@ class RoundRecord(_Record):
     best: _Best = None
     """The state that the run keeps as its best, from this round on."""
     gain: Annotated[float, _positive] = 1.0
-    """The factor for η in this outer step: see ``algorithm.gain``."""
+    """The measured gain that applies to this outer step: see ``algorithm.gain``."""
     next_gain: Annotated[float, _positive] = 1.0
     """The fragment's gain after this round's measurement."""
     alone: Annotated[bool, boolean] = False
     """Whether no round so far had several contributions, so that η is 1 and β is 0."""
+    damping: Annotated[float, number] = 0.0
+    """How far this outer step has backed off towards η = 1 and β = 0, from 0 to 1."""
+    turning: Annotated[float, signed_number] = 0.0
+    """How strongly this round's pseudo-gradients have turned away from the momentum."""
 
     def __post_init__(self) -> None:
         """Refuse lists that are not sorted, and payloads of another round."""

@@ -4,12 +4,11 @@ import math
 from collections.abc import Container, Iterable, Mapping, Sequence
 from functools import cached_property
 
-from gradientmail.algorithm import history, rules, summing
+from gradientmail.algorithm import history
 from gradientmail.algorithm.commit_storage import ThinStorage, WholeStorage
 from gradientmail.algorithm.cutting import fragment_specs
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.algorithm.merge import Merge, contribution_weight
-from gradientmail.algorithm.merge_rules import rule_of_round
 from gradientmail.algorithm.outer import FragmentState, OuterStep
 from gradientmail.algorithm.precision import (
     QUANTIZED,
@@ -19,6 +18,7 @@ from gradientmail.algorithm.precision import (
     outer_specs,
     update_specs,
 )
+from gradientmail.algorithm.recipes.base import Choice, LateSteps, Norms, Round
 from gradientmail.algorithm.resolved import resolve
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.algorithm.tensor_deltas import Delta, root_mean_square
@@ -96,6 +96,7 @@ class Run:
         algorithm = self.resolved.options
         self.algorithm = algorithm
         self.rules = self.resolved.rules
+        self.recipe = self.resolved.recipe
         every = algorithm.full_every
         self.storage = ThinStorage(every, len(manifest.plan)) if every else WholeStorage()
         self.in_flight = min(algorithm.in_flight, len(manifest.plan))
@@ -156,11 +157,8 @@ class Run:
         late = 1 - on_time / max(made, 1)
         steps = max((part.steps for part in record.participants), default=0)
         is_short = self.schedule.is_short(record.round, steps)
-        learners = len(record.participants)
-        commits = record.version - 1
-        return self.rules.carry(
-            wanted, commits, late=late, learners=learners, is_short=is_short, alone=record.alone
-        )
+        late_steps = LateSteps(late, len(record.participants), is_short)
+        return self.recipe.carry(wanted, round_of(record), late_steps)
 
     def encoded(self, delta: Payload) -> Encoded:
         """The tensors of a snapshot."""
@@ -171,18 +169,16 @@ class Run:
         backend: Backend,
         parts: Iterable[tuple[Participant, Payload]],
         take: Take,
+        round_: Round,
         *,
         theta: Mapping[str, Array],
-        commits: int,
-        mean: bool,
-        bounded: bool,
         rms: bool = False,
     ) -> Merge:
         """Return the merge of a round, for its aggregator and for ``verify`` alike.
 
-        The ``squares`` of the participants' deltas must be known. ``theta`` and ``commits`` are the
-        fragment's before the round; ``mean``, ``bounded`` and ``rms`` are as in its record. Outlier
-        clipping's scale of 0 leaves a delta out. If that leaves none, the merge is zero.
+        The ``squares`` of the participants' deltas must be known. ``theta`` is the fragment's
+        before the round, and ``rms`` is as in its record. Outlier clipping's scale of 0 leaves a
+        delta out. If that leaves none, the merge is zero.
         """
         deltas = [
             Delta(
@@ -197,58 +193,45 @@ class Run:
             for participant, payload in parts
         ]
         merged = [delta for delta in deltas if delta.scale] or deltas
-        rule = rule_of_round(self.algorithm.merge, mean=mean, bounded=bounded)
-        return Merge(rule, merged, backend, take, self.averaged, theta, commits, rms)
+        rule = self.recipe.merge(round_)
+        return Merge(rule, merged, backend, take, self.averaged, theta, round_.commits, rms)
 
     def length(self, fragment: Fragment, squares: Mapping[str, float]) -> float:
         """The norm of a delta's trained tensors."""
         return math.sqrt(math.fsum(squares[spec.name] for spec in self.trained(fragment)))
 
-    def outer_step(
-        self, commits: int, momentum: float | None = None, *, gain: float = 1.0, alone: bool = False
-    ) -> OuterStep:
-        """The step of the trained tensors after ``commits`` commits, with a record's values."""
-        beta = self.rules.beta(self.algorithm, commits) if momentum is None else momentum
-        lr = 1.0 if alone else gain * self.rules.outer_lr(commits)
-        return OuterStep(lr, beta, self.algorithm.commit_dtype)
+    def outer_step(self, round_: Round, momentum: float | None) -> OuterStep:
+        """The step of a round's trained tensors, with the ``momentum`` of its record."""
+        beta = self.algorithm.momentum_after(round_.commits) if momentum is None else momentum
+        return OuterStep(self.recipe.outer_lr(round_), beta, self.algorithm.commit_dtype)
 
     def momentum(
         self,
         backend: Backend,
-        round_: int,
+        fragment: Fragment,
+        round_: Round,
         old: FragmentState,
         parts: Sequence[Participant],
         *,
         rms: bool,
-        alone: bool = False,
     ) -> float | None:
         """The β for a round's record, given the fragment's state before it."""
-        if alone:
-            return 0.0
-        merged = [part for part in parts if part.scale]
-        commits = self.schedule.version(round_) - 1
-        if self.rules.sums:
-            # A first commit has no momentum to oscillate with, and no node has its factor yet.
-            warmed_up = self.rules.beta(self.algorithm, commits) if commits else 1.0
-            beta = summing.momentum_for(merged, warmed_up=warmed_up)
-            return min(beta, self.algorithm.outer_momentum)
-        if not self.rules.caps_momentum:
-            return None
-        beta = self.rules.beta(self.algorithm, commits)
-        length = 0.0
-        if beta and old.outer:
-            fragment = self.fragments[self.schedule.fragment(round_)]
-            squares = each_tensor(
-                lambda spec: backend.sum_of_squares(old.momentum(spec.name)), self.trained(fragment)
-            )
-            length = self.length(fragment, squares)
-        total = sum(part.weight for part in merged)
-        shares = [part.weight / total for part in merged]
-        lengths = [part.scale * (part.length or 0.0) for part in merged]
-        deltas = root_mean_square(shares, lengths) if rms else math.sumprod(shares, lengths)
-        learners = self.rules.pair if len(merged) == 2 else len(merged)
-        cap = self.rules.momentum_cap(commits)
-        return rules.momentum(beta, old=length, deltas=deltas, learners=learners, cap=cap)
+
+        def squares_of(spec: TensorSpec) -> float:
+            return backend.sum_of_squares(old.momentum(spec.name))
+
+        def norms() -> Norms:
+            momentum = 0.0
+            if old.outer:
+                momentum = self.length(fragment, each_tensor(squares_of, self.trained(fragment)))
+            merged = [part for part in parts if part.scale]
+            total = sum(part.weight for part in merged)
+            shares = [part.weight / total for part in merged]
+            lengths = [part.scale * (part.length or 0.0) for part in merged]
+            mean = root_mean_square if rms else math.sumprod
+            return Norms(momentum, mean(shares, lengths))
+
+        return self.recipe.momentum(round_, norms)
 
     def older_versions(self, newest: int) -> Sequence[int]:
         """The versions before ``newest − 1`` that a fragment keeps."""
@@ -276,6 +259,13 @@ class Run:
         return [spec for spec in fragment.specs if spec.name not in self.averaged]
 
 
+def round_of(record: RoundRecord) -> Round:
+    """Return the facts in a record that a recipe decides by."""
+    merged = [part for part in record.participants if part.scale]
+    choice = Choice(record.mean, record.alone, record.gain, record.damping)
+    return Round(record.version - 1, merged, choice, record.bounded)
+
+
 def cut_into_fragments(
     schema: Schema, algorithm: DiLoCo, buffers: Container[str] = ()
 ) -> tuple[Fragment, ...]:
@@ -289,8 +279,11 @@ def read_run(manifest: Manifest) -> Run:
     try:
         return Run(manifest)
     except ValueError as error:
+        advice = ". If a newer version of gradientmail has created the run, upgrade"
+        if "upgrade" in str(error):
+            advice = ""
         raise ProtocolError(
-            f"the run's manifest has options this version cannot use: {error}"
+            f"the run's manifest has options this version cannot use: {error}{advice}"
         ) from None
 
 

@@ -508,12 +508,13 @@ class Session:
     def rate_factor(self) -> float:
         """The learning-rate multiplier that compensates for splitting the steps among nodes.
 
-        It is 1 unless the run's option ``rate_factor`` is a number or "sqrt", the default for a
-        fine-tuning job with ``total_samples``. Also apply ``momentum_power``, or a high learning
-        rate overshoots. A session with an ``optimizer`` does both, as do the trainers' callbacks.
+        It is 1 unless the run has ``raises_rate``, or its option ``rate_factor`` is a number or
+        "sqrt", the default for a fine-tuning job with ``total_samples``. Also apply
+        ``momentum_power``, or a high learning rate overshoots. A session with an ``optimizer`` does
+        both, as do the trainers' callbacks.
 
-        A loop that reads this value must apply it. If a loop never reads it, the merge of a
-        fine-tuning job makes up for the missing factor.
+        A loop that reads this value must apply it. If a loop never reads it, the outer step of a
+        run with a recipe makes up for the missing factor.
         """
         return self._lifecycle.rates.factor(self._worker, self.algorithm)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gradientmail.algorithm.merge_rules import Rda
+from gradientmail.algorithm.merge_rules import Rda, WeightedMean
 from gradientmail.algorithm.outer import (
     FragmentState,
     OuterStep,
@@ -27,11 +27,12 @@ from gradientmail.algorithm.precision import (
     update_specs,
 )
 from gradientmail.algorithm.rate_factor import LARGEST as LARGEST_GAIN
+from gradientmail.algorithm.rate_factor import MEASURED
 from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.node.run import Fragment, Run, arrays_over, payload_arrays
+from gradientmail.node.run import Fragment, Run, arrays_over, payload_arrays, round_of
 from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import memory
@@ -62,8 +63,9 @@ class Arithmetic:
         self._run = run
         self._backend = backend
         options = run.algorithm
-        first_step = run.outer_step(0, gain=LARGEST_GAIN if run.rules.measures_gain else 1.0)
-        self._longest_step = max(1.0, (1 + options.outer_momentum) * first_step.lr)
+        lr = max(options.outer_lr, 1.0 if options.momentum_warmup else 0.0)
+        gain = LARGEST_GAIN if options.rate_factor == MEASURED else 1.0
+        self._longest_step = max(1.0, (1 + options.outer_momentum) * gain * lr)
         """The longest outer step, as a multiple of the round's merged pseudo-gradient."""
 
     # Recomputing the whole step, if the pseudo-gradients still exist
@@ -98,15 +100,15 @@ class Arithmetic:
             self._backend,
             zip(record.participants, deltas, strict=True),
             memory,
+            round_of(record),
             theta=old.arrays(self._backend).theta if old else {},
-            commits=record.version - 1,
-            mean=record.mean or old is None,  # the cosine is the same under every rule
-            bounded=record.bounded,
             rms=record.rms,
         )
+        if old is None:  # the cosine is the same under every rule
+            merge = replace(merge, rule=WeightedMean())
         specs = run.fragments[run.schedule.fragment(record.round)].specs
-        cosine = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
-        return Merged(tensors, cosine, final)
+        cosines = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
+        return Merged(tensors, None if cosines is None else cosines.whole, final)
 
     def step_faults(
         self, record: RoundRecord, old: CommittedState, new: CommittedState, merged: Merged
@@ -130,7 +132,7 @@ class Arithmetic:
             step(self._backend, [spec], change, memory)
             return self._mismatch(spec, before, after, expected, MERGE_TOLERANCE)
 
-        for step, spec in self._steps(fragment, old.version, record):
+        for step, spec in self._steps(fragment, record):
             if spec.count == 1 and isinstance(self._run.algorithm.merge, Rda):
                 continue  # version 0.1.0 merged these differently; ``trace_faults`` checks them
             mismatch = recompute(step, spec)
@@ -145,12 +147,8 @@ class Arithmetic:
         buffer = layout.blank(memory)
         return buffer, arrays_over(self._backend, buffer, layout)
 
-    def _steps(
-        self, fragment: Fragment, commits: int, record: RoundRecord
-    ) -> list[tuple[OuterStep, TensorSpec]]:
-        trained = self._run.outer_step(
-            commits, record.momentum, gain=record.gain, alone=record.alone
-        )
+    def _steps(self, fragment: Fragment, record: RoundRecord) -> list[tuple[OuterStep, TensorSpec]]:
+        trained = self._run.outer_step(round_of(record), record.momentum)
         return [(step_of(trained, spec, self._run.averaged), spec) for spec in fragment.specs]
 
     # Old and new state, compared without the pseudo-gradients
@@ -169,14 +167,13 @@ class Arithmetic:
         fragment = run.fragments[run.schedule.fragment(record.round)]
         before = old.arrays(backend)
         after = new.arrays(backend)
-        beta = run.momentum(
-            backend, record.round, before, record.participants, rms=record.rms, alone=record.alone
-        )
+        facts = round_of(record)
+        beta = run.momentum(backend, fragment, facts, before, record.participants, rms=record.rms)
         if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGE_TOLERANCE):
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
         if all(self._has_same_momentum(before, after, spec) for spec in fragment.specs):
             return  # a final round, or one whose pseudo-gradients were zero
-        for outer, spec in self._steps(fragment, old.version, record):
+        for outer, spec in self._steps(fragment, record):
             new_momentum = after.momentum(spec.name)
             old_momentum = before.momentum(spec.name)
             results = (new_momentum, after.master(spec.name))

@@ -3,14 +3,13 @@
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator
 
-from gradientmail.algorithm.gain import largest_gain
 from gradientmail.backend.base import Backend
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import Participant, Ref, RoundRecord, SnapshotRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.node.run import Fragment, Run
+from gradientmail.node.run import Fragment, Run, round_of
 from gradientmail.node.syncer.aggregation.collector import judge
 from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.verification.arithmetic import COSINE_TOLERANCE, Arithmetic, Merged
@@ -20,12 +19,11 @@ from gradientmail.verification.report import Violation
 
 def _choice_faults(run: Run, record: RoundRecord) -> Iterator[str]:
     """Describe a kind of outer step that the run's rules do not allow in this round."""
-    if record.alone and not (run.rules.follows_lone_node and len(record.participants) == 1):
+    if record.alone and len(record.participants) != 1:
         yield "it is recorded as the step of a lone node, which it cannot be"
-    samples = [part.tokens for part in record.participants if part.scale]
-    largest = largest_gain(samples) if run.rules.measures_gain and not record.mean else 1.0
-    if not 1 <= record.gain <= largest:
-        yield f"the recorded gain is {record.gain!r}, but it must be from 1 to {largest!r}"
+    elif record.damping > 1 or not run.recipe.allows(round_of(record)):
+        found = f"gain {record.gain!r}, damping {record.damping!r} and alone={record.alone}"
+        yield f"the run's rules do not allow the recorded {found}"
 
 
 class CommitChecker:

@@ -8,13 +8,17 @@ from functools import partial
 import pytest
 import torch
 import torch.distributed as dist
-from tests.session.loop.scripts import Script, together, values
+from tests.node.syncer.worlds import Archive, World
+from tests.session.loop.scripts import ROWS, Script, together, values
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import SGD, Adagrad, AdamW, RMSprop
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
+from torch.utils.data import DataLoader
 
 import gradientmail as gm
 from gradientmail.session.loop.rates import kind_of, scale_rates
+from gradientmail.testing.simulation.virtual_time import run_virtual
+from gradientmail.testing.simulation.world import train_together
 
 needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs PyTorch 2.9")
 
@@ -47,6 +51,13 @@ def weights_after(new_optimizer, *, power=1, factor=1):
     return weight.detach()
 
 
+def plain_sgd(parameters, **settings):
+    """Newer versions of PyTorch refuse a negative dampening, but only in the constructor."""
+    optimizer = SGD(parameters, momentum=0.9)
+    optimizer.param_groups[0].update(settings)
+    return optimizer
+
+
 def muon(parameters, **settings):
     return torch.optim.Muon(parameters, **settings)
 
@@ -57,7 +68,7 @@ def muon(parameters, **settings):
         (AdamW, {"betas": (0.9**4, 0.999)}),
         pytest.param(muon, {"momentum": 0.95**4}, marks=needs_muon),
         (partial(RMSprop, momentum=0.9), {"momentum": 0.9**4, "lr": 0.1 * (1 - 0.9**4)}),
-        (partial(SGD, momentum=0.9), {"momentum": 0.9**3, "dampening": 1 - 10 * (1 - 0.9**3)}),
+        (plain_sgd, {"momentum": 0.9**3, "dampening": 1 - 10 * (1 - 0.9**3)}),
         (OwnMomentum, {}),
         (Adagrad, {}),
     ],
@@ -65,6 +76,101 @@ def muon(parameters, **settings):
 def test_four_nodes_shorten_the_momentum_but_not_the_steps(new_optimizer, shortened):
     expected = weights_after(partial(new_optimizer, **shortened))
     torch.testing.assert_close(weights_after(new_optimizer, power=4), expected)
+
+
+class Lion(torch.optim.Optimizer):
+    def __init__(self, parameters, lr=0.01, betas=(0.9, 0.99)):
+        super().__init__(parameters, {"lr": lr, "betas": betas})
+        self.mean = torch.zeros_like(self.param_groups[0]["params"][0])
+
+    def step(self):
+        (group,) = self.param_groups
+        (weight,) = group["params"]
+        mix, decay = group["betas"]
+        weight.data -= group["lr"] * self.mean.lerp(weight.grad, 1 - mix).sign()
+        self.mean.lerp_(weight.grad, 1 - decay)
+
+
+@pytest.mark.parametrize(
+    ("new_optimizer", "nodes", "settings"),
+    [
+        (Lion, 4, {"lr": 0.02}),
+        (Lion, 9, {"lr": 0.03, "betas": (0.9**2.25, 0.99)}),
+        pytest.param(muon, 4, {"lr": 0.002}, marks=needs_muon),
+        (AdamW, 4, {"lr": 0.002, "betas": (0.9**4, 0.999)}),
+    ],
+)
+def test_a_normalized_update_keeps_its_momentum_while_the_steps_fall_short(
+    new_optimizer, nodes, settings
+):
+    found = weights_after(new_optimizer, power=nodes, factor=nodes**0.5)
+    torch.testing.assert_close(found, weights_after(partial(new_optimizer, **settings)))
+
+
+def fine_tuned(new_optimizer, nodes):
+    """How far 800 steps with noisy batches move a layer towards its target, in virtual time."""
+    draw = torch.Generator().manual_seed(0)
+    target = torch.randn(24, 24, generator=draw) / 24**0.5
+    world = World(gm.DiLoCo.auto(total_samples=800 * 8, fine_tuning=True))
+
+    def add_node(name):
+        def change(model, _):
+            inputs = torch.randn(4, 24, generator=draw)
+            outputs = inputs @ target.T + 6 * torch.randn(4, 24, generator=draw)
+            optimizer.zero_grad()
+            (model(inputs) - outputs).square().mean().backward()
+            optimizer.step()
+
+        def state():
+            return node.learner.run_state()
+
+        model = torch.nn.Linear(24, 24, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        optimizer = new_optimizer(model.parameters())
+        node = world.node(name, model=model, change=change)
+        scale_rates(optimizer, lambda: state().rate_factor, undo, lambda: state().momentum_power)
+
+    with ExitStack() as undo:
+        for name in "abcd"[:nodes]:
+            add_node(name)
+        run_virtual(lambda: train_together(world.nodes, 800 // nodes))
+    return float((world.nodes[0].training.model.weight.detach() * target).sum())
+
+
+@pytest.mark.full_size
+@pytest.mark.parametrize(
+    ("new_optimizer", "share"),
+    [
+        (partial(Lion, lr=8e-5), 0.65),
+        pytest.param(partial(muon, lr=8e-4, weight_decay=0), 0.85, marks=needs_muon),
+    ],
+)
+def test_four_nodes_fine_tune_nearly_as_far_as_one_with_a_normalized_update(new_optimizer, share):
+    assert fine_tuned(new_optimizer, 4) > share * fine_tuned(new_optimizer, 1)
+
+
+class Sam(torch.optim.Optimizer):
+    """It shares its groups with the optimizer that it steps."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+        self.base = AdamW(self.param_groups)
+        self.param_groups = self.base.param_groups
+
+    def step(self):
+        self.base.step()
+
+
+def test_optimizers_that_share_their_groups_are_adjusted_once():
+    with ExitStack() as undo:
+
+        def new_sam(parameters):
+            sam = Sam(parameters)
+            scale_rates(sam.base, lambda: 2, undo, lambda: 4)
+            return sam
+
+        found = weights_after(new_sam, factor=2, power=4)
+    torch.testing.assert_close(found, weights_after(AdamW, factor=2, power=4))
 
 
 def test_sgd_is_recognized_inside_a_zero_redundancy_optimizer(tmp_path):
@@ -135,6 +241,22 @@ def test_a_new_run_chooses_its_rule_by_the_optimizer(new_optimizer, options, exp
     assert (run.rate_factor, run.merge, run.outer_momentum) == expected
     with Script().session(store, algorithm=algorithm) as session:
         assert session.algorithm == run
+
+
+@pytest.mark.parametrize(("epochs", "repeats"), [(2, False), (12, True)])
+def test_a_run_learns_that_a_sharded_loader_repeats_its_data(epochs, repeats):
+    def train(script, session, meet):
+        loader = session.shard(DataLoader(ROWS, 8, shuffle=True))
+        for _ in session.epochs(epochs):
+            for rows in loader:
+                meet()
+                script.step(rows)
+
+    lockstep = {"sync_every": 2, "sync_warmup": 0, "overlap_steps": 0, "quorum_size": 2}
+    algorithm = gm.DiLoCo.auto(fragments=1, **lockstep)
+    together(train, Script(), Script(), store=(store := Archive()), algorithm=algorithm)
+    snapshots = [ever[0] for key, ever in store.ever.items() if key.startswith("snapshots/")]
+    assert any(b'"repeats":true' in snapshot for snapshot in snapshots) == repeats
 
 
 @pytest.mark.parametrize(("rate_factor", "momenta"), [(None, {0.9, 0.81}), (1, {0.9})])

@@ -8,7 +8,7 @@ from gradientmail.events import Aligned, ParametersNotFinite
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.learner.shared_state import Arrival, Origin, Repair, SharedState
 from gradientmail.node.learner.snapshots import Snapshots
-from gradientmail.node.run import Run
+from gradientmail.node.run import Run, round_of
 
 
 class Aligner:
@@ -71,8 +71,9 @@ class Aligner:
         shared_state.rounds_seen = max(shared_state.rounds_seen, record.round)
         counts.commit(fragment, merged, replaced)
         shared_state.length.commit(record.samples_so_far, counts.tokens)
-        samples = [part.tokens for part in record.participants if part.scale]
-        self._snapshots.rate_factor.note_round(fragment, samples, counts.step)
+        self._snapshots.rate_factor.note_round(
+            fragment, counts.step, nodes=round_of(record).nodes, gain=record.next_gain
+        )
         event = Aligned(
             round=record.round,
             fragment=fragment,

@@ -213,6 +213,8 @@ class SharedState:
     """Whether this node's last steps must be committed, or their data is lost to the run."""
     shares_data: bool = False
     """Whether other nodes take over the data that this one does not read."""
+    passes: float = 0.0
+    """About how many times the nodes have read a shuffled data set, since this one began to."""
     settings: str = ""
     """The digest under which this node's settings are stored; empty until they are."""
     settings_differ: bool = False

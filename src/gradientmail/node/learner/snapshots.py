@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from time import perf_counter
 
-from gradientmail.algorithm.rate_factor import RateFactor
+from gradientmail.algorithm.node_rates import RateFactor
 from gradientmail.backend.base import Parameters
 from gradientmail.exchange.records import LoopState, RoundRecord
 from gradientmail.node.learner.metrics import add_metrics
@@ -58,9 +58,7 @@ class Snapshots:
         self._measure_load = measure_load
         self._carries = carries
         self._process = secrets.randbits(24)
-        self.rate_factor = RateFactor(
-            run.algorithm.rate_factor, len(run.fragments), ramps=not run.rules.sums
-        )
+        self.rate_factor = RateFactor(run.recipe, len(run.fragments))
         self.came_late = shared_state.length.is_reached
         """Whether the run was finished before this learner joined."""
         self.is_flushing = False

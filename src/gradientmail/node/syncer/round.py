@@ -43,7 +43,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.node.syncer.aggregation.collector import Collector
 from gradientmail.node.syncer.aggregation.election import RoundClaim
-from gradientmail.node.syncer.aggregation.merge_step import choose_step, compute
+from gradientmail.node.syncer.aggregation.merge_step import compute, history_of
 from gradientmail.node.syncer.aggregation.outer_state import OuterStateCache
 from gradientmail.node.syncer.aggregation.quorum import SnapshotWaiter
 from gradientmail.node.syncer.aggregation.round_record import (
@@ -109,8 +109,8 @@ async def close_round(
     # 2. Merge. It consumes the old outer state, even if it fails.
     yield Stage.MERGE
     began = context.clock.now()
-    choice = choose_step(context, collector)
-    step = await context.offload(compute, context, collector, parts.outer_state.pop(), choice)
+    history = history_of(context, collector)
+    step = await context.offload(compute, context, collector, parts.outer_state.pop(), history)
     collector.release()
     parts.own_deltas.cached.pop(number, None)
     merge_seconds = context.clock.now() - began

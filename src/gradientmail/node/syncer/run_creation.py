@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.algorithm.auto import OptimizerKind, for_job, overriding
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge_rules import Spectral
 from gradientmail.backend.fingerprints import fitting
-from gradientmail.events import Callback, Event, WaitingForCreator
+from gradientmail.events import Callback, Event, RecipeOff, WaitingForCreator
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
@@ -220,6 +220,8 @@ async def create_run(
                 await upload.upload(await seal(index))
         manifest = _manifest(draft, fragments, refs, settings.learner, clock.wall())
         stored = await exchange.create_manifest(manifest)
+        if stored.run_id == manifest.run_id and (names := _overriding(draft)):
+            emit(RecipeOff(options=names))
     if is_shared:
         await upload.clear()
     used = {ref.key for ref in stored.init}
@@ -227,6 +229,19 @@ async def create_run(
     await exchange.delete(key for key in initial_keys if key not in used)
     layouts = [fragment.theta for fragment in fragments]
     return stored, list(map(payloads.hold, refs, draft.buffers, layouts))
+
+
+def _overriding(draft: Draft) -> tuple[str, ...]:
+    """Name the options that keep a new run from the recipe that it would otherwise follow."""
+    if draft.is_fine_tuning is None:
+        return ()
+    usual = for_job(
+        DiLoCo.auto(total_samples=draft.algorithm.total_samples),
+        is_fine_tuning=draft.is_fine_tuning,
+        shares_steps=draft.counting.shares_steps,
+        optimizer=draft.counting.optimizer,
+    )
+    return overriding(draft.algorithm, usual)
 
 
 async def seal_initial(payloads: PayloadCache, fragment: int, unsealed: PayloadBuffer) -> Sealed:

@@ -196,6 +196,9 @@ class ShardCoordinator:
             if any(grant.token != self._token for grant in cursor.grants):
                 self._shared_state.shares_data = True
             account.receive(claimed)
+            if source.length:
+                passes = account.granted * account.grant_queue.readers / source.length
+                self._shared_state.passes = max(self._shared_state.passes, passes)
             if not account.held:
                 self._accounts.remove(account)
             await account.chain.sweep(cursor, self._fork_rounds())

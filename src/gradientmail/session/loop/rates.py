@@ -7,8 +7,10 @@ multiplies the previous learning rate.
 
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 from torch.optim import Optimizer
 
@@ -25,6 +27,8 @@ HIGH_SGD_RATE = 0.15
 """The limit for ``lr / (1 − momentum)``. In benchmarks, ``Sum`` holds at 0.1 and fails at 0.2."""
 LARGEST_SGD_POWER = 3
 """With a shorter momentum, SGD applies more of each gradient at once, and so is less stable."""
+LARGEST_SPARED_POWER = 4
+"""If Muon or Lion kept more of their momentum than this, it would lag far behind the model."""
 
 
 def innermost(optimizer: Any) -> Any:
@@ -96,8 +100,20 @@ def _has_unknown_momentum(group: Group) -> bool:
     return bool(group.get("momentum")) and group.keys().isdisjoint((SGD_KEY, RMSPROP_KEY, MUON_KEY))
 
 
+def _normalizes(group: Group) -> bool:
+    """Whether each update has a fixed length, as in Muon and Lion. Adam's ``eps`` rules that out.
+
+    A shorter momentum then leaves less signal in a step. So such a group keeps the part of its
+    momentum for which the run has raised the learning rate, because its steps fall short.
+    """
+    return MUON_KEY in group or ("betas" in group and not group.get("eps"))
+
+
 def _shortened(group: Group, factor: float, power: float) -> tuple[Group, float]:
     """Return a group's settings for a shorter momentum, and what that multiplies its steps by."""
+    if _normalizes(group):
+        spared = min(max(round(factor**2, 6), 1.0), LARGEST_SPARED_POWER)
+        power = max(power / spared, 1.0)
     first, *others = group.get("betas") or (None,)
     if first is not None:
         return {"betas": (first**power, *others)}, 1.0
@@ -114,6 +130,18 @@ def _shortened(group: Group, factor: float, power: float) -> tuple[Group, float]
     return {"momentum": short}, (1 - usual) / (1 - short) if RMSPROP_KEY in group else 1.0
 
 
+@dataclass
+class _Replaced:
+    """A group of parameters that is scaled at the moment, and the script's own values for it."""
+
+    group: Group
+    own: Group
+
+
+_replaced = WeakValueDictionary[int, _Replaced]()
+"""By the ``id`` of the group. Optimizers may share their groups, as SAM and its base do."""
+
+
 class _Scaling:
     """Step hooks that scale an optimizer's learning rate and momentum, and then restore them."""
 
@@ -123,8 +151,7 @@ class _Scaling:
         self._optimizer = optimizer
         self._factor = factor
         self._power = power
-        self._replaced: list[tuple[Group, Group]] = []
-        """Each changed group of parameters, with the script's own values."""
+        self._replaced: list[_Replaced] = []
 
     def before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         """Scale the learning rates. With a closure, do so only after it has run.
@@ -143,9 +170,9 @@ class _Scaling:
 
     def with_own_values(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
         """Put the script's values into a ``state_dict`` that is saved in an interrupted step."""
-        own_values = {id(group): own for group, own in self._replaced}
         for group, saved in zip(optimizer.param_groups, state["param_groups"], strict=False):
-            saved.update(own_values.get(id(group), {}))
+            if replaced := _replaced.get(id(group)):
+                saved.update(replaced.own)
 
     def _apply_after(self, closure: Callable[[], object]) -> object:
         self.restore()
@@ -160,18 +187,23 @@ class _Scaling:
         if factor == power == 1:
             return
         for group in self._optimizer.param_groups:
+            if id(group) in _replaced:
+                continue
             changes: Group = {}
             length = 1.0
             if power != 1:
                 changes, length = _shortened(group, factor, power)
             if group.get("lr") is not None and factor != length:
                 changes["lr"] = group["lr"] * (factor / length)
-            self._replaced.append((group, {name: group[name] for name in changes}))
+            replaced = _Replaced(group, {name: group[name] for name in changes})
+            self._replaced.append(replaced)
+            _replaced[id(group)] = replaced
             group.update(changes)
 
     def restore(self) -> None:
         """Put the script's own values back."""
         while self._replaced:
-            group, own = self._replaced[-1]  # it stays listed, in case a signal handler saves now
-            group.update(own)
+            replaced = self._replaced[-1]  # it stays listed, in case a signal handler saves now
+            replaced.group.update(replaced.own)
+            _replaced.pop(id(replaced.group), None)
             self._replaced.pop()

@@ -18,6 +18,7 @@ from tests.session.models import QUICK, net
 
 import gradientmail as gm
 from gradientmail.algorithm.precision import encode_tensors
+from gradientmail.algorithm.recipes import base as recipes
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.exchange import layout
@@ -143,9 +144,8 @@ class Round:
         """The value that all elements of the merge have."""
         out = np.zeros(SHAPE, np.float32)
         parts = ((x, self.collector.payloads[x.learner]) for x in self.collector.participants())
-        merge = self.run.merge(
-            BACKEND, parts, HOST.take, theta={}, commits=0, mean=False, bounded=False
-        )
+        first = recipes.Round(0, (), recipes.Choice())
+        merge = self.run.merge(BACKEND, parts, HOST.take, first, theta={})
         merge.run(self.fragment.specs, lambda _, delta: BACKEND.combine(delta, out))
         assert (out == out[0, 0]).all()
         return float(out[0, 0])

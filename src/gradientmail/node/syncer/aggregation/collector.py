@@ -94,7 +94,7 @@ class Collector:
         for learner, record in sorted(self.accepted.items()):
             scale, direction = self._verdicts.get(learner, (1.0, None))
             weight = run.weight(record.tokens, record.steps)
-            length = self._lengths[learner] if run.rules.caps_momentum else None
+            length = self._lengths[learner] if run.rules.records_norms else None
             participant = Participant(
                 learner,
                 record.local_step,

@@ -1,13 +1,13 @@
 """Merges a round's pseudo-gradients (deltas), and takes the outer step.
 
-The formulas are in ``algorithm/merge.py`` and ``algorithm/outer.py``.
+The run's recipe decides how. The formulas are in ``algorithm/merge.py`` and ``algorithm/outer.py``.
 """
 
 import math
-from typing import NamedTuple
 
-from gradientmail.algorithm import gain, rules
+from gradientmail.algorithm import rules
 from gradientmail.algorithm.outer import FragmentState, Transition, step_of
+from gradientmail.algorithm.recipes.base import History, Measured, Round, Signal
 from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.node.run import arrays_over
@@ -18,54 +18,35 @@ from gradientmail.node.syncer.context import Context
 from gradientmail.utils.schema import TensorSpec
 
 
-class StepChoice(NamedTuple):
-    """What the run's history decides about an outer step. ``RoundRecord`` explains the fields."""
-
-    mean: bool
-    alone: bool
-    gain: float = 1.0
-    own_gain: float = 1.0
-    """The ``next_gain`` of the fragment's last record."""
-
-
-def choose_step(context: Context, collector: Collector) -> StepChoice:
-    """Choose a round's kind of step, by the newest known record of each fragment."""
-    run = context.run
-    newest = [context.poller.commit_log.newest(fragment.index) for fragment in run.fragments]
+def history_of(context: Context, collector: Collector) -> History:
+    """Return what the newest known record of each fragment says about this round's step."""
+    newest = [context.poller.commit_log.newest(one.index) for one in context.run.fragments]
+    measured = [Measured(one.next_gain, one.turning) if one else Measured() for one in newest]
     was_alone = all(record.alone for record in newest if record)
-    alone = run.rules.follows_lone_node and was_alone and len(collector.accepted) == 1
-    mean = takes_mean(context, collector)
-    if not run.rules.measures_gain:
-        return StepChoice(mean, alone)
-    gains = [record.next_gain if record else 1.0 for record in newest]
-    own = gains[collector.fragment.index]
-    applied = 1.0 if mean else gain.applied_gain(own, gains, _merged_samples(collector))
-    return StepChoice(mean, alone, applied, own)
+    return History(
+        is_alone=was_alone and len(collector.accepted) == 1,
+        is_ending=_is_ending(context, collector),
+        own=measured[collector.fragment.index],
+        fragments=measured,
+    )
 
 
-def _merged_samples(collector: Collector) -> list[int]:
-    return [part.tokens for part in collector.participants() if part.scale]
-
-
-def takes_mean(context: Context, collector: Collector) -> bool:
-    """Whether this round uses the plain weighted mean, as the end of a run does.
-
-    That is decided by ``rules.takes_mean``, or because at least half of the learners are leaving.
-    """
+def _is_ending(context: Context, collector: Collector) -> bool:
+    """Whether several learners contribute, and the run ends soon or half of them are leaving."""
     snapshots = collector.accepted.values()
-    total = context.run.algorithm.total_samples
-    if not context.run.rules.ends_with_mean or len(snapshots) < 2:
+    if len(snapshots) < 2:
         return False
     samples = sum(snapshot.tokens for snapshot in snapshots)
     steps = max(snapshot.steps for snapshot in snapshots)
     done = collector.total_samples() or 0
+    total = context.run.algorithm.total_samples
     leaving = [snapshot for snapshot in snapshots if snapshot.final]
-    is_ending = 2 * len(leaving) >= len(snapshots)
-    return is_ending or rules.takes_mean(samples, steps, done=done, total=total)
+    are_leaving = 2 * len(leaving) >= len(snapshots)
+    return are_leaving or rules.is_ending(samples, steps, done=done, total=total)
 
 
 def compute(
-    context: Context, collector: Collector, state: CommittedState, choice: StepChoice
+    context: Context, collector: Collector, state: CommittedState, history: History
 ) -> ComputedStep:
     """Merge each tensor's deltas and apply the outer step. Runs on a worker thread.
 
@@ -83,10 +64,12 @@ def compute(
     old = state.arrays(backend)
     new = FragmentState(out["theta"], out["outer"])
     rms = collector.fragment.has_slices
-    beta = run.momentum(backend, collector.round, old, participants, rms=rms, alone=choice.alone)
-    outer_step = run.outer_step(state.version, beta, gain=choice.gain, alone=choice.alone)
-    samples = _merged_samples(collector)
-    is_measured = run.rules.measures_gain and len(samples) > 1
+    merged = [participant for participant in participants if participant.scale]
+    choice = run.recipe.choose(history, merged)
+    facts = Round(state.version, merged, choice, run.manifest.bounded)
+    beta = run.momentum(backend, collector.fragment, facts, old, merged, rms=rms)
+    outer_step = run.outer_step(facts, beta)
+    is_measured = run.recipe.measures and len(merged) > 1
     agreement = _Agreement(backend)
     final = collector.all_final
     clamped = list[str]()
@@ -102,34 +85,18 @@ def compute(
     deltas = (
         (participant, collector.payloads[participant.learner]) for participant in participants
     )
-    merge = run.merge(
-        backend,
-        deltas,
-        take,
-        theta=old.theta,
-        commits=state.version,
-        mean=choice.mean,
-        bounded=run.manifest.bounded,
-        rms=rms,
-    )
-    cosine = merge.run(collector.fragment.specs, move, _spare(payloads["theta"]))
+    merge = run.merge(backend, deltas, take, facts, theta=old.theta, rms=rms)
+    cosines = merge.run(collector.fragment.specs, move, _spare(payloads["theta"]))
     without_momentum = state.version > 0 and state.outer is None
-    next_gain = choice.own_gain
-    if cosine is not None and (measured := agreement.cosine()) is not None:
-        steps = sum(participant.merged_steps for participant in participants)
-        next_gain = gain.next_gain(
-            next_gain, agreement=measured, cosine=cosine, samples=samples, steps=steps
-        )
+    measured = Measured(history.own.next_gain)
+    with_momentum = agreement.cosine()
+    if cosines is not None and with_momentum is not None:
+        repeats = any(snapshot.repeats for snapshot in collector.accepted.values())
+        signal = Signal(with_momentum, cosines.trained, cosines.whole, outer_step.momentum, repeats)
+        measured = run.recipe.measure(facts, history.own, signal)
+    cosine = None if cosines is None else cosines.whole
     return ComputedStep(
-        payloads,
-        tuple(sorted(clamped)),
-        cosine,
-        beta,
-        without_momentum,
-        choice.mean,
-        choice.gain,
-        next_gain,
-        choice.alone,
+        payloads, tuple(sorted(clamped)), cosine, beta, without_momentum, choice, measured
     )
 
 

@@ -83,13 +83,15 @@ def record_of(
         merger=context.learner if node_ids.is_merger(context.learner) else "",
         whole=stored.whole,
         without_momentum=step.without_momentum,
-        mean=step.mean,
+        mean=step.choice.mean,
         bounded=context.run.manifest.bounded,
         rms=collector.fragment.has_slices,
         best=best_after(context.run, previous, offers),
-        gain=step.gain,
-        next_gain=step.next_gain,
-        alone=step.alone,
+        gain=step.choice.gain,
+        alone=step.choice.alone,
+        damping=step.choice.damping,
+        next_gain=step.measured.next_gain,
+        turning=step.measured.turning,
     )
     if step.clamped:
         context.emit(ParametersOutOfRange(round=round_number, tensors=step.clamped))

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 
+from gradientmail.algorithm.recipes.base import Choice, Measured
 from gradientmail.exchange.records import RoundRecord, Update
 from gradientmail.exchange.sealing import Payload, PayloadBuffer, Sealed
 from gradientmail.node.learner.shared_state import Outgoing
@@ -19,10 +20,8 @@ class ComputedStep(NamedTuple):
     """The mean cosine between the deltas. This field and those below go into the record."""
     momentum: float | None
     without_momentum: bool
-    mean: bool
-    gain: float
-    next_gain: float
-    alone: bool
+    choice: Choice
+    measured: Measured
 
 
 class StoredStep(NamedTuple):

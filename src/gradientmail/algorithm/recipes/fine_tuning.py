@@ -1,0 +1,95 @@
+"""The recipe for fine-tuning: follow one machine's path, and never go further.
+
+A usual learning rate is far below the best one, so the result depends on how far the weights move.
+The nodes raise their rate by √N, and ``Sum`` supplies the rest of the factor N. Once the gain of
+``gain.py`` shows that the steps no longer fall short, as at a tuned rate, longer ones only add
+noise. The nodes then halve their factor, and ``Spectral`` averages that noise instead.
+
+``benchmarks/ablations.py`` shows what gets worse without each rule.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from statistics import geometric_mean
+from typing import override
+
+from gradientmail.algorithm import gain, summing
+from gradientmail.algorithm.merge_rules import RoundRule, Spectral, Sum, WeightedMean
+from gradientmail.algorithm.rate_factor import rounded_nodes
+from gradientmail.algorithm.recipes.base import (
+    Choice,
+    History,
+    LateSteps,
+    Measured,
+    Norms,
+    Recipe,
+    Round,
+    Signal,
+)
+from gradientmail.algorithm.rules import CARRY
+from gradientmail.algorithm.summing import DeltaCounts
+
+SMALLEST_GAIN = 0.5
+"""The gain starts at 1, which stands for the whole sum, and stays from this value up to 1."""
+LEAST_SHARED = 0.2
+"""A merged delta whose shared fraction is below this is mostly noise, and changes no gain."""
+SUMS_FROM = 0.85
+"""From this gain on, the steps count as too short, and the run sums them."""
+BACKED_OFF_FACTOR = 0.5
+"""Below that gain, the nodes apply this share of their factor. ``Spectral`` makes up for it."""
+BACKED_OFF_MOMENTUM = 0.58
+"""Below that gain, β stops here. With more, a long job moves further than on one machine."""
+
+
+@dataclass(frozen=True)
+class FineTuning(Recipe):
+    """The recipe for nodes that share the steps of a fine-tuning job."""
+
+    @override
+    def rate_factor(self, nodes: float, gain: float) -> float:
+        whole = math.sqrt(rounded_nodes(nodes))
+        return whole if gain >= SUMS_FROM else max(BACKED_OFF_FACTOR * whole, 1.0)
+
+    @override
+    def carry(self, wanted: float, round_: Round, late: LateSteps) -> float:
+        """Every step counts exactly once."""
+        return 1.0 if wanted == CARRY else wanted
+
+    @override
+    def choose(self, history: History, merged: Sequence[DeltaCounts]) -> Choice:
+        """All fragments back off together, since a node has one learning rate."""
+        shared = geometric_mean(fragment.next_gain for fragment in history.fragments)
+        shared = max(shared, SMALLEST_GAIN)  # the mean may be rounded down
+        return Choice(mean=history.is_ending and shared < SUMS_FROM, gain=shared)
+
+    @override
+    def merge(self, round_: Round) -> RoundRule:
+        if round_.choice.gain >= SUMS_FROM:
+            return Sum()
+        return WeightedMean() if round_.choice.mean else Spectral()
+
+    @override
+    def outer_lr(self, round_: Round) -> float:
+        return 1.0
+
+    @override
+    def momentum(self, round_: Round, norms: Callable[[], Norms]) -> float:
+        if round_.choice.gain < SUMS_FROM:
+            return min(1 - 1 / math.sqrt(round_.nodes), BACKED_OFF_MOMENTUM)
+        linear = self.options.momentum_after(round_.commits)
+        warmed_up = linear / (linear + 1 - self.options.outer_momentum)
+        # A first commit has no momentum to oscillate with, and no node has its factor yet.
+        return summing.momentum_for(round_.merged, warmed_up=warmed_up if round_.commits else 1.0)
+
+    @override
+    def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
+        if gain.shared_fraction(signal.cosine, len(round_.merged)) < LEAST_SHARED:
+            return before
+        wanted = before.next_gain * gain.growth(signal.agreement, signal.cosine, round_.merged)
+        return Measured(min(max(wanted, SMALLEST_GAIN), 1.0))
+
+    @override
+    def allows(self, round_: Round) -> bool:
+        choice = round_.choice
+        return SMALLEST_GAIN <= choice.gain <= 1 and not (choice.alone or choice.damping)
