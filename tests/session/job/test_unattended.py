@@ -173,7 +173,10 @@ def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch
     )
     models = [torch.nn.ParameterList([torch.zeros(3)]) for _ in range(2)]
     options = {"algorithm": algorithm, "carry": carry, **PATIENT}
-    with gm.Session(models[0], store, **options) as a, gm.Session(models[1], store, **options) as b:
+    with (
+        gm.Session(models[0], store, learner_id="a", **options) as a,
+        gm.Session(models[1], store, learner_id="b", **options) as b,
+    ):
         store.strike("outage")
         for _ in range(70):
             for model, session in zip(models, (a, b), strict=True):
