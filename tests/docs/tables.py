@@ -29,6 +29,7 @@ MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MU
 AUTOMATIC = frozenset(
     {"sync_every", "fragments", "in_flight", "delta_dtype", "commit_dtype", "full_every"}
     | {"cut_tensors", "total_samples", "fine_tuning", "merge", "rate_factor", "automatic"}
+    | {"recipes", "raises_rate"}
 )
 """The options of ``DiLoCo`` whose values a default session chooses for each new run."""
 LEFTOVER = re.compile(r"^No longer |\bolder name\b")

@@ -8,7 +8,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "src" / "gradientmail"
 PAGE = "".join(
-    (ROOT / "docs" / name).read_text("utf-8") for name in ("how-it-works.md", "protocol.md", "code-tour.md")
+    (ROOT / "docs" / name).read_text("utf-8")
+    for name in ("how-it-works.md", "protocol.md", "code-tour.md")
 )
 STOPS = re.findall(r"`([\w.]+)`\s+in\s+`([\w/]+\.py)`", PAGE)
 """Every "`Class.method` in `module.py`" of the page."""

@@ -70,7 +70,8 @@ def test_the_script_saves_its_last_epoch_and_then_gets_one_line_that_says_everyt
     held = session.samples_seen / session.algorithm.total_samples
     assert held <= 0.25
     assert f"held {int(100 * held)}% of the job" in message
-    assert f"has {round(48 * (1 - held))} steps" in message
+    local = int(message.partition("this node has ")[2].split()[0])
+    assert round(48 * (1 - held)) <= local <= 48, "a mean over the fragments, of which some lag"
     assert "\n" not in message
     closed = script.events[-1]
     assert (closed.reason, closed.progress) == ("incomplete", held)

@@ -368,7 +368,8 @@ def test_a_commit_that_leads_to_nan_again_is_reported_as_a_repetition() -> None:
     model = Root()
     heard = Events()
     algorithm = gm.DiLoCo(sync_every=10, fragments=1, overlap_steps=0, momentum_warmup=0)
-    with session(gm.MemoryMailbox(), model, algorithm=algorithm, callbacks=[heard]) as joined:
+    joined = session(gm.MemoryMailbox(), model, algorithm=algorithm, callbacks=[heard])
+    with pytest.raises(gm.TrainingIncomplete, match="again after each recovery"), joined:  # noqa: PT012
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
         for _ in range(200):
             loss = model(torch.linspace(-2, 2, 8)[:, None]).square().mean()

@@ -430,7 +430,14 @@ def test_the_closer_keeps_up_with_many_distant_nodes(monkeypatch):
     assert len(found[-1].participants) == 24
 
 
-@pytest.mark.parametrize(("options", "kept"), [(OPEN, 1), (replace(THIN, sync_every=4), 0.5)])
+@pytest.mark.parametrize(
+    ("options", "kept"),
+    [
+        (replace(OPEN, recipes=False), 1),
+        (replace(THIN, sync_every=4, recipes=False), 0.5),
+        (OPEN, 0.7),
+    ],
+)
 def test_a_young_run_that_chose_a_short_period_keeps_the_step_after_a_snapshot(options, kept):
     fleet = Fleet(*[link()] * 4, steps=[8] * 4, options=options)
     for node in fleet.nodes:

@@ -5,6 +5,7 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -165,15 +166,16 @@ def test_a_store_that_is_back_before_the_end_does_no_harm(nodes, tmp_path, monke
 
 
 @pytest.mark.parametrize(("carry", "kept"), [(0.5, 70), (0.25, 25)])
-def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch):
+def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch, tmp_path):
     leave_quickly(monkeypatch)
     store = Unreliable()
     algorithm = gm.DiLoCo(
         10, 1, outer_lr=1.0, outer_momentum=0.0, quorum_size=2, sync_warmup=0, momentum_warmup=0
     )
     models = [torch.nn.ParameterList([torch.zeros(3)]) for _ in range(2)]
-    options = {"algorithm": algorithm, "carry": carry, **PATIENT}
+    options = {"algorithm": algorithm, "carry": carry, "rescue_dir": tmp_path, **PATIENT}
     with (
+        suppress(InterruptedError),
         gm.Session(models[0], store, learner_id="a", **options) as a,
         gm.Session(models[1], store, learner_id="b", **options) as b,
     ):
@@ -189,4 +191,6 @@ def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch
         while a.rounds_seen < 0:
             a.step(samples=1)
             time.sleep(0.01)
-        assert steps_in(models[0].state_dict()) == pytest.approx(kept)
+        reached = steps_in(models[0].state_dict())
+        raise InterruptedError  # or each would wait for the other's last round
+    assert reached == pytest.approx(kept)

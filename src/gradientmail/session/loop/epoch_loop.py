@@ -92,7 +92,8 @@ class EpochLoop:
             self._training_modes = {mode}
         is_training = mode in self._training_modes
         if is_training and mode != (True, True) and not self._has_trained_in_eval_mode:
-            is_training = reader is self._counter.longest_reader()  # else it may be a baseline
+            longest = self._counter.longest_reader() or reader
+            is_training = len(reader.loader) == len(longest.loader)  # else it may be a baseline
         if is_training and self._is_beside_training(reader):
             return (yield from self._accompany(reader))
         may_train = loop.length.unit != "iterations" and self._counter.may_train()
