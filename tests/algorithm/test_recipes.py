@@ -213,6 +213,8 @@ def created(options, *, is_fine_tuning=False, optimizer="ordinary"):
     [
         (False, "ordinary", Pretraining, True),
         (False, "high_rate_sgd", Pretraining, None),
+        (False, "sgd", Pretraining, None),
+        (True, "sgd", FineTuning, None),
         (False, None, Pretraining, None),
         (True, "ordinary", FineTuning, None),
         (True, "high_rate_sgd", Pretraining, None),

@@ -4,11 +4,13 @@
 """
 
 import itertools
+import logging
 import math
 import os
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import lightning as L
 import numpy as np
@@ -146,7 +148,11 @@ def node(**options):
 
 
 def progress():
-    with gm.Session(Script(), RUN, callbacks=()) as session:
+    """Join to look at the run. This session's own warning is kept out of the log."""
+    with (
+        patch.object(logging.getLogger("gradientmail"), "disabled", new=True),
+        gm.Session(Script(), RUN, callbacks=()) as session,
+    ):
         return min(session.samples_seen / session.algorithm.total_samples, 1)
 
 

@@ -1,7 +1,9 @@
 """One script with a fixed seed, started again with an empty disk, in both trainers."""
 
 import itertools
+import logging
 from pathlib import Path
+from unittest.mock import patch
 
 import lightning as L
 import pytest
@@ -148,7 +150,11 @@ def planning(name="a", **options):
 
 
 def length_and_progress():
-    with gm.Session(language_model(), RUN, callbacks=()) as session:
+    """Join to look at the run. This session's own warning is kept out of the log."""
+    with (
+        patch.object(logging.getLogger("gradientmail"), "disabled", new=True),
+        gm.Session(language_model(), RUN, callbacks=()) as session,
+    ):
         return session.algorithm.total_samples, session.progress
 
 

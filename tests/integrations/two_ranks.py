@@ -96,7 +96,7 @@ def preempted_while_evaluating():
 
 
 def following_the_run():
-    """In one epoch, the ranks have the same rates and share no row. The next start has others."""
+    """In one epoch, the ranks have the same rates and share no row. Its seeds repeat a run."""
     on_two_ranks = {"devices": 2, "strategy": "ddp"}
     for script, arguments in ((same.transformers, {}), (same.lightning, on_two_ranks)):
         nodes = []
@@ -105,7 +105,7 @@ def following_the_run():
             (folder := Path(f"following-{script.__name__}-{start}")).mkdir(exist_ok=True)
             with contextlib.chdir(folder):
                 nodes.append(script(same.Node(32), **arguments))
-        assert nodes[0].batches != nodes[1].batches
+        assert nodes[0].batches == nodes[1].batches
         dist.all_gather_object(ranks, (nodes[0].rates, nodes[0].batches))
         assert ranks[0][0] == ranks[1][0]
         assert nodes[0].rates[::2] == [20, 15, 10, 5]

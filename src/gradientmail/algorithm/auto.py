@@ -35,7 +35,7 @@ OUTER_DEFAULTS: dict[str, Any] = {
 SGD_FINE_TUNING: dict[str, Any] = {"outer_momentum": 0.5, "momentum_warmup": 10}
 """With the usual outer momentum, a long job would move much further than on one machine."""
 
-type OptimizerKind = Literal["high_rate_sgd", "ordinary"]
+type OptimizerKind = Literal["high_rate_sgd", "sgd", "ordinary"]
 """Whether an optimizer may diverge if its learning rate is raised. Adam's steps stay bounded."""
 
 

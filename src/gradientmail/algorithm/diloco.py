@@ -121,7 +121,7 @@ class DiLoCo:
         that out. A node that joins follows the run.
     raises_rate: whether the nodes apply a "measured" factor to their own learning rate, instead of
         leaving it all to the outer step. Default: True in a recipe if the session has the
-        optimizer, unless that is SGD at a high rate. A node that joins follows the run.
+        optimizer, unless that is SGD. A node that joins follows the run.
     """
 
     sync_every: _FilledInt = _UNSET

@@ -197,8 +197,8 @@ def warming_up(scheduler, parameters):
     [
         ([partial(AdamW, lr=1.0)], "ordinary"),
         pytest.param([muon, AdamW], "ordinary", marks=needs_muon),
-        ([partial(SGD, lr=0.01, momentum=0.9)], "ordinary"),
-        ([partial(SGD, lr=0.1)], "ordinary"),
+        ([partial(SGD, lr=0.01, momentum=0.9)], "sgd"),
+        ([partial(SGD, lr=0.1)], "sgd"),
         ([AdamW, partial(SGD, lr=0.02, momentum=0.9)], "high_rate_sgd"),
         ([partial(warming_up, LinearLR)], "high_rate_sgd"),
         ([partial(warming_up, partial(OneCycleLR, max_lr=0.02, total_steps=9))], "high_rate_sgd"),

@@ -46,7 +46,9 @@ def kind_of(optimizers: Iterable[Any]) -> OptimizerKind | None:
     groups = [group for optimizer in inner for group in optimizer.param_groups]
     if any(map(_has_unknown_momentum, groups)):
         return None
-    return "high_rate_sgd" if any(map(_is_high_rate_sgd, groups)) else "ordinary"
+    if any(map(_is_high_rate_sgd, groups)):
+        return "high_rate_sgd"
+    return "sgd" if any(SGD_KEY in group for group in groups) else "ordinary"
 
 
 def scale_rates(
