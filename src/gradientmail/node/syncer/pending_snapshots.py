@@ -5,7 +5,7 @@ change in its parameters since the origin.
 """
 
 from gradientmail.backend.base import Stage
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.node.learner.shared_state import Origin, Outgoing, SharedState
 from gradientmail.node.run import Run
 from gradientmail.node.syncer.polling.commit_log import CommitLog
@@ -66,6 +66,10 @@ class PendingSnapshots:
                 continue
             if sent is None or sent.anchor is not anchor:
                 return None
+            if _is_of_other_process(own_part, sent):  # it was left behind before a restart
+                if not self._shared_state.counts.resumed_at:
+                    continue
+                self._shared_state.has_had_fault = True  # a checkpoint may hold the same steps
             if (sent.round, sent.local_step) != (commit.round, own_part.local_step):
                 return None
             return Origin(anchor, stage(sent.copy.arrays), own_part.steps, own_part.tokens)
@@ -83,3 +87,8 @@ class PendingSnapshots:
         fragments = self._fragments
         skipped = range(version * fragments + record.fragment, record.round, fragments)
         return list(map(self._commit_log.history.get, skipped))
+
+
+def _is_of_other_process(part: Participant, sent: Outgoing) -> bool:
+    """Whether ``part`` is known to come from another process than the snapshot ``sent``."""
+    return bool(part.counter and sent.counter and part.counter[0] != sent.counter[0])

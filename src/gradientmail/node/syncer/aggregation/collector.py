@@ -292,6 +292,8 @@ def _new_samples(
         return snapshot.tokens * steps // snapshot.steps
     if snapshot.counter and own and own.counter and snapshot.counter[0] == own.counter[0]:
         return max(snapshot.counter[1] - own.counter[1], 0)
+    if snapshot.counter and own and own.counter and not snapshot.resumed_at:
+        return snapshot.tokens  # a restart from scratch, even if it has passed ``own``'s step
     return snapshot.tokens * _new_steps(snapshot, own, former) // snapshot.steps
 
 

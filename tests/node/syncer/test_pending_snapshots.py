@@ -1,0 +1,34 @@
+"""A commit can merge a snapshot that a node's earlier process has left behind."""
+
+from types import SimpleNamespace
+
+import pytest
+from tests.node.learner.bench import Bench
+
+import gradientmail as gm
+from gradientmail.exchange.records import Participant
+from gradientmail.node.syncer.aggregation.collector import _new_samples
+from gradientmail.node.syncer.pending_snapshots import PendingSnapshots
+
+
+@pytest.mark.parametrize("resumed_at", [0, 40])
+def test_the_new_process_keeps_its_steps_unless_a_checkpoint_may_repeat_them(resumed_at):
+    bench = Bench(gm.DiLoCo(4, 1))
+    state = bench.shared_state
+    state.counts.resumed_at = resumed_at
+    (anchor,) = state.anchors
+    pending = PendingSnapshots(bench.run, state, SimpleNamespace(history={}), "me", 0.5)
+    pending.hold(SimpleNamespace(fragment=0, round=0, local_step=4, anchor=anchor, counter=(2, 4)))
+    left_behind = Participant("me", 60, 3, 3, 3.0, counter=(1, 60))
+    commit = SimpleNamespace(fragment=0, round=0, part_of=lambda _: left_behind)
+    origin = pending.stage(commit, lambda arrays: arrays)
+    if resumed_at:
+        assert (origin, state.has_had_fault) == (None, True)
+    else:
+        assert (origin.staged, origin.steps, state.has_had_fault) == (anchor.arrays, 0, False)
+
+
+def test_all_steps_of_a_restart_count_even_if_they_pass_the_earlier_process():
+    left_behind = Participant("me", 68, 16, 16, 16.0, counter=(1, 68))
+    counts = {"local_step": 101, "steps": 101, "tokens": 101, "resumed_at": 0, "recovered_at": 0}
+    assert _new_samples(SimpleNamespace(counter=(2, 101), **counts), left_behind, None) == 101
