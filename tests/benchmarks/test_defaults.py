@@ -13,7 +13,7 @@ from tests.promises.interface import RELEASES
 @pytest.fixture
 def defaults(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmarks")
-    return importlib.import_module("defaults")
+    return importlib.import_module("update_rule.defaults")
 
 
 def test_the_cells_cover_each_pair_of_values(defaults):

@@ -13,11 +13,12 @@ from gradientmail.testing.simulation.virtual_time import run_virtual
 @pytest.fixture
 def fleet(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmarks")
-    importlib.import_module("fleet.simulation")
+    importlib.import_module("planning.simulation")
     monkeypatch.setattr(
-        "fleet.alone.loss_alone", lambda _, steps, peak, n=1: 10 + peak - (n * steps).bit_length()
+        "planning.alone.loss_alone",
+        lambda _, steps, peak, n=1: 10 + peak - (n * steps).bit_length(),
     )
-    return importlib.import_module("fleet")
+    return importlib.import_module("planning")
 
 
 def test_one_machine_gets_its_best_rate(fleet):
@@ -32,7 +33,7 @@ def test_data_parallelism_is_measured_by_the_same_machine(fleet):
 @pytest.mark.parametrize("task", ["adamw", "muon"])
 @pytest.mark.one_case
 def test_the_transformer_learns_in_the_arrays_that_a_node_exchanges(fleet, task, monkeypatch):
-    monkeypatch.setattr("fleet.transformer.HELD_OUT_WINDOWS", 64)
+    monkeypatch.setattr("planning.transformer.HELD_OUT_WINDOWS", 64)
     trainer, other = (fleet.alone.TASKS[task].trainer(seed) for seed in (0, 1))
     before = other.held_out_loss()
     for _ in range(5):

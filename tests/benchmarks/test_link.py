@@ -51,7 +51,7 @@ def result_line(method, losses, length="60 seconds"):
 
 def test_the_report_compares_the_newest_results_of_one_setup(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(BENCHMARKS)
-    report = importlib.import_module("links.report")
+    report = importlib.import_module("real_networks.report")
     lines = [
         result_line("gradientmail", [6, 5]),
         result_line("alone", [4, 3]),
@@ -73,7 +73,7 @@ def test_the_report_compares_the_newest_results_of_one_setup(tmp_path, monkeypat
 
 def test_the_report_has_the_median_and_the_range_of_repeated_runs(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(BENCHMARKS)
-    report = importlib.import_module("links.report")
+    report = importlib.import_module("real_networks.report")
     lines = [result_line("gradientmail", [9, 9])]  # not among the newest three
     for alone, ours in ((3.4, 2.0), (3.0, 3.5), (2.9, 2.75)):
         lines += [result_line("alone", [4, alone]), result_line("gradientmail", [4, ours])]

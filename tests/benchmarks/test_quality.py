@@ -20,7 +20,7 @@ def quality(monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
     monkeypatch.setattr(sys, "path", [str(ROOT / "benchmarks"), *sys.path])
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
-    yield importlib.import_module("quality")
+    yield importlib.import_module("pretraining.quality")
     torch.set_num_threads(threads)
 
 

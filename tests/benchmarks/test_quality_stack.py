@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 
 def test_stacked_models_train_as_each_does_alone(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
-    quality = importlib.import_module("quality")
+    quality = importlib.import_module("pretraining.quality")
     torch.manual_seed(0)
     stacked = [quality.byte_lm.ByteModel(32, 1).double() for _ in range(2)]
     plain = copy.deepcopy(stacked)

@@ -1,0 +1,1 @@
+"""Does each node read its own data, also after a failure?"""

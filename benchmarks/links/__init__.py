@@ -1,1 +1,0 @@
-"""The parts of ``link.py`` and ``real_fleet.py``."""

@@ -1,0 +1,1 @@
+"""How close does a new model get to data parallelism's loss?"""

@@ -1,0 +1,1 @@
+"""Are the update rule's defaults good for every kind of job?"""
