@@ -1,1 +1,1 @@
-"""Does each node read its own data, also after a failure?"""
+"""Whether each node reads its own data, also after a failure."""

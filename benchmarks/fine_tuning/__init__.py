@@ -1,1 +1,1 @@
-"""What does fine-tuning a real model on several nodes gain?"""
+"""What fine-tuning a real model on several nodes gains."""

@@ -1,1 +1,1 @@
-"""What will a fleet gain, with its model, its steps and its links?"""
+"""What a fleet will gain, with its model, its steps and its links."""

@@ -1,1 +1,1 @@
-"""How close does a new model get to data parallelism's loss?"""
+"""How close a new model gets to the loss of data parallelism."""

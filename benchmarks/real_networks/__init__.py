@@ -1,1 +1,1 @@
-"""How do real processes fare over links with limited bandwidth?"""
+"""How real processes fare over links with limited bandwidth."""

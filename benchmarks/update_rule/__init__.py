@@ -1,1 +1,1 @@
-"""Are the update rule's defaults good for every kind of job?"""
+"""Whether the defaults are good for every kind of job."""
