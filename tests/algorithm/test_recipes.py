@@ -12,7 +12,7 @@ from tests.node.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_job
-from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
+from gradientmail.algorithm.recipes.base import Choice, Round
 from gradientmail.algorithm.recipes.classic import Classic
 from gradientmail.algorithm.recipes.fine_tuning import FineTuning
 from gradientmail.algorithm.recipes.pretraining import Pretraining
@@ -33,6 +33,7 @@ class Job:
     """Nodes whose steps add ``move(values)`` and ``noise`` to two matrices, at the run's factor."""
 
     def __init__(self, move, *, nodes=4, steps=48, noise=0.0, passes=0, scales=True, **options):
+        self._optimizer = options.pop("optimizer", "ordinary")
         self.world = World(gm.DiLoCo.auto(total_samples=8 * nodes * steps, **TIMING | options))
         self.factors = []
         """The factors of the first node's steps."""
@@ -57,7 +58,7 @@ class Job:
 
         model = {name: np.zeros((8, 32), np.float32) for name in "ab"}
         node = self.world.node(f"n{number}", model=model, change=change)
-        node.training = replace(node.training, optimizer="ordinary", scales_rate=scales)
+        node.training = replace(node.training, optimizer=self._optimizer, scales_rate=scales)
 
     @property
     def result(self):
@@ -124,25 +125,31 @@ def test_an_oscillating_run_backs_off_and_converges():
     assert job.violations() == ()
 
 
-def test_on_repeated_data_an_oscillating_run_takes_plain_steps_at_its_own_rate():
-    def turning_slowly(values):
-        return 0.4 * around_a_saddle(values)
-
-    fresh, repeated = (Job(turning_slowly, nodes=2, steps=120, passes=n) for n in (0, 5))
-    assert max(fresh.factors[60:]) > 1
-    assert set(repeated.factors[60:]) == {1}
+def test_fragments_that_run_ahead_do_not_raise_the_rate_of_all():
+    recipe = created({}).recipe
+    assert recipe.rate_factor(8, [1, 1, 1, 1, 2.83, 2.83]) == 1
+    assert recipe.rate_factor(8, [1.42] * 6) == 2**0.5
 
 
-@pytest.mark.parametrize(
-    ("repeats", "damping", "turning"), [(True, 0.5, 0.2), (True, 0.3, 0.1), (False, 0.5, 0.1)]
-)
-def test_strong_damping_sustains_itself_on_repeated_data(repeats, damping, turning):
-    merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)] * 2
-    signal = Signal(0.3, 0.5, 0.5, momentum=0.2, repeats=repeats)
-    found = created({}).recipe.measure(
-        Round(9, merged, Choice(damping=damping)), Measured(), signal
-    )
-    assert found.turning == pytest.approx(turning)
+def test_adversaries_get_plain_outer_steps():
+    job = Job(around_a_saddle, nodes=2, steps=160, noise=0.0001, optimizer="adversarial")
+    assert {record.momentum for record in job.records} == {0}
+    assert abs(job.result - 1).max() < 0.25
+    assert job.violations() == ()
+    told = [event for node in job.world.nodes for event in node.events]
+    assert told.count(gm.events.OuterMomentumOff()) == 1
+
+
+@pytest.mark.parametrize("is_fine_tuning", [False, True])
+@pytest.mark.parametrize("options", [{"outer_momentum": 0.9}, {"recipes": False}])
+def test_adversaries_can_have_the_usual_outer_step(options, is_fine_tuning):
+    run = created(options, is_fine_tuning=is_fine_tuning, optimizer="adversarial").options
+    assert (run.outer_lr, run.outer_momentum) == (0.7, 0.9)
+
+
+def test_adversaries_with_a_tuned_outer_step_still_train_a_new_model():
+    run = created({"outer_lr": 0.5}, optimizer="adversarial").options
+    assert (run.merge, run.rate_factor, run.outer_lr) == (gm.Spectral(), None, 0.5)
 
 
 def test_a_steady_descent_is_not_damped():
@@ -188,6 +195,14 @@ def test_fine_tuning_sums_the_steps_while_they_fall_short():
     assert {record.gain for record in job.records} == {1}
 
 
+@pytest.mark.parametrize(("gain", "share"), [(1.0, 1.0), (0.9, 0.6561), (0.85, 0.522)])
+def test_fine_tuning_applies_less_of_the_sum_as_the_gain_falls(gain, share):
+    merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=3.0)] * 9
+    recipe = created({}, is_fine_tuning=True).recipe
+    beta = recipe.momentum(Round(9, merged, Choice(gain=gain)), norms=None)
+    assert 3 / (1 - beta) == pytest.approx(9 * share, rel=1e-3)
+
+
 def test_fine_tuning_backs_off_once_its_steps_are_long_enough():
     job = Job(to_a_minimum, nodes=9, noise=0.1, fine_tuning=True)
     without = Job(to_a_minimum, nodes=9, noise=0.1, fine_tuning=True, recipes=False)
@@ -214,6 +229,8 @@ def created(options, *, is_fine_tuning=False, optimizer="ordinary"):
         (False, "ordinary", Pretraining, True),
         (False, "high_rate_sgd", Pretraining, None),
         (False, "sgd", Pretraining, None),
+        (False, "adversarial", Pretraining, True),
+        (True, "adversarial", Pretraining, True),
         (True, "sgd", FineTuning, None),
         (False, None, Pretraining, None),
         (True, "ordinary", FineTuning, None),

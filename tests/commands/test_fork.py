@@ -114,6 +114,15 @@ def test_a_fork_takes_other_options(cli):
     assert start_of("new") == [69, 70, 70]
 
 
+@pytest.mark.parametrize(("change", "recipes"), [("outer_lr=0.5", None), ("keep_every=5", True)])
+def test_a_fork_says_when_its_options_switch_the_recipe_off(change, recipes, cli):
+    gm.Session(model(), "run").close()
+    forked = cli(f"fork run new --set {change}")
+    assert ("recipe off" in forked.err) is not bool(recipes)
+    stored = json.loads(Path("new/manifest.json").read_text())["algorithm"]
+    assert gm.DiLoCo.from_json(stored).recipes is recipes
+
+
 @pytest.mark.full_size
 def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
     trained()

@@ -34,9 +34,12 @@ OUTER_DEFAULTS: dict[str, Any] = {
 """A user who gives one of these another value has tuned it for an average, and gets no recipe."""
 SGD_FINE_TUNING: dict[str, Any] = {"outer_momentum": 0.5, "momentum_warmup": 10}
 """With the usual outer momentum, a long job would move much further than on one machine."""
+ADVERSARIAL: dict[str, Any] = {"outer_momentum": 0.0, "outer_lr": 1.0}
+"""Momentum makes two adversaries circle each other, which is why their script has so little."""
 
-type OptimizerKind = Literal["high_rate_sgd", "sgd", "ordinary"]
-"""Whether an optimizer may diverge if its learning rate is raised. Adam's steps stay bounded."""
+type OptimizerKind = Literal["high_rate_sgd", "sgd", "adversarial", "ordinary"]
+"""SGD may diverge if its learning rate is raised, whereas Adam's steps stay bounded. Several
+optimizers that all have a short momentum, as in a GAN, are adversarial."""
 
 
 def for_schema(options: DiLoCo, schema: Schema, buffers: Container[str] = ()) -> DiLoCo:
@@ -116,12 +119,12 @@ def for_job(
         automatic = tuple(name for name in automatic if name != "merge")
     is_untuned = is_shared and not _changed(options, OUTER_DEFAULTS)
     may_measure = options.merge == Spectral() and options.rate_factor in (None, MEASURED)
-    if is_shared and may_measure and is_fine_tuning and optimizer == "high_rate_sgd":
-        left_open = {name: SGD_FINE_TUNING[name] for name in SGD_FINE_TUNING if name in automatic}
-        gentle = replace(options, **left_open)
-        if not _changed(gentle, OUTER_DEFAULTS | SGD_FINE_TUNING):
+    lower = _lower_momentum(options, optimizer, is_fine_tuning=is_fine_tuning)
+    if is_shared and may_measure and lower:
+        gentle = replace(options, **{name: lower[name] for name in lower if name in automatic})
+        if not _changed(gentle, OUTER_DEFAULTS | lower):
             return _with_recipe(replace(gentle, rate_factor=MEASURED), optimizer)
-        is_fine_tuning = not is_untuned  # the user has stated the momentum of a new model
+        is_fine_tuning &= not is_untuned  # the user has stated the momentum of a new model
     if not is_fine_tuning:
         if is_untuned and may_measure and optimizer:
             options = replace(options, rate_factor=MEASURED)
@@ -134,11 +137,21 @@ def for_job(
     return _with_recipe(options, optimizer)
 
 
+def _lower_momentum(
+    options: DiLoCo, optimizer: OptimizerKind | None, *, is_fine_tuning: bool
+) -> dict[str, Any]:
+    """Return the options, if any, with which such a job follows the recipe of a new model."""
+    if optimizer == "adversarial" and options.recipes is not False:
+        return ADVERSARIAL
+    return SGD_FINE_TUNING if is_fine_tuning and optimizer == "high_rate_sgd" else {}
+
+
 def _with_recipe(options: DiLoCo, optimizer: OptimizerKind | None) -> DiLoCo:
     """Turn ``recipes`` and ``raises_rate`` on where they apply, unless the user has decided."""
     if options.recipes is False or not suits_recipe(options):
         return options
-    if options.raises_rate is None and options.rate_factor == MEASURED and optimizer == "ordinary":
+    is_bounded = optimizer in ("ordinary", "adversarial")
+    if options.raises_rate is None and options.rate_factor == MEASURED and is_bounded:
         options = replace(options, raises_rate=True)
     return replace(options, recipes=True)
 
@@ -152,7 +165,8 @@ def suits_recipe(options: DiLoCo) -> bool:
         return is_untuned and options.rate_factor == SQRT
     if options.merge != Spectral() or options.rate_factor not in (None, 1, MEASURED):
         return False
-    is_gentle = not _changed(options, OUTER_DEFAULTS | SGD_FINE_TUNING)
+    lower = (SGD_FINE_TUNING, ADVERSARIAL)
+    is_gentle = any(not _changed(options, OUTER_DEFAULTS | values) for values in lower)
     return is_untuned or (is_gentle and options.rate_factor == MEASURED)
 
 

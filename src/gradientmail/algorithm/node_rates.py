@@ -1,7 +1,7 @@
 """Tracks the factor for one node's learning rate, and the power of its momentum, over time."""
 
 from collections import deque
-from statistics import fmean, geometric_mean
+from statistics import fmean
 from typing import NamedTuple
 
 from gradientmail.algorithm.recipes.base import Recipe
@@ -32,7 +32,7 @@ class RateFactor:
         self._nodes = deque[float](maxlen=fragments)
         """The effective number of nodes in each round of the last period."""
         self._gains = [1.0] * fragments
-        first = recipe.rate_factor(nodes=1.0, gain=1.0)
+        first = recipe.rate_factor(nodes=1.0, gains=self._gains)
         self._course = _Course(step=0, start=first, target=first)
         self._written = [self._course] * fragments
         """By fragment, the course that began with its last commit."""
@@ -47,7 +47,7 @@ class RateFactor:
         self._gains[fragment] = gain
         nodes = fmean(self._nodes)
         self.momentum_power = self._recipe.momentum_power(nodes)
-        target = self._recipe.rate_factor(nodes, geometric_mean(self._gains))
+        target = self._recipe.rate_factor(nodes, self._gains)
         start = self.at(step) if self._recipe.ramps_factor else target
         self._course = _Course(step, start, target, self._total(step))
         self._written[fragment] = self._course

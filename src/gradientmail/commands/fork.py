@@ -12,6 +12,7 @@ from itertools import batched
 from random import Random
 from typing import Any
 
+from gradientmail.algorithm.auto import suits_recipe
 from gradientmail.algorithm.cutting import needs_cut
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge_rules import Spectral
@@ -146,7 +147,11 @@ def _changed(options: DiLoCo, changes: dict[str, Any]) -> DiLoCo:
     if "fine_tuning" in changes:
         raise ValueError("fine_tuning applies only to a new run; set merge and rate_factor instead")
     fitting: dict[str, Any] = {"in_flight": None} if changes.get("fragments") == 1 else {}
-    return replace(options, **(fitting | changes))
+    changed = replace(options, **(fitting | changes))
+    if changed.recipes and not suits_recipe(changed):
+        warn("these options switch the run's recipe off, so the fork follows the classic rules")
+        return replace(changed, recipes=None, raises_rate=None)
+    return changed
 
 
 async def _parent(source: Exchange, old: Run, number: int) -> Parent:

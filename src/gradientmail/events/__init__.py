@@ -92,7 +92,7 @@ from gradientmail.events.problems import (
     TrainsWithout,
     UntrainedPartsDiffer,
 )
-from gradientmail.events.recipes import RecipeOff
+from gradientmail.events.recipes import OuterMomentumOff, RecipeOff
 from gradientmail.events.reporting import log_events
 from gradientmail.events.resources import (
     Downloading,
@@ -163,6 +163,7 @@ __all__ = [
     "OptimizerKeepsWeights",
     "Outage",
     "OutageEnded",
+    "OuterMomentumOff",
     "ParametersNotFinite",
     "ParametersOutOfRange",
     "ParametersStandStill",

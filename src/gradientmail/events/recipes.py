@@ -18,3 +18,14 @@ class RecipeOff(Event):
             "for its kind of job, which makes up for splitting the steps among nodes. To get that "
             "recipe, start a new run without setting this"
         )
+
+
+@event_class(INFO)
+class OuterMomentumOff(Event):
+    """This node has created a run without outer momentum, because its optimizers are a GAN's."""
+
+    def __str__(self) -> str:
+        return (
+            "the script has several optimizers with a short momentum, as a GAN does, so the run "
+            "uses no outer momentum. To use it, start a new run with outer_momentum=0.9"
+        )

@@ -20,6 +20,7 @@ from gradientmail.events import (
     Event,
     JobClassified,
     MailboxCaution,
+    OuterMomentumOff,
     RunCreated,
     RunResumed,
 )
@@ -343,6 +344,8 @@ class Joiner:
             if draft.is_fine_tuning is not None:
                 merge = type(draft.algorithm.merge).__name__
                 self._emit(JobClassified(fine_tuning=draft.is_fine_tuning, merge=merge))
+            if draft.algorithm.recipes and not draft.algorithm.outer_momentum:
+                self._emit(OuterMomentumOff())
         return stored
 
     # Once there is a run

@@ -199,6 +199,9 @@ def warming_up(scheduler, parameters):
         pytest.param([muon, AdamW], "ordinary", marks=needs_muon),
         ([partial(SGD, lr=0.01, momentum=0.9)], "sgd"),
         ([partial(SGD, lr=0.1)], "sgd"),
+        ([partial(AdamW, betas=(0.5, 0.999)), partial(AdamW, betas=(0.0, 0.99))], "adversarial"),
+        ([partial(AdamW, betas=(0.5, 0.999))], "ordinary"),
+        ([partial(AdamW, betas=(0.5, 0.999)), AdamW], "ordinary"),
         ([AdamW, partial(SGD, lr=0.02, momentum=0.9)], "high_rate_sgd"),
         ([partial(warming_up, LinearLR)], "high_rate_sgd"),
         ([partial(warming_up, partial(OneCycleLR, max_lr=0.02, total_steps=9))], "high_rate_sgd"),
@@ -284,6 +287,31 @@ def test_two_nodes_square_their_momentum_and_say_so_once(rate_factor, momenta):
         assert script.events.count(gm.events.MomentumShortened()) == len(momenta) - 1
         assert script.optimizer.param_groups[0]["momentum"] == 0.9
         assert script.cautions() == []
+
+
+@pytest.mark.parametrize(("recipes", "momenta"), [(None, {0.9}), (False, {0.9, 0.81})])
+def test_only_a_run_with_a_recipe_spares_a_normalized_momentum(recipes, momenta):
+    def train(script, session, meet):
+        def note(optimizer, *_):
+            group = optimizer.param_groups[0]
+            if not seen or group["lr"] == pytest.approx(1e-5 * 2**0.5):
+                seen.add(round(group["betas"][0], 9))
+
+        seen = set()
+        script.optimizer.register_step_pre_hook(note)
+        loader = session.shard(script.loader)
+        for _ in session.epochs(4):
+            for rows in loader:
+                meet()
+                script.step(rows)
+        return seen
+
+    scripts = Script(), Script()
+    for script in scripts:
+        script.optimizer = Lion([next(script.model.parameters())], lr=1e-5)
+    lockstep = {"sync_every": 2, "sync_warmup": 0, "overlap_steps": 0, "quorum_size": 2}
+    algorithm = gm.DiLoCo.auto(fragments=1, fine_tuning=True, recipes=recipes, **lockstep)
+    assert together(train, *scripts, algorithm=algorithm) == [momenta] * 2
 
 
 def test_a_lone_node_without_options_ends_with_the_plain_scripts_weights(tmp_path):

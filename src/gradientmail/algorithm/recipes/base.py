@@ -107,8 +107,8 @@ class Recipe(ABC):
     # On each node
 
     @abstractmethod
-    def rate_factor(self, nodes: float, gain: float) -> float:
-        """The multiplier for a node's learning rate, given the fragments' mean ``gain``."""
+    def rate_factor(self, nodes: float, gains: Sequence[float]) -> float:
+        """The multiplier for a node's learning rate, given the next gain of each fragment."""
 
     def momentum_power(self, nodes: float) -> float:
         """The power of a node's momentum, with which it spans as many samples as on one machine."""

@@ -87,7 +87,7 @@ class Classic(Recipe):
         return self.options.rate_factor == MEASURED and not self._sums
 
     @override
-    def rate_factor(self, nodes: float, gain: float) -> float:
+    def rate_factor(self, nodes: float, gains: Sequence[float]) -> float:
         option = self.options.rate_factor
         if option == SQRT:
             return min(math.sqrt(rounded_nodes(nodes) if self._sums else nodes), LARGEST)

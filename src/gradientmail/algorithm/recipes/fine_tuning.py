@@ -3,7 +3,8 @@
 A usual learning rate is far below the best one, so the result depends on how far the weights move.
 The nodes raise their rate by √N, and ``Sum`` supplies the rest of the factor N. Once the gain of
 ``gain.py`` shows that the steps no longer fall short, as at a tuned rate, longer ones only add
-noise. The nodes then halve their factor, and ``Spectral`` averages that noise instead.
+noise. The run then applies less of the sum. If the gain keeps falling, the nodes halve their
+factor, and ``Spectral`` averages that noise instead.
 
 ``benchmarks/ablations.py`` shows what gets worse without each rule.
 """
@@ -36,6 +37,8 @@ LEAST_SHARED = 0.2
 """A merged delta whose shared fraction is below this is mostly noise, and changes no gain."""
 SUMS_FROM = 0.85
 """From this gain on, the steps count as too short, and the run sums them."""
+SUM_POWER = 4
+"""The run then applies this power of the gain, times the sum. At ``SUMS_FROM``, that is half."""
 BACKED_OFF_FACTOR = 0.5
 """Below that gain, the nodes apply this share of their factor. ``Spectral`` makes up for it."""
 BACKED_OFF_MOMENTUM = 0.58
@@ -47,9 +50,9 @@ class FineTuning(Recipe):
     """The recipe for nodes that share the steps of a fine-tuning job."""
 
     @override
-    def rate_factor(self, nodes: float, gain: float) -> float:
+    def rate_factor(self, nodes: float, gains: Sequence[float]) -> float:
         whole = math.sqrt(rounded_nodes(nodes))
-        return whole if gain >= SUMS_FROM else max(BACKED_OFF_FACTOR * whole, 1.0)
+        return whole if geometric_mean(gains) >= SUMS_FROM else max(BACKED_OFF_FACTOR * whole, 1.0)
 
     @override
     def carry(self, wanted: float, round_: Round, late: LateSteps) -> float:
@@ -80,7 +83,8 @@ class FineTuning(Recipe):
         linear = self.options.momentum_after(round_.commits)
         warmed_up = linear / (linear + 1 - self.options.outer_momentum)
         # A first commit has no momentum to oscillate with, and no node has its factor yet.
-        return summing.momentum_for(round_.merged, warmed_up=warmed_up if round_.commits else 1.0)
+        whole = summing.momentum_for(round_.merged, warmed_up=warmed_up if round_.commits else 1.0)
+        return max(1 - (1 - whole) / round_.choice.gain**SUM_POWER, 0.0)
 
     @override
     def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:

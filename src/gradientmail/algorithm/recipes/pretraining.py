@@ -36,23 +36,25 @@ MOMENTUM_CAP = 0.8
 HARMLESS_TURNING = 0.04
 DAMPING = 8.0
 """The damping is this multiple of the fragments' mean turning, less its harmless part."""
-STRONG_DAMPING = 0.4
-"""On repeated data, the turning counts twice from this damping on. A lower β hides a part of it, so
-a GAN would otherwise keep half of its momentum. Early in a run, a new model turns as much."""
 FRESH_PASSES = 4
 """A job repeats its data after this many passes. Up to there, it hardly overfits."""
 
 
 @dataclass(frozen=True)
 class Pretraining(Recipe):
-    """The recipe for a new model, and for fine-tuning with SGD at a high rate."""
+    """The recipe for a new model, for a GAN, and for fine-tuning with SGD at a high rate."""
 
     @override
-    def rate_factor(self, nodes: float, gain: float) -> float:
-        """The gain, rounded down to a few values. Unlike η, it does not overshoot a minimum."""
+    def rate_factor(self, nodes: float, gains: Sequence[float]) -> float:
+        """The gain, rounded down to a few values. Unlike η, it does not overshoot a minimum.
+
+        All fragments get this factor, so those that run ahead count only with the mean gain.
+        """
         if not self.options.raises_rate:
             return 1.0
-        most = SHORTFALL * min(gain**2, nodes)
+        mean = geometric_mean(gains)
+        applied = geometric_mean(min(own, mean) for own in gains)
+        most = SHORTFALL * min(applied**2, nodes)
         return math.sqrt(max(count for count in NODE_COUNTS if count <= most))
 
     @override
@@ -112,20 +114,14 @@ class Pretraining(Recipe):
 
     @override
     def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
-        """On repeated data, the gain never takes the run beyond the sum of the nodes' steps.
-
-        Damping lowers that limit, so that a GAN ends up with a plain step at its own rate.
-        """
+        """On repeated data, the gain never takes the run beyond the sum of the nodes' steps."""
         turning = gain.turning(signal.agreement, signal.cosine)
-        if signal.repeats and round_.choice.damping >= STRONG_DAMPING:
-            turning *= 2
         if self.options.rate_factor != MEASURED:
             return Measured(turning=turning)
         largest = gain.largest(round_.samples)
         if signal.repeats:
             of_sum = round_.nodes * gain.mean_length(signal.cosine, len(round_.merged))
-            to_sum = of_sum * (1 - signal.momentum) / self._usual_lr(round_)
-            largest = min(largest, to_sum * (1 - round_.choice.damping))
+            largest = min(largest, of_sum * (1 - signal.momentum) / self._usual_lr(round_))
         wanted = before.next_gain * gain.growth(signal.agreement, signal.cosine, round_.merged)
         return Measured(max(min(wanted, largest), 1.0), turning)
 

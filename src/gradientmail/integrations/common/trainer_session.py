@@ -239,7 +239,11 @@ class TrainerSession:
         session = self.session
         if session is not None and session.algorithm.rate_factor is not None:
             scale_rates(
-                optimizer, lambda: session.rate_factor, undo, lambda: session.momentum_power
+                optimizer,
+                lambda: session.rate_factor,
+                undo,
+                lambda: session.momentum_power,
+                lambda: bool(session.algorithm.recipes),
             )
 
     def _end_predecessor(self) -> None:

@@ -25,6 +25,8 @@ MUON_KEY = "ns_steps"
 """Each of these settings belongs to one algorithm of ``torch.optim``, also inside a wrapper."""
 HIGH_SGD_RATE = 0.15
 """The limit for ``lr / (1 − momentum)``. In benchmarks, ``Sum`` holds at 0.1 and fails at 0.2."""
+ADVERSARIAL_MOMENTUM = 0.5
+"""Scripts of GANs set Adam's β₁ to this or less."""
 LARGEST_SGD_POWER = 3
 """With a shorter momentum, SGD applies more of each gradient at once, and so is less stable."""
 LARGEST_SPARED_POWER = 4
@@ -48,7 +50,10 @@ def kind_of(optimizers: Iterable[Any]) -> OptimizerKind | None:
         return None
     if any(map(_is_high_rate_sgd, groups)):
         return "high_rate_sgd"
-    return "sgd" if any(SGD_KEY in group for group in groups) else "ordinary"
+    if any(SGD_KEY in group for group in groups):
+        return "sgd"
+    has_several = len({id(optimizer.param_groups) for optimizer in inner}) > 1
+    return "adversarial" if has_several and all(map(_has_short_momentum, groups)) else "ordinary"
 
 
 def scale_rates(
@@ -56,13 +61,16 @@ def scale_rates(
     factor: Callable[[], float],
     undo: ExitStack,
     power: Callable[[], float] | None = None,
+    has_recipe: Callable[[], bool] = lambda: True,
 ) -> None:
     """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes.
 
-    The momentum is raised to the present ``power``, which by default is the factor's square.
+    The momentum is raised to the present ``power``, which by default is the factor's square. Only
+    a run that ``has_recipe`` spares the momentum of a normalized update.
     """
     optimizer = innermost(optimizer)  # the wrappers call no hooks
-    scaling = _Scaling(optimizer, factor, power or (lambda: max(factor(), 1.0) ** 2))
+    power = power or (lambda: max(factor(), 1.0) ** 2)
+    scaling = _Scaling(optimizer, factor, power, has_recipe)
     undo.callback(scaling.restore)  # a step may have raised
     if _has_hooks(optimizer):
         undo.callback(optimizer.register_step_post_hook(scaling.after_step).remove)
@@ -97,25 +105,32 @@ def _is_high_rate_sgd(group: Group) -> bool:
     return peak > HIGH_SGD_RATE * (1 - group.get("momentum", 0))
 
 
+def _has_short_momentum(group: Group) -> bool:
+    first, *_ = group.get("betas") or (None,)
+    return first is not None and first <= ADVERSARIAL_MOMENTUM
+
+
 def _has_unknown_momentum(group: Group) -> bool:
     """Whether a shorter momentum might shorten the steps too, by an amount that is not known."""
     return bool(group.get("momentum")) and group.keys().isdisjoint((SGD_KEY, RMSPROP_KEY, MUON_KEY))
 
 
 def _normalizes(group: Group) -> bool:
-    """Whether each update has a fixed length, as in Muon and Lion. Adam's ``eps`` rules that out.
-
-    A shorter momentum then leaves less signal in a step. So such a group keeps the part of its
-    momentum for which the run has raised the learning rate, because its steps fall short.
-    """
+    """Whether each update has a fixed length, as in Muon and Lion. Adam's ``eps`` rules it out."""
     return MUON_KEY in group or ("betas" in group and not group.get("eps"))
+
+
+def _spared(power: float, factor: float) -> float:
+    """Return the power for the momentum of a normalized update.
+
+    A shorter momentum leaves less signal in such a step. So it keeps the part of its momentum for
+    which the run has raised the learning rate, because its steps fall short.
+    """
+    return max(power / min(max(round(factor**2, 6), 1.0), LARGEST_SPARED_POWER), 1.0)
 
 
 def _shortened(group: Group, factor: float, power: float) -> tuple[Group, float]:
     """Return a group's settings for a shorter momentum, and what that multiplies its steps by."""
-    if _normalizes(group):
-        spared = min(max(round(factor**2, 6), 1.0), LARGEST_SPARED_POWER)
-        power = max(power / spared, 1.0)
     first, *others = group.get("betas") or (None,)
     if first is not None:
         return {"betas": (first**power, *others)}, 1.0
@@ -148,11 +163,16 @@ class _Scaling:
     """Step hooks that scale an optimizer's learning rate and momentum, and then restore them."""
 
     def __init__(
-        self, optimizer: Optimizer, factor: Callable[[], float], power: Callable[[], float]
+        self,
+        optimizer: Optimizer,
+        factor: Callable[[], float],
+        power: Callable[[], float],
+        has_recipe: Callable[[], bool],
     ) -> None:
         self._optimizer = optimizer
         self._factor = factor
         self._power = power
+        self._has_recipe = has_recipe
         self._replaced: list[_Replaced] = []
 
     def before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
@@ -194,7 +214,9 @@ class _Scaling:
             changes: Group = {}
             length = 1.0
             if power != 1:
-                changes, length = _shortened(group, factor, power)
+                is_spared = _normalizes(group) and self._has_recipe()
+                own_power = _spared(power, factor) if is_spared else power
+                changes, length = _shortened(group, factor, own_power)
             if group.get("lr") is not None and factor != length:
                 changes["lr"] = group["lr"] * (factor / length)
             replaced = _Replaced(group, {name: group[name] for name in changes})

@@ -246,6 +246,10 @@ class TrainingLoop:
             self._power_in_use = self.lifecycle.rates.power(self.worker, self.lifecycle.algorithm)
         return self._power_in_use
 
+    def has_recipe(self) -> bool:
+        """Return whether the run follows a recipe."""
+        return bool(self.lifecycle.algorithm.recipes)
+
     def before_step(self, optimizer: object, is_repeated: bool) -> None:
         """Check that the loop expects a step now."""
         script = self.script
