@@ -23,6 +23,7 @@ from gradientmail.algorithm import gain, summing
 from gradientmail.algorithm.recipes import fine_tuning, pretraining
 from gradientmail.algorithm.recipes.fine_tuning import FineTuning
 from gradientmail.algorithm.recipes.pretraining import Pretraining
+from gradientmail.session.loop import rates
 from update_rule.cells.sharing import train_together
 from update_rule.cells.table import Cell
 from update_rule.defaults import score
@@ -52,6 +53,8 @@ CROWD = "adamw new usual long 16 slow"
 TUNED = "adamw new tuned short 4 fast"
 SGD = "mlp new tuned long 8 fast"
 SHORT = "adamw new tuned short 8 slow"
+GAN = "gan new tuned short 2 fast"
+LION = "lion pretrained tuned short 8 slow"
 GENTLE = "adamw pretrained usual short 4 fast"
 BOLD = "adamw pretrained tuned long 8 slow"
 
@@ -70,6 +73,7 @@ PRETRAINING = (
     Ablation("η falls to 0.7", SGD, Pretraining, "_usual_lr", _always(1.0)),
     Ablation("the momentum cap", SGD, pretraining, "MOMENTUM_CAP", 99.0),
     Ablation("the damping", SGD, pretraining, "DAMPING", 0.0),
+    Ablation("a GAN has no outer momentum", GAN, rates, "ADVERSARIAL_MOMENTUM", -1.0),
     Ablation("late steps are kept", USUAL, pretraining, "KEPT", 0.0),
 )
 FINE_TUNING = (
@@ -77,6 +81,7 @@ FINE_TUNING = (
     Ablation("the nodes' factor", GENTLE, FineTuning, "rate_factor", _always(1.0)),
     Ablation("β supplies the rest of the sum", GENTLE, summing, "LARGEST_MOMENTUM", 0.0),
     Ablation("all late steps are kept", GENTLE, FineTuning, "carry", _always(0.5)),
+    Ablation("the sum shrinks with the gain", LION, fine_tuning, "SUM_POWER", 0),
     Ablation("backing off", BOLD, fine_tuning, "SUMS_FROM", 0.0),
     Ablation("backing off halves the factor", BOLD, fine_tuning, "BACKED_OFF_FACTOR", 1.0),
     Ablation("backing off uses `Spectral`", BOLD, fine_tuning, "Spectral", gm.Sum),

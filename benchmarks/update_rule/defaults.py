@@ -10,13 +10,14 @@ merging takes no time. The sync interval is 3 or 4 steps on a fast link, and 18 
 
 A cell names the setup, the initial weights, the learning rate, the length, the nodes and the link.
 The setups adamw, muon, lion and sgd train a transformer, and mlp and conv train a classifier with
-SGD. With Adam, denoiser restores pictures, policy learns by policy gradient, gan trains two
-adversaries, and few trains a classifier on a small data set for 37 epochs.
+SGD. With Adam, denoiser restores pictures, policy learns by policy gradient, ppo balances a
+pole, gan trains two adversaries, and few trains a classifier on a small data set for 37 epochs.
 
 The speedup is the steps that one machine needs for the same validation loss at the script's
 learning rate, divided by a node's steps. It is interpolated between runs whose lengths double.
 Data parallelism has no communication cost, and gets the better of two learning rates. Longer
-training does not improve gan and few. Their score is one machine's loss over the nodes', up to 1.
+training does not reliably improve gan, ppo and few. Their score is one machine's loss over the
+nodes', up to 1.
 
 The exit status is 1 if the grid's mean is below that of the newest recorded release, or if a cell
 has fallen a tenth below it. Tune on seed 0, and confirm on the default seeds.

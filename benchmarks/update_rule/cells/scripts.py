@@ -12,6 +12,7 @@ from torch.optim import SGD, Adam, AdamW, Muon, Optimizer
 
 from update_rule.cells.lion import Lion
 from update_rule.cells.models import Gan, Transformer, convolutions, denoiser, mlp, narrow_mlp
+from update_rule.cells.ppo import Agent, Balancing
 from update_rule.cells.tasks import (
     Denoising,
     FewExamples,
@@ -73,7 +74,7 @@ class Setup:
     alternates: bool = False
     """Whether each optimizer has a loss of its own."""
     improves: bool = True
-    """Whether longer training gives a better model."""
+    """Whether longer training reliably gives a better model."""
 
 
 SETUPS = {
@@ -85,6 +86,7 @@ SETUPS = {
     "lion": Setup(Transformer, _lion, Text, 4, (1.2e-3, 1.2e-3), clips=True),
     "denoiser": Setup(denoiser, _adam, Denoising, 32, (8e-3, 8e-3)),
     "policy": Setup(mlp, _adam, Guessing, 32, (2e-3, 4e-3), clips=True),
+    "ppo": Setup(Agent, _adam, Balancing, 128, (2e-3, 2e-3), clips=True, improves=False),
     "few": Setup(narrow_mlp, _adam, FewExamples, 48, (1e-3, 1e-3), decays=False, improves=False),
     "gan": Setup(
         Gan,

@@ -76,6 +76,8 @@ OTHER_JOBS = (
     Cell("policy", "new", "usual", "long", 2, "slow"),
     Cell("policy", "new", "tuned", "short", 4, "fast"),
     Cell("policy", "pretrained", "usual", "short", 4, "fast"),
+    Cell("ppo", "new", "usual", "long", 2, "fast"),
+    Cell("ppo", "new", "usual", "long", 4, "slow"),
     Cell("few", "new", "tuned", "short", 4, "fast"),
     Cell("gan", "new", "tuned", "short", 2, "fast"),
     Cell("gan", "new", "tuned", "short", 4, "fast"),
