@@ -411,10 +411,12 @@ def test_an_average_of_an_averaged_model_aligns():
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 def test_a_scripted_part_is_refused_unless_it_is_frozen_and_its_buffers_stay_local():
+    from torch.jit._script import script  # up to PyTorch 2.15, this is also torch.jit.script
+
     model = nn.Linear(2, 2)
     box = gm.MemoryMailbox()
-    nn.utils.parametrize.register_parametrization(model, "weight", torch.jit.script(nn.Softplus()))
-    model.norm = torch.jit.script(nn.BatchNorm1d(2))
+    nn.utils.parametrize.register_parametrization(model, "weight", script(nn.Softplus()))
+    model.norm = script(nn.BatchNorm1d(2))
     with pytest.raises(ValueError, match="the module norm is scripted"):
         session(box, model)
     for parameter in model.norm.parameters():
