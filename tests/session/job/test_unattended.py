@@ -166,7 +166,8 @@ def test_a_store_that_is_back_before_the_end_does_no_harm(nodes, tmp_path, monke
 
 
 @pytest.mark.parametrize(("carry", "kept"), [(0.5, 70), (0.25, 25)])
-def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch, tmp_path):
+def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch, tmp_path, caplog):
+    caplog.set_level("INFO", "gradientmail")
     leave_quickly(monkeypatch)
     store = Unreliable()
     algorithm = gm.DiLoCo(
@@ -194,3 +195,4 @@ def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch
         reached = steps_in(models[0].state_dict())
         raise InterruptedError  # or each would wait for the other's last round
     assert reached == pytest.approx(kept)
+    assert ("carry=" in caplog.text) == (kept == 70)

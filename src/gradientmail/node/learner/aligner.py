@@ -5,6 +5,7 @@ from dataclasses import replace
 from gradientmail.algorithm.rules import CARRY
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite
+from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.learner.shared_state import Arrival, Origin, Repair, SharedState
 from gradientmail.node.learner.snapshots import Snapshots
@@ -96,10 +97,18 @@ class Aligner:
 
     def _share_to_carry(self, record: RoundRecord, merged: int) -> float:
         """Return the fraction to keep of the steps after the ``merged`` ones; 1 during a flush."""
-        if self._snapshots.is_flushing or self._was_held_up(record):
+        if self._snapshots.is_flushing:
             return 1.0
         made, _ = self._counts.unmerged(record.fragment)
-        return self._run.carry_at(self._carry, record, made=made, merged=merged)
+        share = self._run.carry_at(self._carry, record, made=made, merged=merged)
+        if share < 1 and self._was_held_up(record):
+            logger.info(
+                "an outage has delayed round %d, so this node keeps all of its later steps. "
+                "To keep only a share of them, pass another carry= than the default",
+                record.round,
+            )
+            return 1.0
+        return share
 
     def _was_held_up(self, record: RoundRecord) -> bool:
         """Whether an outage has delayed this node's round by more steps than that round merges.
