@@ -24,7 +24,8 @@ def train(folder, shared, group):
         optimizer.register_step_post_hook(lambda *_: average(p.data for p in model.parameters()))
     made = 0
     algorithm = gm.DiLoCo(100, 1, sync_warmup=0, flush_on_close=True)
-    options = {"algorithm": algorithm, "group": dist.group.WORLD if group else None}
+    groups = {False: None, True: dist.group.WORLD, "own": dist.new_subgroups(1)[0]}
+    options = {"algorithm": algorithm, "group": groups[group]}
     try:
         with gm.Session(
             model, folder, optimizer=optimizer, poll_interval=0.02, **options
@@ -53,6 +54,12 @@ def test_all_ranks_raise_in_the_same_step_and_name_the_group(shared, tmp_path):
 @pytest.mark.parametrize(("shared", "group"), [("gradients", True), ("nothing", False)])
 def test_ranks_with_a_group_and_ranks_that_are_separate_nodes_train(shared, group, tmp_path):
     assert on_ranks(2, train, tmp_path, shared, group) == [(20, "")] * 2
+
+
+def test_ranks_that_each_state_their_own_group_are_not_compared(tmp_path):
+    (_, error), _ = on_ranks(2, train, tmp_path / "refused", "gradients", False)
+    assert "new_subgroups(1)[0]" in error
+    assert on_ranks(2, train, tmp_path / "stated", "gradients", "own") == [(20, "")] * 2
 
 
 def train_one_row(folder):

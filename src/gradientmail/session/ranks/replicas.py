@@ -61,7 +61,8 @@ class ReplicaCheck:
                         f"ranks {rank} and {other} make the same updates, but have joined as "
                         "separate nodes. If they train one model together, pass "
                         "group=torch.distributed.group.WORLD to the Session on every rank. If they "
-                        "are separate nodes, give them different batches"
+                        "are separate nodes, give them different batches. To skip this check, pass "
+                        "group=torch.distributed.new_subgroups(1)[0]"
                     )
                 )
                 return
