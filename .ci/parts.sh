@@ -8,7 +8,7 @@ ONE_CORE=(
     oldest-torch oldest-extras wheel
 )
 RELEASE=(full-size "${ONE_CORE[@]}")
-WEEKLY=(newest-trainers)
+WEEKLY=(newest-trainers newest-libraries newest-python)
 
 # The stage "change"
 
@@ -99,15 +99,19 @@ part_oldest_extras() {
 }
 
 # What differs between Pythons: asyncio, threads, signals, exit, buffers, pickles and argparse.
+test_python() {
+    pytest @tests/quick.txt -n 0 tests/utils tests/promises tests/testing/test_virtual_time.py \
+        tests/commands/test_{command,signals}.py tests/mailbox/filesystem/test_store.py \
+        tests/session/test_{interrupted_step,notebooks,stop_on}.py "$@"
+}
+
 part_python_3_13() {
     if ! uv python find 3.13 >/dev/null 2>&1 && has micromamba; then
         from_conda_forge python3.13 python=3.13  # otherwise uv downloads it
     fi
     export UV_PYTHON=3.13
     use_pinned
-    pytest @tests/quick.txt -n 0 tests/utils tests/promises tests/testing/test_virtual_time.py \
-        tests/commands/test_{command,signals}.py tests/mailbox/filesystem/test_store.py \
-        tests/session/test_{interrupted_step,notebooks,stop_on}.py
+    test_python
 }
 
 # The JAX example trains from a wheel, and without PyTorch.
@@ -133,4 +137,27 @@ part_newest_trainers() {
     pytest -n 2 --dist loadfile tests/integrations || status=1
     pytest -n 0 tests/zero || status=1
     return $status
+}
+
+part_newest_libraries() {
+    use_pinned
+    uv pip install --no-config --upgrade boto3 torch
+    pytest -n 0 tests/backend/torch tests/session/ranks/test_session.py \
+        tests/mailbox/s3/test_{arguments,contract,credentials,training,transfers}.py -m "not soak"
+}
+
+# The pinned versions may be older than this Python, so it gets the newest of all packages.
+part_newest_python() {
+    if has micromamba; then
+        micromamba create --quiet --yes --prefix "$scratch/python" --channel conda-forge python
+        export UV_PYTHON=$scratch/python/bin/python
+    else
+        # This folder is empty, so uv downloads the newest release.
+        export UV_PYTHON_INSTALL_DIR=$scratch/python UV_MANAGED_PYTHON=1 UV_PYTHON=3
+    fi
+    use_empty_environment
+    unset UV_PYTHON  # or uv would install into that Python instead of the environment
+    uv pip install --quiet --no-config --editable . --group dev
+    # On Python 3.15, Hypothesis gives this warning about a generator of its own.
+    test_python -W "ignore:It looks like \`register_random\`"
 }

@@ -37,7 +37,7 @@ jobs:
       - uses: astral-sh/setup-uv@v7
         with:
           enable-cache: false
-      - name: Install micromamba, with which .ci/run gets SeaweedFS
+      - name: Install micromamba, with which .ci/run gets SeaweedFS and other Pythons
         uses: mamba-org/setup-micromamba@v2
       - name: Install what needs root
         run: sudo apt-get update && sudo apt-get install -y iproute2 openssh-server
