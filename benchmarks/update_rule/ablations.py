@@ -13,6 +13,7 @@ import logging
 import re
 from collections.abc import Callable
 from dataclasses import replace
+from statistics import geometric_mean
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -53,14 +54,17 @@ CROWD = "adamw new usual long 16 slow"
 TUNED = "adamw new tuned short 4 fast"
 SGD = "mlp new tuned long 8 fast"
 SHORT = "adamw new tuned short 8 slow"
+NOISY = "denoiser new tuned long 8 slow"
 GAN = "gan new tuned short 2 fast"
 LION = "lion pretrained tuned short 8 slow"
+HEAD = "mlp pretrained usual short 4 slow"
 GENTLE = "adamw pretrained usual short 4 fast"
 BOLD = "adamw pretrained tuned long 8 slow"
 
 PRETRAINING = (
     Ablation("the gain", USUAL, gain, "GROWTH", 1.0),
     Ablation("the gain raises the nodes' rate", CROWD, Pretraining, "rate_factor", _always(1.0)),
+    Ablation("that rate follows the median gain", NOISY, pretraining, "median", geometric_mean),
     Ablation("an agreement of 0.35 is enough", CROWD, gain, "MOST_EXPECTED", 1.0),
     Ablation(
         "the limit on repeated data", "few new tuned short 4 fast", pretraining, "FRESH_PASSES", 99
@@ -81,7 +85,8 @@ FINE_TUNING = (
     Ablation("the nodes' factor", GENTLE, FineTuning, "rate_factor", _always(1.0)),
     Ablation("β supplies the rest of the sum", GENTLE, summing, "LARGEST_MOMENTUM", 0.0),
     Ablation("all late steps are kept", GENTLE, FineTuning, "carry", _always(0.5)),
-    Ablation("the sum shrinks with the gain", LION, fine_tuning, "SUM_POWER", 0),
+    Ablation("the sum shrinks with the gain", LION, fine_tuning, "SAFE_MOMENTUM", 1.0),
+    Ablation("but β stays at 0.5", HEAD, fine_tuning, "SAFE_MOMENTUM", 0.0),
     Ablation("backing off", BOLD, fine_tuning, "SUMS_FROM", 0.0),
     Ablation("backing off halves the factor", BOLD, fine_tuning, "BACKED_OFF_FACTOR", 1.0),
     Ablation("backing off uses `Spectral`", BOLD, fine_tuning, "Spectral", gm.Sum),

@@ -195,12 +195,12 @@ def test_fine_tuning_sums_the_steps_while_they_fall_short():
     assert {record.gain for record in job.records} == {1}
 
 
-@pytest.mark.parametrize(("gain", "share"), [(1.0, 1.0), (0.9, 0.6561), (0.85, 0.522)])
-def test_fine_tuning_applies_less_of_the_sum_as_the_gain_falls(gain, share):
-    merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=3.0)] * 9
+@pytest.mark.parametrize(("factor", "gain", "share"), [(3, 1, 1), (3, 0.9, 0.81), (2, 0.9, 1)])
+def test_many_nodes_fine_tune_by_less_than_the_sum_as_the_gain_falls(factor, gain, share):
+    merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=factor)] * factor**2
     recipe = created({}, is_fine_tuning=True).recipe
     beta = recipe.momentum(Round(9, merged, Choice(gain=gain)), norms=None)
-    assert 3 / (1 - beta) == pytest.approx(9 * share, rel=1e-3)
+    assert 1 / (1 - beta) == pytest.approx(factor * share)
 
 
 def test_fine_tuning_backs_off_once_its_steps_are_long_enough():

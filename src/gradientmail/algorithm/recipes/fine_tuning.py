@@ -37,8 +37,8 @@ LEAST_SHARED = 0.2
 """A merged delta whose shared fraction is below this is mostly noise, and changes no gain."""
 SUMS_FROM = 0.85
 """From this gain on, the steps count as too short, and the run sums them."""
-SUM_POWER = 4
-"""The run then applies this power of the gain, times the sum. At ``SUMS_FROM``, that is half."""
+SAFE_MOMENTUM = 0.5
+"""A gain below 1 shortens the sum by its square, but lowers β only to this value."""
 BACKED_OFF_FACTOR = 0.5
 """Below that gain, the nodes apply this share of their factor. ``Spectral`` makes up for it."""
 BACKED_OFF_MOMENTUM = 0.58
@@ -84,7 +84,7 @@ class FineTuning(Recipe):
         warmed_up = linear / (linear + 1 - self.options.outer_momentum)
         # A first commit has no momentum to oscillate with, and no node has its factor yet.
         whole = summing.momentum_for(round_.merged, warmed_up=warmed_up if round_.commits else 1.0)
-        return max(1 - (1 - whole) / round_.choice.gain**SUM_POWER, 0.0)
+        return max(1 - (1 - whole) / round_.choice.gain**2, min(whole, SAFE_MOMENTUM))
 
     @override
     def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:

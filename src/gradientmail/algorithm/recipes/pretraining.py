@@ -10,7 +10,7 @@ and the *damping* backs off to a plain outer step while they oscillate.
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from statistics import fmean, geometric_mean
+from statistics import fmean, geometric_mean, median
 from typing import override
 
 from gradientmail.algorithm import gain
@@ -48,13 +48,11 @@ class Pretraining(Recipe):
     def rate_factor(self, nodes: float, gains: Sequence[float]) -> float:
         """The gain, rounded down to a few values. Unlike η, it does not overshoot a minimum.
 
-        All fragments get this factor, so those that run ahead count only with the mean gain.
+        All fragments get this factor, so it follows their median, which a few cannot raise.
         """
         if not self.options.raises_rate:
             return 1.0
-        mean = geometric_mean(gains)
-        applied = geometric_mean(min(own, mean) for own in gains)
-        most = SHORTFALL * min(applied**2, nodes)
+        most = SHORTFALL * min(median(gains) ** 2, nodes)
         return math.sqrt(max(count for count in NODE_COUNTS if count <= most))
 
     @override
