@@ -195,12 +195,22 @@ def test_fine_tuning_sums_the_steps_while_they_fall_short():
     assert {record.gain for record in job.records} == {1}
 
 
-@pytest.mark.parametrize(("factor", "gain", "share"), [(3, 1, 1), (3, 0.9, 0.81), (2, 0.9, 1)])
-def test_many_nodes_fine_tune_by_less_than_the_sum_as_the_gain_falls(factor, gain, share):
+@pytest.mark.parametrize(
+    ("factor", "gain", "share"), [(3, 1, 1), (3, 0.9, 0.6561), (2, 0.9, 0.6561)]
+)
+def test_fine_tuning_applies_less_than_the_sum_as_the_gain_falls(factor, gain, share):
     merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=factor)] * factor**2
     recipe = created({}, is_fine_tuning=True).recipe
     beta = recipe.momentum(Round(9, merged, Choice(gain=gain)), norms=None)
     assert 1 / (1 - beta) == pytest.approx(factor * share)
+
+
+@pytest.mark.parametrize(("commits", "gain"), [(1, 1.0), (2, 0.5)])
+def test_an_overshoot_of_the_first_commit_does_not_back_fine_tuning_off(commits, gain):
+    merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=2.0)] * 4
+    signal = Signal(-0.5, 0.8, 0.8, momentum=0.5, repeats=False)
+    recipe = created({}, is_fine_tuning=True).recipe
+    assert recipe.measure(Round(commits, merged, Choice()), Measured(), signal).next_gain == gain
 
 
 def test_fine_tuning_backs_off_once_its_steps_are_long_enough():

@@ -35,10 +35,12 @@ SMALLEST_GAIN = 0.5
 """The gain starts at 1, which stands for the whole sum, and stays from this value up to 1."""
 LEAST_SHARED = 0.2
 """A merged delta whose shared fraction is below this is mostly noise, and changes no gain."""
+MEASURED_FROM = 2
+"""Earlier commits change no gain. Their momentum holds only the first steps, as of a new head."""
 SUMS_FROM = 0.85
 """From this gain on, the steps count as too short, and the run sums them."""
-SAFE_MOMENTUM = 0.5
-"""A gain below 1 shortens the sum by its square, but lowers β only to this value."""
+SUM_POWER = 4
+"""It applies the sum times this power of the gain. At ``SUMS_FROM``, that is about half."""
 BACKED_OFF_FACTOR = 0.5
 """Below that gain, the nodes apply this share of their factor. ``Spectral`` makes up for it."""
 BACKED_OFF_MOMENTUM = 0.58
@@ -84,11 +86,12 @@ class FineTuning(Recipe):
         warmed_up = linear / (linear + 1 - self.options.outer_momentum)
         # A first commit has no momentum to oscillate with, and no node has its factor yet.
         whole = summing.momentum_for(round_.merged, warmed_up=warmed_up if round_.commits else 1.0)
-        return max(1 - (1 - whole) / round_.choice.gain**2, min(whole, SAFE_MOMENTUM))
+        return max(1 - (1 - whole) / round_.choice.gain**SUM_POWER, 0.0)
 
     @override
     def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
-        if gain.shared_fraction(signal.cosine, len(round_.merged)) < LEAST_SHARED:
+        shared = gain.shared_fraction(signal.cosine, len(round_.merged))
+        if shared < LEAST_SHARED or round_.commits < MEASURED_FROM:
             return before
         wanted = before.next_gain * gain.growth(signal.agreement, signal.cosine, round_.merged)
         return Measured(min(max(wanted, SMALLEST_GAIN), 1.0))
