@@ -12,7 +12,7 @@ from tests.node.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_job
-from gradientmail.algorithm.recipes.base import Choice, Round
+from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
 from gradientmail.algorithm.recipes.classic import Classic
 from gradientmail.algorithm.recipes.fine_tuning import FineTuning
 from gradientmail.algorithm.recipes.pretraining import Pretraining
