@@ -82,3 +82,19 @@ def test_a_gan_on_two_nodes_ends_about_as_close_to_its_data_as_on_one(defaults):
 def test_fine_tuning_at_a_tuned_rate_beats_one_machine_with_a_third_of_the_steps(defaults):
     cell = defaults.Cell("adamw", "pretrained", "tuned", "long", 8, "slow")
     assert defaults.speedup(cell, loss_of_nodes(defaults, cell)) > 0.35 * 8
+
+
+@pytest.mark.full_size
+@pytest.mark.parametrize(
+    ("cell", "least"),
+    [
+        (("few", "new", "tuned", "short", 4, "fast"), 0.98),
+        (("gan", "new", "tuned", "short", 4, "fast"), 0.9),
+        (("adamw", "pretrained", "tuned", "long", 8, "slow"), 2.6),
+    ],
+)
+def test_the_recipes_suit_few_examples_a_gan_and_a_tuned_rate(defaults, cell, least):
+    cell = defaults.Cell(*cell)
+    is_slow = cell.link == "slow"
+    loss = defaults.train_together(cell.script(1), cell.nodes, is_slow=is_slow, options={})
+    assert defaults.score(cell, loss) > least
