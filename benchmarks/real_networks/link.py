@@ -33,21 +33,17 @@ hivemind==1.1.12. torchft cannot be imported with opentelemetry-sdk 1.46.
 import argparse
 import contextlib
 import json
-import math
 import os
 import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-import torch
-
 from real_networks import traffic as link_traffic
+from real_networks.case import evaluate, parameters_of, train
 from real_networks.harness import (
-    ROOT,
     TIMEOUT_SECONDS,
     CaseError,
     exit_code_of,
@@ -59,85 +55,33 @@ from real_networks.harness import (
 )
 from real_networks.methods import BUCKET, METHODS, RIVALS
 from real_networks.network import Network, network
-from real_networks.node import ByteModel, Job, draw, source_text
+from real_networks.node import Job
 from real_networks.report import Result, plot, read, table
 
-HELD_OUT = 512
-"""Windows of held-out text in an evaluation."""
-LONGEST_STEP_SECONDS = 5.0
-"""The time allowed for each of ``--steps``."""
 JOINING_MBIT = 10_000
 """With ``--traffic``, the links are this quick until all nodes have joined."""
 
 
-def train(method: str, folder: Path, args: argparse.Namespace) -> None:
-    """Run the nodes of one method. They leave their models and results in the folder."""
-    python = args.rivals.absolute() if method in RIVALS else sys.executable
-    cores = sorted(os.sched_getaffinity(0))
-    with network(args.nodes) as net, contextlib.ExitStack() as running:
-        port = running.enter_context(store(net)) if method == "gradientmail" else None
-        net.shape(args.mbit, args.down or args.mbit)
-        for rank in range(net.nodes):
-            job = Job(
-                method, rank, net.nodes, args.width, args.depth, args.steps, args.marks, args.pace
-            )
-            command = ["taskset", "-c", str(cores[rank % len(cores)]), str(python)]
-            command += [str(ROOT / "benchmarks/real_networks/node.py"), json.dumps(asdict(job))]
-            running.callback(net.stop, rank)
-            net.start(rank, command, node_environment(folder, port), folder / f"node-{rank}.log")
-        files = [folder / f"result-{rank}" for rank in range(net.nodes)]
-        wait_for(files, net, args.steps * LONGEST_STEP_SECONDS + TIMEOUT_SECONDS)
-    if args.verbose:
-        show_logs(folder)
-
-
-def evaluate(method: str, folder: Path, args: argparse.Namespace) -> Result:
-    """Make the result of one method from what its nodes left in the folder."""
-    nodes = [json.loads((folder / f"result-{rank}").read_bytes()) for rank in range(args.nodes)]
-    model = ByteModel(args.width, args.depth)
-    parameters = sum(parameter.numel() for parameter in model.parameters())
-    saved = [folder / f"model-0-{mark}.pt" for mark in range(args.marks)]
-    losses = held_out_losses(model, saved)
-    if not all(map(math.isfinite, losses)):
-        raise CaseError(f"the training diverged: {losses}")
-    first_model = flattened(saved[-1])
-    second_model = flattened(folder / f"model-1-{args.marks - 1}.pt")
-    ends = [node["marks"][-1] for node in nodes]
-    seconds = sum(end["seconds"] for end in ends)
+def run_case(method: str, args: argparse.Namespace) -> Result:
+    """Train with one method, with a core for each node."""
+    job = Job(method, 0, args.nodes, args.width, args.depth, args.steps, args.marks, args.pace)
     mbit = f"{args.mbit} / {args.down}" if args.down else args.mbit
-    size = f"{parameters / 1e6:.2g} M parameters"
+    size = f"{parameters_of(job) / 1e6:.2g} M parameters"
     if args.pace:
         size += f", steps of {args.pace:g} s"
-    return Result(
-        method=method,
-        setup=f"{args.nodes} nodes over {mbit} Mbit/s, a transformer of {size}",
-        length=f"{args.steps} steps",
-        parameters=parameters,
-        steps_per_second=round(sum(end["steps"] for end in ends) / seconds, 4),
-        used_mbit=round(sum(node["bytes"] for node in nodes) * 8e-6 / seconds / 2, 3),
-        join_seconds=round(nodes[0]["join"], 1),
-        forward_ms=round(1000 * nodes[0]["forward"], 2),
-        distance=round(float(first_model.dist(second_model) / first_model.norm()), 4),
-        seconds=[mark["seconds"] for mark in nodes[0]["marks"]],
-        steps=[mark["steps"] for mark in nodes[0]["marks"]],
-        losses=losses,
-    )
-
-
-def flattened(saved: Path) -> torch.Tensor:
-    """All parameters of a saved model as one vector."""
-    return torch.nn.utils.parameters_to_vector(torch.load(saved).values())
-
-
-@torch.no_grad()
-def held_out_losses(model: ByteModel, saved: Sequence[Path]) -> list[float]:
-    """Bits per byte of each saved model, on text that no node has read."""
-    batches = draw(source_text(None), HELD_OUT, torch.Generator().manual_seed(0)).split(16)
-    losses = []
-    for file in saved:
-        model.load_state_dict(torch.load(file))
-        losses.append(round(statistics.mean(model(batch).item() for batch in batches), 4))
-    return losses
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        train(
+            job,
+            folder,
+            lambda net: net.shape(args.mbit, args.down or args.mbit),
+            rivals=args.rivals,
+            cores=sorted(os.sched_getaffinity(0)),
+        )
+        if args.verbose:
+            show_logs(folder)
+        setup = f"{args.nodes} nodes over {mbit} Mbit/s, a transformer of {size}"
+        return evaluate(job, folder, setup)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -146,9 +90,7 @@ def run(args: argparse.Namespace) -> int:
     for method in args.methods * args.repeats:
         began = time.monotonic()
         try:
-            with tempfile.TemporaryDirectory() as name:
-                train(method, Path(name), args)
-                result = evaluate(method, Path(name), args)
+            result = run_case(method, args)
         except CaseError as error:
             print(f"{method} failed: {error}", file=sys.stderr)
             failed += 1

@@ -1,4 +1,4 @@
-"""The methods that ``link.py`` compares, each with its settings for a slow link and their source.
+"""The methods that ``link.py`` and ``race.py`` compare. The defaults are those for ``link.py``.
 
 All nodes begin with the same parameters, so DDP and torchft are spared their first broadcast.
 """
@@ -6,14 +6,17 @@ All nodes begin with the same parameters, so DDP and torchft are spared their fi
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import distributed, nn
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
+from gradientmail.algorithm.auto import THIN, for_size
+from gradientmail.node.syncer import run_creation
 from real_networks.network import address, publish, use_address_as_host_name, wait_for
 
 BUCKET = "link"
@@ -44,12 +47,31 @@ def alone(_loop: Loop) -> None:
     """Exchange nothing. All nodes run nevertheless, so that the cores are as busy as otherwise."""
 
 
-def gradientmail(loop: Loop) -> None:
-    """Make the README's changes to the loop, with no options."""
-    mailbox = f"s3://{BUCKET}/run"
-    session = gm.Session(loop.model, mailbox, optimizer=loop.optimizer, scheduler=loop.scheduler)
+def gradientmail(loop: Loop, stands_for: float | None = None, **options: Any) -> None:
+    """Make the README's changes to the loop.
+
+    If the model ``stands_for`` one of so many parameters, the choices that depend on its size are
+    made for that one. The ``options`` are those of ``Session``.
+    """
+    if stands_for:
+        options["algorithm"] = _options_for(stands_for)
+        run_creation.CHECKED_BYTES = 0  # the nodes of a large model share its first upload
+    session = gm.Session(
+        loop.model,
+        f"s3://{BUCKET}/run",
+        optimizer=loop.optimizer,
+        scheduler=loop.scheduler,
+        **options,
+    )
     loop.loader = session.shard(loop.loader)
     loop.epochs = session.epochs(1)
+
+
+def _options_for(parameters: float) -> gm.DiLoCo:
+    """The default options, with the formats and fragments that so large a model gets."""
+    large = for_size(gm.DiLoCo.auto(), nbytes=4 * parameters, tensors=200)
+    sized = {name: getattr(large, name) for name in (*THIN, "fragments", "in_flight")}
+    return gm.DiLoCo.auto(cut_tensors=True, **sized)
 
 
 def plain_ddp(loop: Loop) -> None:
@@ -61,25 +83,37 @@ def plain_ddp(loop: Loop) -> None:
     )
 
 
-def ddp(loop: Loop) -> None:
+def ddp(loop: Loop, rank: int = 4, uncompressed_steps: int = 10, half: bool = False) -> None:
     """Use DDP with PowerSGD, as in https://pytorch.org/docs/stable/ddp_comm_hooks.
 
     That page calls ranks of 1 to 4 typical. It would leave the first tenth of the steps
     uncompressed, but over this link they would take most of the run: here they get a tenth of the
-    time. On a CPU, PowerSGD in float16 costs more time than it saves the link.
+    time. With ``half``, it sends bfloat16, which costs a busy CPU more time than it saves the link.
     """
     plain_ddp(loop)
     state = powerSGD_hook.PowerSGDState(
         process_group=None,
-        matrix_approximation_rank=4,
-        start_powerSGD_iter=10,
+        matrix_approximation_rank=rank,
+        start_powerSGD_iter=uncompressed_steps,
         orthogonalization_epsilon=1e-8,
         batch_tensors_with_same_shape=True,
     )
-    loop.model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    hook = powerSGD_hook.powerSGD_hook
+    loop.model.register_comm_hook(
+        state, default_hooks.bf16_compress_wrapper(hook) if half else hook
+    )
 
 
-def torchft(loop: Loop) -> None:
+def torchft(
+    loop: Loop,
+    period: int | None = None,
+    fragments: int = 2,
+    overlap: int | None = None,
+    outer_lr: float = 0.7,
+    outer_momentum: float = 0.9,
+    mixing: float = 0.5,
+    buckets: bool = False,
+) -> None:
     """Use Streaming DiLoCo, as in https://docs.pytorch.org/torchft/local_sgd.html.
 
     The outer optimizer, the two fragments and the overlap of half a round are those of torchft's
@@ -111,21 +145,29 @@ def torchft(loop: Loop) -> None:
         hostname=here,
         init_sync=False,
     )
-    by_size = sorted(loop.model.parameters(), key=torch.numel)
-    fragments = [nn.ParameterList(by_size[::2]), nn.ParameterList(by_size[1::2])]
-    outer = [torch.optim.SGD(part, lr=0.7, momentum=0.9, nesterov=True) for part in fragments]
-    period = len(fragments) * max(round(TORCHFT_SECONDS / loop.step_seconds / len(fragments)), 1)
+    parts = _equal_parts(loop.model, fragments)
+    outer = [torch.optim.SGD(part, outer_lr, outer_momentum, nesterov=True) for part in parts]
+    period = period or fragments * max(round(TORCHFT_SECONDS / loop.step_seconds / fragments), 1)
     diloco = DiLoCo(
         manager,
-        fragments,
+        parts,
         loop.optimizer,
         outer,
         period,
         pin_memory=False,
-        fragment_sync_delay=period // len(fragments) // 2,
-        fragment_update_alpha=0.5,  # the default, 0, discards the steps of the overlap
+        use_bucketization=buckets,
+        fragment_sync_delay=period // fragments // 2 if overlap is None else overlap,
+        fragment_update_alpha=mixing,  # the default, 0, discards the steps of the overlap
     )
     loop.kept = server, store, diloco.__enter__()
+
+
+def _equal_parts(model: nn.Module, count: int) -> list[nn.ParameterList]:
+    """Deal the parameters into fragments of about equal size."""
+    parts = [nn.ParameterList() for _ in range(count)]
+    for parameter in sorted(model.parameters(), key=torch.numel, reverse=True):
+        min(parts, key=lambda part: sum(map(torch.numel, part))).append(parameter)
+    return parts
 
 
 def hivemind(loop: Loop) -> None:
@@ -164,7 +206,7 @@ def hivemind(loop: Loop) -> None:
     )
 
 
-METHODS: dict[str, Callable[[Loop], None]] = {
+METHODS: dict[str, Callable[..., None]] = {
     "alone": alone,
     "gradientmail": gradientmail,
     "torchft": torchft,

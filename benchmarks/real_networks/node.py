@@ -1,4 +1,4 @@
-"""One node of ``link.py``: the same training loop under each method. It runs until it is killed.
+"""One node of ``link.py`` or ``race.py``: the same loop under each method, until it is killed.
 
 Nodes and benchmark coordinate through files in the current folder, which costs the link nothing.
 """
@@ -8,8 +8,9 @@ import json
 import os
 import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -43,6 +44,13 @@ class Job:
     """How often the node saves its model, at equal distances in the job."""
     pace: float
     """A forward and a backward pass together take at least this many seconds."""
+    batch: int = BATCH
+    rate: float = LEARNING_RATE
+    seed: int = 0
+    counts_joining: bool = False
+    """Whether the clock starts before joining. Otherwise it starts once all nodes have joined."""
+    options: dict[str, Any] = field(default_factory=dict)
+    """The arguments of the method's function."""
 
 
 def traffic() -> int:
@@ -61,26 +69,27 @@ def make_loop(job: Job, model: ByteModel) -> Loop:
     """The script without any method: one epoch, in which the learning rate decays to 0."""
     is_shared = job.method in SHARDING
     total = job.steps * job.nodes if is_shared else job.steps
-    generator = torch.Generator().manual_seed(0 if is_shared else job.rank)
-    windows = draw(source_text(0, parts=1), total * BATCH, generator)
-    loader = DataLoader(windows, batch_size=BATCH, shuffle=True)
-    optimizer = torch.optim.AdamW(model.parameters(), LEARNING_RATE, (0.9, 0.99), fused=True)
+    generator = torch.Generator().manual_seed(100 * job.seed + (0 if is_shared else job.rank))
+    windows = draw(source_text(0, parts=1), total * job.batch, generator)
+    loader = DataLoader(windows, batch_size=job.batch, shuffle=True)
+    optimizer = torch.optim.AdamW(model.parameters(), job.rate, (0.9, 0.99), fused=True)
     warmup = WARMUP * total / job.steps
     scheduler = LambdaLR(optimizer, lambda step: min(1, (step + 1) / warmup) * (1 - step / total))
     step_seconds = max(job.pace, UNPACED_SECONDS)
-    return Loop(job.rank, job.nodes, BATCH, step_seconds, model, optimizer, scheduler, loader)
+    return Loop(job.rank, job.nodes, job.batch, step_seconds, model, optimizer, scheduler, loader)
 
 
 def train(job: Job) -> None:
     """Join, wait for the others, train, and publish the result."""
-    torch.manual_seed(0)
+    torch.manual_seed(job.seed)
     model = ByteModel(job.width, job.depth)
     loop = make_loop(job, model)
     total = len(loop.loader)
     if job.method in RIVALS:
         importlib.import_module(job.method)  # so that the import does not count as joining
     began = meet(job, "started")
-    METHODS[job.method](loop)
+    cpu_before = time.process_time()
+    METHODS[job.method](loop, **job.options)
     marks = []
     steps = 0
     forward_seconds = 0.0
@@ -92,11 +101,12 @@ def train(job: Job) -> None:
     def save_until(count: int) -> None:
         while len(marks) < count:
             torch.save(model.state_dict(), f"model-{job.rank}-{len(marks)}.pt")
-            marks.append({"seconds": round(time.monotonic() - joined, 3), "steps": steps})
+            marks.append({"seconds": round(time.monotonic() - zero, 3), "steps": steps})
 
     model.embed.weight.register_hook(keep_pace)  # the last gradient, before DDP sends them all
     for _ in loop.epochs:  # a session joins here
-        joined = meet(job, "joined")
+        joined = time.monotonic() if job.counts_joining else meet(job, "joined")
+        zero = began if job.counts_joining else joined
         traffic_before = traffic()
         for batch in loop.loader:
             before_step = time.monotonic()
@@ -115,6 +125,7 @@ def train(job: Job) -> None:
             "marks": marks,
             "bytes": traffic() - traffic_before,
             "join": joined - began,
+            "cpu": time.process_time() - cpu_before,
             "forward": forward_seconds / steps,
         }
         publish(f"result-{job.rank}", json.dumps(result))

@@ -58,6 +58,8 @@ class Result:
     seconds: list[float]
     steps: list[int]
     losses: list[float]
+    busy_cores: float | None = None
+    """The CPU time of all nodes, without the store's, over the wall time."""
 
     def seconds_to(self, target: float) -> float:
         """When the loss first reached the target, interpolated between marks; inf if never."""
