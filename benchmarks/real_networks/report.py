@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -95,21 +95,21 @@ def table(runs: Runs) -> str:
     for method, cases in runs.items():
         reached = ""
         if target is not None:
-            reached = _summary([case.seconds_to(target) for case in cases], "{:.0f} s")
+            reached = summary([case.seconds_to(target) for case in cases], "{:.0f} s")
         cells = (
             STYLES[method].label,
             str(len(cases)),
-            _summary([case.losses[-1] for case in cases], "{:.3f}"),
+            summary([case.losses[-1] for case in cases], "{:.3f}"),
             reached,
-            _summary([case.join_seconds for case in cases], "{:.1f} s"),
-            _summary([case.steps_per_second for case in cases], "{:.1f}"),
-            _summary([case.used_mbit for case in cases], "{:.1f}"),
+            summary([case.join_seconds for case in cases], "{:.1f} s"),
+            summary([case.steps_per_second for case in cases], "{:.1f}"),
+            summary([case.used_mbit for case in cases], "{:.1f}"),
         )
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
-def _summary(values: Sequence[float], template: str) -> str:
+def summary(values: Sequence[float], template: str) -> str:
     """The median, and the range unless both of its ends read the same."""
     low, middle, high = (
         template.format(value) if math.isfinite(value) else "not reached"
@@ -130,10 +130,12 @@ class Axes:
     end: float
     low: float
     high: float
+    right: float = RIGHT
+    """The position of the area's right edge."""
 
     def across(self, seconds: float) -> float:
         """The horizontal position of a time."""
-        return round(LEFT + (RIGHT - LEFT) * seconds / self.end, 1)
+        return round(LEFT + (self.right - LEFT) * seconds / self.end, 1)
 
     def down(self, loss: float) -> float:
         """The vertical position of a loss."""
@@ -141,66 +143,76 @@ class Axes:
 
 
 def plot(runs: Runs) -> str:
-    """An SVG of each method's median run. Its own white ground makes it suit a dark page too."""
+    """An SVG of each method's median run."""
     results = [_median_run(cases) for cases in runs.values()]
     # The steep beginning may leave the picture, so that the ends can be told apart.
     shown = [loss for case in results for loss in case.losses[len(case.losses) // 5 :]]
     end = max(case.seconds[-1] for case in results)
     axes = Axes(end, low=min(shown) - 0.08, high=max(shown) + 0.05)
-    parts = [
+    parts = frame(results[0].setup, axes, "seconds of training")
+    target = _loss_alone(runs)
+    if target is not None:
+        line = f"M{LEFT} {axes.down(target)}H{RIGHT}"
+        parts.append(f'<path d="{line}" stroke="#57606a" stroke-dasharray="2 3"/>')
+        style = 'font-size="12" fill="#57606a"'
+        parts.append(text(LEFT + 6, axes.down(target) - 6, "one machine's final loss", style))
+    label_at = math.inf
+    for case in sorted(results, key=lambda case: case.losses[-1]):
+        label_at = min(axes.down(case.losses[-1]), label_at - LABEL_HEIGHT)
+        parts += _labelled_curve(case, axes, label_at)
+    return "\n".join([*parts, "</svg>\n"])
+
+
+def frame(title: str, axes: Axes, time_label: str) -> list[str]:
+    """The beginning of an SVG. Its own white ground makes it suit a dark page too."""
+    return [
         (
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{HEIGHT}" '
             f'viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif" font-size="14" fill="#222">'
         ),
         '<rect width="100%" height="100%" rx="8" fill="white"/>',
         f'<clipPath id="area"><path d="M0 {TOP}H{WIDTH}V{BOTTOM}H0Z"/></clipPath>',
-        _text(LEFT, 32, results[0].setup, 'font-size="17" font-weight="bold"'),
-        _text(LEFT, 55, "Held-out loss in bits per byte, lower is better"),
-        *_grid(axes),
+        text(LEFT, 32, title, 'font-size="17" font-weight="bold"'),
+        text(LEFT, 55, "Held-out loss in bits per byte, lower is better"),
+        *_grid(axes, time_label),
     ]
-    target = _loss_alone(runs)
-    if target is not None:
-        line = f"M{LEFT} {axes.down(target)}H{RIGHT}"
-        parts.append(f'<path d="{line}" stroke="#57606a" stroke-dasharray="2 3"/>')
-        style = 'font-size="12" fill="#57606a"'
-        parts.append(_text(LEFT + 6, axes.down(target) - 6, "one machine's final loss", style))
-    label_at = math.inf
-    for case in sorted(results, key=lambda case: case.losses[-1]):
-        label_at = min(axes.down(case.losses[-1]), label_at - LABEL_HEIGHT)
-        parts += _curve(case, axes, label_at)
-    return "\n".join([*parts, "</svg>\n"])
+
+
+def curve(style: Style, marks: Iterable[tuple[float, float]], axes: Axes) -> str:
+    """A line through pairs of a time and a loss."""
+    points = " ".join(f"{axes.across(seconds)},{axes.down(loss)}" for seconds, loss in marks)
+    return (
+        f'<polyline points="{points}" fill="none" stroke="{style.color}" '
+        f'stroke-width="{style.width}" stroke-dasharray="{style.dashes}" '
+        'stroke-linejoin="round" clip-path="url(#area)"/>'
+    )
 
 
 def _loss_alone(runs: Runs) -> float | None:
     return _median_run(runs["alone"]).losses[-1] if "alone" in runs else None
 
 
-def _grid(axes: Axes) -> list[str]:
+def _grid(axes: Axes, time_label: str) -> list[str]:
     centered = 'text-anchor="middle"'
-    parts = [_text((LEFT + RIGHT) / 2, BOTTOM + 42, "seconds of training", centered)]
+    parts = [text((LEFT + axes.right) / 2, BOTTOM + 42, time_label, centered)]
     for loss in _ticks(axes.low, axes.high):
-        parts.append(f'<path d="M{LEFT} {axes.down(loss)}H{RIGHT}" stroke="#e8e8e8"/>')
-        parts.append(_text(LEFT - 8, axes.down(loss) + 5, f"{loss:.1f}", 'text-anchor="end"'))
-    parts.append(f'<path d="M{LEFT} {BOTTOM}H{RIGHT}" stroke="#888"/>')
+        parts.append(f'<path d="M{LEFT} {axes.down(loss)}H{axes.right}" stroke="#e8e8e8"/>')
+        parts.append(text(LEFT - 8, axes.down(loss) + 5, f"{loss:.1f}", 'text-anchor="end"'))
+    parts.append(f'<path d="M{LEFT} {BOTTOM}H{axes.right}" stroke="#888"/>')
     for seconds in _ticks(0, axes.end):
         parts.append(f'<path d="M{axes.across(seconds)} {BOTTOM}v5" stroke="#888"/>')
-        parts.append(_text(axes.across(seconds), BOTTOM + 21, f"{seconds:g}", centered))
+        parts.append(text(axes.across(seconds), BOTTOM + 21, f"{seconds:g}", centered))
     return parts
 
 
-def _curve(case: Result, axes: Axes, label_at: float) -> list[str]:
+def _labelled_curve(case: Result, axes: Axes, label_at: float) -> list[str]:
     style = STYLES[case.method]
-    marks = zip(case.seconds, case.losses, strict=True)
-    points = [f"{axes.across(seconds)},{axes.down(loss)}" for seconds, loss in marks]
+    end = f"{axes.across(case.seconds[-1])},{axes.down(case.losses[-1])}"
     label = f"{case.losses[-1]:.2f} {style.label}"
     return [
-        (
-            f'<polyline points="{" ".join(points)}" fill="none" stroke="{style.color}" '
-            f'stroke-width="{style.width}" stroke-dasharray="{style.dashes}" '
-            'stroke-linejoin="round" clip-path="url(#area)"/>'
-        ),
-        f'<path d="M{points[-1]}L{RIGHT + 18},{label_at:g}" stroke="{style.color}" opacity=".4"/>',
-        _text(RIGHT + 22, label_at + 5, label, f'font-weight="bold" fill="{style.color}"'),
+        curve(style, zip(case.seconds, case.losses, strict=True), axes),
+        f'<path d="M{end}L{RIGHT + 18},{label_at:g}" stroke="{style.color}" opacity=".4"/>',
+        text(RIGHT + 22, label_at + 5, label, f'font-weight="bold" fill="{style.color}"'),
     ]
 
 
@@ -211,5 +223,6 @@ def _ticks(low: float, high: float) -> list[float]:
     return [n * step for n in range(math.ceil(low / step), math.floor(high / step) + 1)]
 
 
-def _text(across: float, down: float, text: str, style: str = "") -> str:
-    return f'<text x="{across:.0f}" y="{down:.0f}" {style}>{text}</text>'
+def text(across: float, down: float, words: str, style: str = "") -> str:
+    """Words at a position."""
+    return f'<text x="{across:.0f}" y="{down:.0f}" {style}>{words}</text>'
