@@ -18,6 +18,7 @@ import gradientmail as gm
 from gradientmail.algorithm.auto import THIN, for_size
 from gradientmail.node.syncer import run_creation
 from real_networks.network import address, publish, use_address_as_host_name, wait_for
+from real_networks.padding import PaddedMailbox
 
 BUCKET = "link"
 TORCHFT_SECONDS = 4
@@ -47,18 +48,22 @@ def alone(_loop: Loop) -> None:
     """Exchange nothing. All nodes run nevertheless, so that the cores are as busy as otherwise."""
 
 
-def gradientmail(loop: Loop, stands_for: float | None = None, **options: Any) -> None:
+def gradientmail(
+    loop: Loop, stands_for: float | None = None, copies: int = 1, **options: Any
+) -> None:
     """Make the README's changes to the loop.
 
     If the model ``stands_for`` one of so many parameters, the choices that depend on its size are
-    made for that one. The ``options`` are those of ``Session``.
+    made for that one. Each payload travels in so many ``copies``: see ``padding.py``. The
+    ``options`` are those of ``Session``.
     """
     if stands_for:
         options["algorithm"] = _options_for(stands_for)
         run_creation.CHECKED_BYTES = 0  # the nodes of a large model share its first upload
+    url = f"s3://{BUCKET}/run"
     session = gm.Session(
         loop.model,
-        f"s3://{BUCKET}/run",
+        PaddedMailbox(gm.open_mailbox(url), copies) if copies > 1 else url,
         optimizer=loop.optimizer,
         scheduler=loop.scheduler,
         **options,

@@ -49,12 +49,12 @@ class Network:
         """Limit what every node sends and receives to so many Mbit/s.
 
         A link that ``is_miniature`` is so slow that single packets matter. It allows no burst of
-        more than one, and its queue drops none.
+        more than two, and its queue drops none.
         """
         for rank in range(self.nodes):
             for place, device, mbit in (rank, DEVICE, up), ("hub", f"port{rank}", down):
                 usual = f"burst {max(64, mbit)}kb latency 100ms"
-                queue = "burst 1600 limit 10mb" if is_miniature else usual
+                queue = "burst 3200 limit 10mb" if is_miniature else usual
                 limit = f"root tbf rate {mbit:f}mbit {queue}"
                 _run(f"tc -n {self.name(place)} qdisc replace dev {device} {limit}")
 
