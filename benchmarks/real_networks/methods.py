@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from torch import distributed, nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
@@ -88,12 +88,12 @@ def plain_ddp(loop: Loop) -> None:
     )
 
 
-def ddp(loop: Loop, rank: int = 4, uncompressed_steps: int = 10, half: bool = False) -> None:
+def ddp(loop: Loop, rank: int = 4, uncompressed_steps: int = 10) -> None:
     """Use DDP with PowerSGD, as in https://pytorch.org/docs/stable/ddp_comm_hooks.
 
     That page calls ranks of 1 to 4 typical. It would leave the first tenth of the steps
     uncompressed, but over this link they would take most of the run: here they get a tenth of the
-    time. With ``half``, it sends bfloat16, which costs a busy CPU more time than it saves the link.
+    time. On a CPU, PowerSGD in float16 costs more time than it saves the link.
     """
     plain_ddp(loop)
     state = powerSGD_hook.PowerSGDState(
@@ -103,10 +103,7 @@ def ddp(loop: Loop, rank: int = 4, uncompressed_steps: int = 10, half: bool = Fa
         orthogonalization_epsilon=1e-8,
         batch_tensors_with_same_shape=True,
     )
-    hook = powerSGD_hook.powerSGD_hook
-    loop.model.register_comm_hook(
-        state, default_hooks.bf16_compress_wrapper(hook) if half else hook
-    )
+    loop.model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
 def torchft(
