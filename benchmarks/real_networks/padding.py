@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Buffer, Callable
 
 from gradientmail.exchange.layout import BLOBS
 from gradientmail.mailbox.base import Mailbox, get_at_most
+from gradientmail.mailbox.description import StoreDescription, description_of
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
 
@@ -20,6 +21,10 @@ class PaddedMailbox(WrappedMailbox):
         """Wrap ``inner``."""
         super().__init__(inner)
         self._copies = copies
+
+    def describe_store(self) -> StoreDescription:
+        """What ``inner`` says about itself."""
+        return description_of(self.inner)
 
     async def around[T](self, _call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Pass a call on."""
