@@ -42,7 +42,9 @@ WIDTH = 128
 DEPTH = 2
 BATCH = 2
 MARKS = 10
-LENGTHS = (1000, 2000, 4000, 8000)
+COPIES = 8
+"""GradientMail's payloads are padded by this factor: see ``padding.py``."""
+LENGTHS = (1500, 3000, 6000, 8000)
 """The steps of one machine's runs."""
 SETUP = "4 nodes on home connections, in miniature"
 
@@ -57,7 +59,7 @@ class Entry:
     accumulation: int = 1
     """The batches in an optimizer step. Each takes the time of a step."""
     link: float = 1.0
-    """A factor on the bandwidth, for a compression that cannot run here."""
+    """A factor on the bandwidth, so that a payload takes as many steps as it would in `home`."""
     options: dict[str, Any] = field(default_factory=dict)
     """The arguments of the method's function in ``methods.py``."""
 
@@ -70,15 +72,24 @@ class Entry:
 
 
 ENTRIES = {
-    "gradientmail": Entry(options={"stands_for": HOME.parameters, "threads": 1}),
+    "gradientmail": Entry(
+        link=COPIES, options={"stands_for": HOME.parameters, "copies": COPIES, "threads": 1}
+    ),
+    # On a GPU, torchft can send 8 bits instead of 32.
     "torchft": Entry(
         steps=2160,
-        link=4,  # on a GPU, it can quantize to 8 bits
-        options={"period": 90, "fragments": 6, "overlap": 14, "buckets": True},
+        link=4,
+        options={
+            "period": 90,
+            "fragments": 6,
+            "overlap": 14,
+            "outer_lr": 1.0,
+            "outer_momentum": 0.6,
+            "buckets": True,
+        },
     ),
-    "ddp": Entry(
-        steps=300, accumulation=4, options={"rank": 1, "uncompressed_steps": 2, "half": True}
-    ),
+    # PowerSGD compresses GPT-2's wide matrices seven times as well, and a GPU can send 16 bits.
+    "ddp": Entry(steps=1200, rate=2e-3, link=7 * 2, options={"rank": 2, "uncompressed_steps": 2}),
 }
 
 
