@@ -107,4 +107,7 @@ def _one_machine(race: Race, axes: Axes) -> list[str]:
     for seconds, loss in race.alone.items():
         place = f'cx="{axes.across(seconds)}" cy="{axes.down(loss)}"'
         parts.append(f'<circle {place} r="4" fill="{style.color}"/>')
-    return parts
+    seconds, loss = next(iter(race.alone.items()))
+    label = "one machine: final losses of complete runs"
+    look = f'font-weight="bold" fill="{style.color}"'
+    return [*parts, text(axes.across(seconds) + 12, axes.down(loss), label, look)]
