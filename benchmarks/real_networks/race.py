@@ -1,6 +1,6 @@
 """Races four nodes against one machine, in a miniature of the fleet `home`. Linux, as root.
 
-    python benchmarks/race.py --rivals PYTHON      three runs of each method, in 45 minutes
+    python benchmarks/race.py --rivals PYTHON      three runs of each method, in 50 minutes
     python benchmarks/race.py --methods            run nothing: only the table and the picture
     python benchmarks/race.py --methods ddp --free --set rank=2 steps=300      try other settings
 

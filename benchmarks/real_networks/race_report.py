@@ -18,6 +18,8 @@ from real_networks.report import (
     text,
 )
 
+LABEL_WIDTH = 220
+
 
 @dataclass(frozen=True)
 class Race:
@@ -89,11 +91,12 @@ def plot(race: Race) -> str:
         end = axes.across(race.seconds_alone(loss))
         down = axes.down(loss)
         label = f"{style.label}: {race.speedup(case):.1f}× as fast"
+        place = (start + 10, down + 18) if end - start > LABEL_WIDTH else (end + 16, down - 3)
         parts += [
             curve(style, zip(case.seconds, case.losses, strict=True), axes),
             f'<path d="M{start} {down}H{end}" stroke="{style.color}" stroke-dasharray="2 3"/>',
             f'<circle cx="{start}" cy="{down}" r="5" fill="{style.color}"/>',
-            text(start + 10, down + 17, label, f'font-weight="bold" fill="{style.color}"'),
+            text(*place, label, f'font-weight="bold" fill="{style.color}"'),
         ]
     return "\n".join([*parts, "</svg>\n"])
 
