@@ -19,7 +19,7 @@ THREADS = 4
 THREAD_SPEEDUP = 3.6
 """A node's ``THREADS`` together are this many times as quick as one."""
 PLAIN_NANOSECONDS = {"delta": 1.4, "update": 0.0, "merged delta": 2.2, "outer step": 2.1}
-"""One thread's time for an element of a plain format, as in ``benchmarks/fleet/scaling.py``."""
+"""One thread's time per element of a plain format, as in ``benchmarks/planning/scaling.py``."""
 QUANTIZED_NANOSECONDS = {
     "F4": {"delta": 1.6, "update": 0.9, "merged delta": 1.05, "outer step": 4.6},
     "F8_E4M3": {"delta": 6.4, "update": 2.7, "merged delta": 4.7, "outer step": 11.2},
