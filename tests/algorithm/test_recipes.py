@@ -224,6 +224,27 @@ def test_fine_tuning_backs_off_once_its_steps_are_long_enough():
     assert job.violations(replace(job.records[14], gain=1.0))
 
 
+@pytest.mark.parametrize("fine_tuning", [False, True])
+def test_a_fragment_of_a_few_elements_does_not_outvote_a_large_one(fine_tuning):
+    """A head's bias is at its minimum at once, and its cosines are then about 1 or -1."""
+    world = World(gm.DiLoCo.auto(total_samples=8 * 4 * 48, fine_tuning=fine_tuning, **TIMING))
+    draw = np.random.default_rng(0)
+
+    def change(model, _):
+        model["weight"] += SLOPE + 0.001 * draw.standard_normal(SLOPE.shape)
+        model["bias"] += to_a_minimum(model["bias"]) + 0.1 * draw.standard_normal(2)
+
+    for name in "abcd":
+        model = {"weight": np.zeros((8, 32), np.float32), "bias": np.zeros(2, np.float32)}
+        node = world.node(name, model=model, change=change)
+        node.training = replace(node.training, optimizer="ordinary")
+    run_virtual(lambda: train_together(world.nodes, 48))
+    found = (ever[0] for key, ever in world.archive.ever.items() if key.startswith("rounds/"))
+    records = sorted(map(RoundRecord.from_bytes, found), key=lambda record: record.round)
+    steps = {(record.gain, record.damping) for record in records[10:20]}
+    assert steps == {(1 if fine_tuning else 2, 0)}
+
+
 # Which runs have a recipe
 
 

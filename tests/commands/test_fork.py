@@ -123,6 +123,14 @@ def test_a_fork_says_when_its_options_switch_the_recipe_off(change, recipes, cli
     assert gm.DiLoCo.from_json(stored).recipes is recipes
 
 
+def test_a_fork_without_recipes_stores_no_option_that_came_with_them(cli):
+    options = gm.DiLoCo.auto(total_samples=1000, rate_factor="measured", raises_rate=True)
+    gm.Session(model(), "run", algorithm=options).close()
+    assert cli("fork run new --set recipes=false").status == 0
+    parent, fork = (json.loads(Path(f"{run}/manifest.json").read_text()) for run in ("run", "new"))
+    assert parent["algorithm"].keys() - fork["algorithm"].keys() == {"recipes", "raises_rate"}
+
+
 @pytest.mark.full_size
 def test_a_fork_that_fails_leaves_nothing(cli, monkeypatch):
     trained()

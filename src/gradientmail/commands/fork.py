@@ -147,6 +147,8 @@ def _changed(options: DiLoCo, changes: dict[str, Any]) -> DiLoCo:
     if "fine_tuning" in changes:
         raise ValueError("fine_tuning applies only to a new run; set merge and rate_factor instead")
     fitting: dict[str, Any] = {"in_flight": None} if changes.get("fragments") == 1 else {}
+    if changes.get("recipes") is False:
+        fitting["raises_rate"] = None
     changed = replace(options, **(fitting | changes))
     if changed.recipes and not suits_recipe(changed):
         warn("these options switch the run's recipe off, so the fork follows the classic rules")

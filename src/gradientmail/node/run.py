@@ -116,13 +116,18 @@ class Run:
             for spec in self.specs.values()
         )
         self.fragments = fragments_of(specs, manifest.plan, algorithm)
+        sizes = [sum(spec.count for spec in fragment.specs) for fragment in self.fragments]
         self.always_parallel = frozenset(
             fragment.index
-            for fragment in self.fragments
-            if sum(spec.count for spec in fragment.specs) <= 1
-            or any(spec.name in self.averaged for spec in fragment.specs)
+            for fragment, size in zip(self.fragments, sizes, strict=True)
+            if size <= 1 or any(spec.name in self.averaged for spec in fragment.specs)
         )
         """The fragments of one element or with a buffer, whose deltas agree on any data."""
+        self.measured_by = tuple(
+            index if size >= self.recipe.fewest_measured else sizes.index(max(sizes))
+            for index, size in enumerate(sizes)
+        )
+        """For each fragment, the one whose gain it has: itself or, if it is tiny, the largest."""
         self.schedule = Schedule(
             sync_every=algorithm.sync_every,
             fragments=len(self.fragments),

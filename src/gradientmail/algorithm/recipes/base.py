@@ -159,6 +159,14 @@ class Recipe(ABC):
         """Whether ``measure`` is called. Its signal takes two more passes over the momentum."""
         return True
 
+    @property
+    def fewest_measured(self) -> int:
+        """The fewest elements of a fragment that ``measure`` is called for, but for the largest.
+
+        The cosines of a smaller one, such as a head's bias, are often near 1 or -1 by chance.
+        """
+        return 8
+
     @abstractmethod
     def allows(self, round_: Round) -> bool:
         """Whether ``choose`` can have made the choice in this round's record."""

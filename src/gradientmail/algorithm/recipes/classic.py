@@ -86,6 +86,11 @@ class Classic(Recipe):
     def measures(self) -> bool:
         return self.options.rate_factor == MEASURED and not self._sums
 
+    @property
+    @override
+    def fewest_measured(self) -> int:
+        return 0
+
     @override
     def rate_factor(self, nodes: float, gains: Sequence[float]) -> float:
         option = self.options.rate_factor

@@ -21,7 +21,8 @@ from gradientmail.utils.schema import TensorSpec
 def history_of(context: Context, collector: Collector) -> History:
     """Return what the newest known record of each fragment says about this round's step."""
     newest = [context.poller.commit_log.newest(one.index) for one in context.run.fragments]
-    measured = [Measured(one.next_gain, one.turning) if one else Measured() for one in newest]
+    sources = [newest[index] for index in context.run.measured_by]
+    measured = [Measured(one.next_gain, one.turning) if one else Measured() for one in sources]
     was_alone = all(record.alone for record in newest if record)
     return History(
         is_alone=was_alone and len(collector.accepted) == 1,
@@ -69,7 +70,8 @@ def compute(
     facts = Round(state.version, merged, choice, run.manifest.bounded)
     beta = run.momentum(backend, collector.fragment, facts, old, merged, rms=rms)
     outer_step = run.outer_step(facts, beta)
-    is_measured = run.recipe.measures and len(merged) > 1
+    has_own_gain = collector.fragment.index in run.measured_by
+    is_measured = run.recipe.measures and has_own_gain and len(merged) > 1
     agreement = _Agreement(backend)
     final = collector.all_final
     clamped = list[str]()
