@@ -93,8 +93,8 @@ class Session:
             ``optimizer``, the default is the run's setting, and a new run averages batch norm
             statistics.
         carry: the fraction (0 to 1) of its steps since the snapshot that a node keeps when it loads
-            a commit. The default starts at 1, and stays there with ``merge=Sum()``. No effect with
-            ``mixing`` or ``overlap_steps=0``.
+            a commit. At the default value, the run decides: 0.7 for a new model and 1 for
+            fine-tuning. No effect with ``mixing`` or ``overlap_steps=0``.
         scratch: a local folder to which the committed parameters and the outer optimizer's state
             are offloaded, or None to keep them in memory. ``"auto"`` uses the temporary folder if
             the model is large and fits there.
