@@ -156,7 +156,7 @@ def test_options_override_the_choice():
 @pytest.mark.parametrize(("given", "stored"), [(None, "sqrt"), (2, 2.0), (1, None)])
 @pytest.mark.one_case
 def test_older_nodes_refuse_only_a_run_that_has_a_factor(given, stored, tmp_path):
-    run_of(adapted(), tmp_path, rate_factor=given)
+    run_of(adapted(), tmp_path, rate_factor=given, recipes=False)
     algorithm = json.loads((tmp_path / "manifest.json").read_bytes())["algorithm"]
     assert algorithm.get("rate_factor") == stored
     assert ("0.7.0" in algorithm["outer_momentum"]["needs"]) == (stored is not None)

@@ -1,5 +1,6 @@
 """Every snippet of the manual runs as printed, and does what its section says."""
 
+import contextlib
 import copy
 import inspect
 import math
@@ -177,9 +178,10 @@ def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     run("troubleshooting.md", "The loss is NaN", names)
     spoil_batch(names, 8, math.nan)
     callbacks = [events.append, *names["callbacks"] * resets]
-    with gm.Session(names["model"], "run", callbacks=callbacks) as session:
+    outcome = contextlib.nullcontext() if resets else pytest.raises(gm.TrainingIncomplete)
+    with outcome, gm.Session(names["model"], "run", callbacks=callbacks) as session:
         train(session, names)
-    assert any(isinstance(event, gm.events.StepsDropped) for event in events) != resets
+    assert not any(isinstance(event, gm.events.StepsDropped) for event in events)
 
 
 @pytest.mark.full_size

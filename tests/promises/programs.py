@@ -135,7 +135,8 @@ def train(model: nn.Module, seed: int, step: int) -> None:
     for number, value in enumerate(floats(model).values()):
         places = torch.arange(value.numel()) * 37 + number * 11 + seed * 5 + step * 3
         aims = (places % 101).to(value.dtype).reshape(value.shape) / 101
-        value.mul_(0.9).add_(aims, alpha=0.1)
+        # In bfloat16, the rounding of `add_(alpha=)` depends on PyTorch's version or the processor.
+        value.mul_(0.9).add_(aims * torch.tensor(0.1, dtype=value.dtype))
 
 
 def train_steps(session: gm.Session, model: nn.Module, seed: int, steps: range) -> None:

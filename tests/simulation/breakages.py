@@ -203,10 +203,10 @@ def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
 def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Run.merge
 
-    def merge(self: Run, backend: Any, parts: Any, take: Any, **state: Any) -> Any:
+    def merge(self: Run, backend: Any, parts: Any, take: Any, facts: Any, **state: Any) -> Any:
         parts = list(parts)
         return original(
-            self, backend, parts if take is memory else parts + parts[-1:], take, **state
+            self, backend, parts if take is memory else parts + parts[-1:], take, facts, **state
         )  # not verify
 
     monkeypatch.setattr(Run, "merge", merge)

@@ -411,7 +411,9 @@ class Process:
         elif looks in now:
             self.model.train(looks != "eval first" and not self.habits.in_eval_mode)
             is_known = looks == "eval first" and not self.habits.in_eval_mode
-            is_known |= looks == "afterwards" and not counts_epochs
+            # If a scaler has skipped all of its steps, the first pass looks like the evaluation.
+            has_stepped = bool(self.updates) and self.updates[-1].epoch == self.epoch
+            is_known |= looks == "afterwards" and not counts_epochs and has_stepped
             with torch.set_grad_enabled(is_known):
                 self.evaluations.append(sorted(torch.cat(list(loader)).tolist()))
             self.model.train(not self.habits.in_eval_mode)
@@ -431,6 +433,7 @@ class Process:
         step = self.session.global_step
         skips = self.skips, self.last_skips
         overflows = self.tries in habits.skipped
+        has_rate = isinstance(self.session, NoSession) or not self.session._loop.is_idle
         if overflows:
             self.model.bias.grad.fill_(math.inf)
         if habits.schedule == "by hand":
@@ -453,6 +456,7 @@ class Process:
         is_idle = self.has_ended_run if overflows else not self.updates[-1].rate
         if not is_idle:
             self.steps += 1
+        if not is_idle and (has_rate or not overflows):  # a skipped step may have been idle too
             self.examples += self._accumulated
         self._accumulated = []
         self.tries += 1

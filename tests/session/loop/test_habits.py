@@ -340,6 +340,15 @@ def test_a_script_of_any_habits_does_what_the_plain_one_does(check, sized):
     holds()
 
 
+@pytest.mark.parametrize(("overflows", "cap"), [((0,), "break after"), ((0, 1, 2), "break before")])
+def test_a_late_nodes_first_epoch_counts_also_if_a_scaler_skips_in_it(overflows, cap):
+    check_in_turn(Habits(accumulation=2, overflows=overflows, schedule="per epoch", cap=cap))
+
+
+def test_the_last_global_step_is_right_if_a_node_has_seen_only_one_ordinary_step():
+    check_together(Habits(accumulation=3, nodes=3))
+
+
 def test_step_numbers_from_1_with_accumulation_give_the_plain_global_step():
     check_alone(Habits(loop="steps", first=1, accumulation=2, rest="global counter"))
 

@@ -25,6 +25,7 @@ class CatchUp:
         self._origin = origin
         self._spans: list[tuple[int, int]] = []
         self._epochs = 0
+        self._undone: list[tuple[float, ...]] = []
         self._restored: list[int] | None = None
         """The schedulers' positions on joining, if the node has skipped ahead then."""
         self._joined_at = start
@@ -32,7 +33,7 @@ class CatchUp:
     @property
     def is_pending(self) -> bool:
         """Whether the schedulers lack something that the node has skipped."""
-        return bool(self._spans or self._epochs)
+        return bool(self._spans or self._epochs or self._undone)
 
     def join_at(self, iteration: int) -> None:
         """Skip from the start of the script's loop to where the run is."""
@@ -49,6 +50,11 @@ class CatchUp:
         """Note that the script never gets this many epochs."""
         self._epochs += count
 
+    def redo_end_of_epoch(self, moves: tuple[float, ...]) -> None:
+        """Note the undone ``moves`` of an idle step, which include those at the epoch's end."""
+        if any(moves):
+            self._undone.append(moves)
+
     def apply(self, timeline: Timeline, *, counts_epochs: bool) -> None:
         """Move the schedulers and the average. Without schedulers, a guessed accumulation will do.
 
@@ -62,12 +68,16 @@ class CatchUp:
         if script.ema is not None:
             script.ema.advance(steps)
         if usual is not None:
-            moves = [pace * steps if pace else self._epochs for pace in usual.moves]
+            moves = [
+                pace * steps if pace else self._epochs + sum(own[index] for own in self._undone)
+                for index, pace in enumerate(usual.moves)
+            ]
             for index, position in enumerate(self._restored or ()):
                 if usual.moves[index] or counts_epochs:
                     moves[index] -= self._checkpointed(timeline, position, usual.moves[index])
             script.schedulers.advance(moves)
         self._spans.clear()
+        self._undone.clear()
         self._epochs = 0
         self._restored = None
 

@@ -232,9 +232,8 @@ class LoopClock:
             pattern.observe(step, is_evidence=True)
         elif is_overdue:
             count.end_step(is_idle=self.is_idle)
-            if self.is_idle and pattern.usual is not None:  # redo what belongs to the epoch
-                paces = zip(step.moves, pattern.usual.moves, strict=True)
-                script.schedulers.advance([0 if pace else moves for moves, pace in paces])
+            if self.is_idle:
+                self.catch_up.redo_end_of_epoch(step.moves)
         else:
             self._end_unusual_step(step)
         self._is_first_step = False
@@ -284,6 +283,8 @@ class LoopClock:
     def _skip(self, limit: int) -> None:
         """Skip the whole steps that other nodes have made, up to iteration ``limit`` at most."""
         done = self.progress.done
+        if done >= self.timeline.stop:
+            self.pattern.guess()
         may_skip = self.pattern.holds or done >= self.timeline.stop
         if done > self.position and may_skip and not self.progress.is_ended:
             whole = done - (done - self.position) % self.pattern.accumulation
@@ -334,8 +335,9 @@ class LoopClock:
     def end_pass(self) -> None:
         """Watch what the script does until its next pass."""
         script = self._script
-        script.schedulers.take_moves()
+        moves = script.schedulers.take_moves()
         if self.is_idle:
+            self.catch_up.redo_end_of_epoch(moves)
             self.count.add_iterations(-self.count.open)
         self.count.end_pass()
         self.is_idle = self.is_stale

@@ -55,6 +55,11 @@ class StepPattern:
             self.accumulation = accumulation
             self.rest = rest
 
+    def guess(self) -> None:
+        """Take the accumulation from a single step, since the job ends before a second one."""
+        if self._observed and not self.knows_accumulation:
+            self.accumulation = self._observed[-1].iterations
+
     def note_rest(self, rest: Rest) -> None:
         """Note what the script has done with the last batches of an epoch."""
         self.rest = rest

@@ -378,10 +378,13 @@ class Life:
         self.recording.report(invariant, self.own.name, detail)
 
     def _check_settled(self, node: SimulatedNode, missed: tuple[int, ...]) -> None:
-        """After a node has left, check that its model holds the newest commits that it saw."""
+        """After a node has left, check that its model holds the newest commits that it saw.
+
+        After a fault, it may instead keep weights that are far ahead of them.
+        """
         model = node.training.model
         assert isinstance(model, Vector)
-        if missed:
+        if missed or (node.life.outcome.keeps_weights and not self.fault_free):
             return
         for version in node.shared_state.anchors:
             for name, committed in version.arrays.items():
