@@ -59,6 +59,7 @@ GAN = "gan new tuned short 2 fast"
 LION = "lion pretrained tuned short 8 slow"
 HEAD = "mlp pretrained usual short 4 slow"
 GENTLE = "adamw pretrained usual short 4 fast"
+MANY = "adamw pretrained usual short 8 fast"
 BOLD = "adamw pretrained tuned long 8 slow"
 
 PRETRAINING = (
@@ -81,7 +82,7 @@ PRETRAINING = (
     Ablation("late steps are kept", USUAL, pretraining, "KEPT", 0.0),
 )
 FINE_TUNING = (
-    Ablation("a shorter inner momentum", GENTLE, FineTuning, "momentum_power", _always(1)),
+    Ablation("a shorter inner momentum", MANY, FineTuning, "momentum_power", _always(1)),
     Ablation("the nodes' factor", GENTLE, FineTuning, "rate_factor", _always(1.0)),
     Ablation("β supplies the rest of the sum", GENTLE, summing, "LARGEST_MOMENTUM", 0.0),
     Ablation("all late steps are kept", GENTLE, FineTuning, "carry", _always(0.5)),

@@ -15,6 +15,7 @@ RULES = {
     "0.7.0": (gm.Rda(), "sqrt", 0.9),
     "0.8.0": (gm.Sum(), "sqrt", 0.9),
     "0.9.0": (gm.Sum(), "sqrt", 0.9),
+    "0.10.0": (gm.Sum(), "sqrt", 0.9),
 }
 """The merge rule, ``rate_factor`` and ``outer_momentum`` that each release chose for the job."""
 

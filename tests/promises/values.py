@@ -31,3 +31,7 @@ def values():
     yield gm.DiLoCo.auto(total_samples=1000, merge=gm.Sum(), fine_tuning=True)
     yield gm.DiLoCo.auto(best_metric="eval_accuracy", best_mode="max")
     yield gm.events.Closed(learner="a", rounds_seen=3, clean=True, reason="early")
+    yield gm.DiLoCo.auto(total_samples=1000, recipes=False)
+    yield gm.DiLoCo.auto(total_samples=1000, raises_rate=False)
+    yield gm.events.Outage(error="refused", seconds=90.0, steps=12, share=0.25)
+    yield gm.events.RecipeOff(options=("outer_lr",))
