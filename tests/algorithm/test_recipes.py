@@ -12,7 +12,7 @@ from tests.node.syncer.worlds import World
 
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_job
-from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
+from gradientmail.algorithm.recipes.base import Choice, Measured, Norms, Round, Signal
 from gradientmail.algorithm.recipes.classic import Classic
 from gradientmail.algorithm.recipes.fine_tuning import FineTuning
 from gradientmail.algorithm.recipes.pretraining import Pretraining
@@ -150,6 +150,14 @@ def test_adversaries_can_have_the_usual_outer_step(options, is_fine_tuning):
 def test_adversaries_with_a_tuned_outer_step_still_train_a_new_model():
     run = created({"outer_lr": 0.5}, optimizer="adversarial").options
     assert (run.merge, run.rate_factor, run.outer_lr) == (gm.Spectral(), None, 0.5)
+
+
+@pytest.mark.parametrize(("commits", "cap"), [(60, 0.8), (80, 0.6), (300, 0.5)])
+def test_the_momentum_cap_falls_in_a_long_run(commits, cap):
+    merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)] * 4
+    recipe = created({}).recipe
+    beta = recipe.momentum(Round(commits, merged, Choice()), lambda: Norms(momentum=2, deltas=1))
+    assert beta == pytest.approx(0.9 * cap)
 
 
 def test_a_steady_descent_is_not_damped():

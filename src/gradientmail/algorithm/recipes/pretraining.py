@@ -33,6 +33,8 @@ KEPT = 0.7
 """A node keeps this share of its late steps."""
 MOMENTUM_CAP = 0.8
 """The momentum counts with at most ``√n`` times this multiple of the norm of the ``n`` deltas."""
+LATE_MOMENTUM_CAP = 0.5
+"""After the warmup, the cap falls to this as ``1 / commits``, since the deltas are mostly noise."""
 HARMLESS_TURNING = 0.04
 DAMPING = 8.0
 """The damping is this multiple of the fragments' mean turning, less its harmless part."""
@@ -105,10 +107,17 @@ class Pretraining(Recipe):
         linear = self.options.momentum_after(round_.commits)
         beta = linear / (linear + 1 - self.options.outer_momentum)
         momentum, deltas = norms()
-        longest = MOMENTUM_CAP * math.sqrt(len(round_.merged)) * deltas
+        longest = self._momentum_cap(round_.commits) * math.sqrt(len(round_.merged)) * deltas
         if momentum > longest:
             beta *= longest / momentum
         return beta * (1 - round_.choice.damping)
+
+    def _momentum_cap(self, commits: int) -> float:
+        """The cap falls only if a gain can make up for that at a low learning rate."""
+        warmup = self.options.momentum_warmup or 0
+        if commits <= warmup or self.options.rate_factor != MEASURED:
+            return MOMENTUM_CAP
+        return max(MOMENTUM_CAP * warmup / commits, LATE_MOMENTUM_CAP)
 
     @override
     def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
