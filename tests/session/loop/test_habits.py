@@ -355,3 +355,9 @@ def test_step_numbers_from_1_with_accumulation_give_the_plain_global_step():
 
 def test_a_late_node_keeps_a_cap_that_it_hears_of_in_the_middle_of_an_epoch():
     check_late(Habits(epochs=3, batches=10, overflows=(0, 1, 2), cap="break before", nodes=3))
+
+
+@pytest.mark.parametrize(("batches", "resumes"), [(17, "no"), (10, "model and range")])
+def test_steps_that_span_epochs_are_counted_from_epoch_1(batches, resumes):
+    habits = Habits(first=1, batches=batches, accumulation=3, rest="global counter")
+    check_in_turn(replace(habits, resumes=resumes))

@@ -1,5 +1,7 @@
 """Advances a script's schedulers and EMA over the steps and epochs that other nodes have made."""
 
+from collections.abc import Callable
+
 from gradientmail.session.loop.script import Script
 from gradientmail.session.loop.step_pattern import StepPattern
 from gradientmail.session.loop.timeline import Timeline
@@ -17,8 +19,19 @@ class CatchUp:
     schedulers in one step.
     """
 
-    def __init__(self, script: Script, pattern: StepPattern, start: int, origin: int) -> None:
-        """The script's loop begins at iteration ``start``, and its step 0 is at ``origin``."""
+    def __init__(
+        self,
+        script: Script,
+        pattern: StepPattern,
+        start: int,
+        origin: int,
+        steps_before: Callable[[int], int],
+    ) -> None:
+        """The script's loop begins at iteration ``start``, and its step 0 is at ``origin``.
+
+        ``steps_before`` gives the optimizer steps from there to an iteration.
+        """
+        self._steps_before = steps_before
         self._script = script
         self._pattern = pattern
         self._start = start
@@ -64,7 +77,9 @@ class CatchUp:
         usual = self._pattern.usual
         if not self.is_pending or (usual is None and script.schedulers):
             return
-        steps = sum(self._steps_between(timeline, *span) for span in self._spans)
+        steps = sum(
+            self._steps_before(end) - self._steps_before(first) for first, end in self._spans
+        )
         if script.ema is not None:
             script.ema.advance(steps)
         if usual is not None:
@@ -91,13 +106,9 @@ class CatchUp:
         margin = max(AHEAD * timeline.stop, epoch, AHEAD_STEPS * self._pattern.accumulation)
         latest = self._joined_at + int(margin)
         at_start, at_most = (
-            pace * self._steps_between(timeline, self._origin, iteration)
+            pace * self._steps_before(iteration)
             if pace
             else timeline.epoch_of(iteration) - timeline.epoch_of(self._origin)
             for iteration in (self._start, latest)
         )
         return position - at_start if at_start < position <= at_most else 0
-
-    def _steps_between(self, timeline: Timeline, first: int, stop: int) -> int:
-        pattern = self._pattern
-        return pattern.steps_before(timeline, stop) - pattern.steps_before(timeline, first)

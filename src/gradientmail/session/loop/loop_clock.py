@@ -64,7 +64,7 @@ class LoopClock:
         self.position = self._first_position(start)
         """The iterations that the script has made or skipped."""
         self.joined_at = self.position
-        self.catch_up = CatchUp(script, self.pattern, start, self._origin)
+        self.catch_up = CatchUp(script, self.pattern, start, self._origin, self._steps_before)
         self.catch_up.join_at(self.position)
         self.count.add_steps(self._steps_before(self.position))
         self.is_idle = self.is_stale
@@ -132,7 +132,7 @@ class LoopClock:
 
     def _steps_before(self, iteration: int) -> int:
         before = self.pattern.steps_before
-        if not self._has_epochs:  # the first step begins at the origin, also if that is 1
+        if not self._has_epochs or self.pattern.rest is Rest.CARRIED:  # no epoch begins a new step
             return before(self.timeline, iteration - self._origin)
         return before(self.timeline, iteration) - before(self.timeline, self._origin)
 
