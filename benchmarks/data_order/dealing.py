@@ -4,6 +4,7 @@ The nodes differ in speed and batch size, and their steps only sleep. In the sec
 killed after 40 % of the epoch, and a fifth joins then. In the third, each loader has two workers.
 """
 
+import argparse
 import multiprocessing
 import tempfile
 import time
@@ -64,6 +65,7 @@ def measure(folder: Path, *, replaces: bool = False, workers: int = 0) -> str:
 
 def main() -> None:
     """Print the figures of the three runs."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     runs = {
         "four nodes": {},
         "one killed, one late": {"replaces": True},

@@ -27,7 +27,8 @@ then takes as long as the default.
 
 --rivals names the Python of an environment with the same Python and torch versions, and with numpy,
 safetensors, torchft-nightly==2026.10.26 (or torchft==0.2.0), opentelemetry-sdk==1.39.1 and
-hivemind==1.1.12. torchft cannot be imported with opentelemetry-sdk 1.46.
+hivemind==1.1.12. torchft cannot be imported with opentelemetry-sdk 1.46, nor hivemind with PyTorch
+2.16, so for hivemind that environment needs 2.15.
 """
 
 import argparse
