@@ -100,7 +100,7 @@ part_oldest_extras() {
 
 # What differs between Pythons: asyncio, threads, signals, exit, buffers, pickles and argparse.
 test_python() {
-    pytest @tests/quick.txt -n 0 tests/utils tests/promises tests/testing/test_virtual_time.py \
+    pytest @tests/quick.txt -n 0 tests/utils tests/promises tests/simulation/test_virtual_time.py \
         tests/commands/test_{command,signals}.py tests/mailbox/filesystem/test_store.py \
         tests/session/test_{interrupted_step,notebooks,stop_on}.py "$@"
 }

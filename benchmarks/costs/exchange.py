@@ -18,6 +18,7 @@ import hashlib
 import json
 import multiprocessing
 import queue
+import sys
 import tempfile
 import threading
 import time
@@ -31,7 +32,9 @@ from measure import MIB, Floor, show
 
 import gradientmail as gm
 from gradientmail import events
-from gradientmail.testing.faults import CountingMailbox
+
+sys.path.append(str(Path(__file__).parents[2]))
+from tests.simulator.faults import CountingMailbox
 
 PRICE = {"list": 5.0, "put_if_absent": 5.0, "get": 0.4, "delete": 0.0}
 """Dollars a million requests, as S3 charges them."""

@@ -10,18 +10,22 @@ routine work (polls, leases, records, snapshots), so this also shows the cost of
 import argparse
 import asyncio
 import gc
+import sys
 import time
 from dataclasses import dataclass
+from pathlib import Path
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.syncer.settings import Settings
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.vector import Vector
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, Training
+
+sys.path.append(str(Path(__file__).parents[2]))
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.vector import Vector
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode, Training
 
 FRAGMENTS = 4
 NUDGE_EVERY = 16

@@ -6,13 +6,14 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.world import SimulatedNode, Training
+
 import gradientmail as gm
 from fine_tuning.tasks import Task
 from fine_tuning.trainer import Trainer, shuffled_rows
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.world import SimulatedNode, Training
 
 KILLED_AT = 0.3
 """With a preemption, the first node is killed once the run has made this share of its steps."""

@@ -31,6 +31,7 @@ from statistics import fmean
 from typing import Any
 
 import torch
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from fine_tuning.fleet import Fleet, SharedJob
@@ -38,7 +39,6 @@ from fine_tuning.long_jobs import LONG_JOBS
 from fine_tuning.tasks import SHORT_JOBS, Task, lines
 from fine_tuning.trainer import Trainer, shuffled_rows
 from gradientmail.commands.base import run_option
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 type Figures = dict[str, float]
 

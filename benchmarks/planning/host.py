@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Buffer
 from typing import override
 
-from gradientmail.testing.simulation.store import SimulatedMailbox, Wire
+from tests.simulator.store import SimulatedMailbox, Wire
 
 DISK_MBIT = 8000
 """The host's own node writes and reads its folder at 1 GB/s."""

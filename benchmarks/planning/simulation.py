@@ -9,6 +9,10 @@ from random import Random
 from statistics import median
 from typing import Any, NamedTuple
 
+from tests.simulator.store import Connection, SimulatedMailbox, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, run_virtual
+from tests.simulator.world import SimulatedNode, Training
+
 from gradientmail import DiLoCo, GradientMailError
 from gradientmail.algorithm.auto import may_cut
 from gradientmail.commands.runs.bill import Prices
@@ -20,9 +24,6 @@ from gradientmail.node.costs import EGRESS, GB
 from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, DedicatedAggregator
 from gradientmail.node.running_node import Executors
 from gradientmail.node.syncer.settings import QUICK_POLL, Settings
-from gradientmail.testing.simulation.store import Connection, SimulatedMailbox, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, Training
 from planning.alone import TASKS, data_parallel_speedup, rate, steps_alone
 from planning.host import DISK_MBIT, ROUND_TRIPS, HostLink
 from planning.scaling import SlowHost, ignore, timed_spectra

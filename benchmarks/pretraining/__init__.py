@@ -1,1 +1,6 @@
 """How close a new model gets to the loss of data parallelism."""
+
+import sys
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).parents[2]))  # for tests.simulator

@@ -21,12 +21,13 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode, Training
+
 import gradientmail as gm
 from gradientmail.events import RoundCommitted
 from gradientmail.node.syncer.settings import QUICK_POLL, Settings
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, Training
 from pretraining.numpy_model import Trainer, held_out_loss
 
 BATCH = 32

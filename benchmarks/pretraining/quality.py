@@ -19,13 +19,13 @@ from pathlib import Path
 from statistics import fmean
 
 import torch
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, Training
 from pretraining.stack import Stack
 
 sys.path.append(str(Path(__file__).parents[2] / "examples"))

@@ -9,13 +9,13 @@ import pytest
 import torch
 from tests.node.syncer.worlds import World
 from tests.session.models import QUICK, Events
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.algorithm.node_rates import CHANGE
 from gradientmail.algorithm.rate_factor import LARGEST
 from gradientmail.commands import main
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 
 def network(init=None):

@@ -7,6 +7,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.algorithm.node_rates import RateFactor
@@ -15,8 +17,6 @@ from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
 from gradientmail.algorithm.resolved import resolve
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 from gradientmail.verification import verify
 
 RUN = gm.DiLoCo.auto(rate_factor=MEASURED, sync_every=4, sync_warmup=0, fragments=2)

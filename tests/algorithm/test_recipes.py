@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 import torch
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_job
@@ -21,8 +23,6 @@ from gradientmail.backend import NumpyBackend
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange.records import Manifest, RoundRecord
 from gradientmail.node.run import read_run
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 from gradientmail.verification import verify
 
 TIMING = {"sync_every": 4, "sync_warmup": 0, "fragments": 2}

@@ -5,12 +5,12 @@ import sys
 import numpy as np
 import pytest
 from tests.algorithm.tensors import merge_of
+from tests.simulator.vector import VectorBackend
 
 from gradientmail import DiLoCo, Rda, Spectral
 from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.backend import NumpyBackend, TorchBackend
-from gradientmail.testing.simulation.vector import VectorBackend
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import memory
 

@@ -5,9 +5,9 @@ import importlib
 from pathlib import Path
 
 import pytest
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 @pytest.fixture

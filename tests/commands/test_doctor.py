@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 from tests.commands.histories import history
+from tests.simulator.faults import FaultyMailbox, fail_randomly
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.commands.runs.bill import Prices, Workload, monthly_dollars, requests_of
@@ -19,8 +21,6 @@ from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import Caution
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.testing.faults import FaultyMailbox, fail_randomly
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 SMALL = Extent(large_bytes=2**17, keys=60, samples=3, seconds=60.0)
 QUICK = "--large 1 --keys 20 --samples 2"

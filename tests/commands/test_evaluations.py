@@ -12,12 +12,12 @@ from tests.evaluations import evaluations_in
 from tests.node.syncer.history import records
 from tests.node.syncer.worlds import World
 from tests.session.models import QUICK
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, summarize
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 MARKUP = "<img src=x onerror=labels=0>&"
 

@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import VirtualClock, run_virtual
 from tests.sizes import full_size
 
 import gradientmail as gm
@@ -17,7 +18,6 @@ from gradientmail.commands.runs.summary import read_summary
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.node.causes import Cause
 from gradientmail.node.departures import DepartureReporter, DepartureWriter
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 
 NOTICED_SECONDS = 200
 """A lease lasts for 120 s after a heartbeat. Others see that heartbeat up to a minute late."""

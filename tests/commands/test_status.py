@@ -8,6 +8,7 @@ import pytest
 from tests.commands.histories import evaluate, history, lease, plant
 from tests.node.syncer.worlds import World
 from tests.promises.test_recorded_programs import RECORDED
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.commands.base import find_run
@@ -16,7 +17,6 @@ from gradientmail.commands.runs.state import read_status
 from gradientmail.exchange import layout
 from gradientmail.exchange.catalog import Catalog, CatalogEntry, DataDescription
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 @pytest.fixture

@@ -9,6 +9,8 @@ import pytest
 from tests.commands.histories import history, plant
 from tests.node.syncer.worlds import World, drift, happened
 from tests.session.models import QUICK
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.commands.base import find_run
@@ -16,8 +18,6 @@ from gradientmail.commands.stop import TOO_NEAR, stop
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import Beat, Manifest
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def requests():

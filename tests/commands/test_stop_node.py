@@ -11,6 +11,7 @@ from tests.node.syncer.aggregation.test_guard import OPTIONS, live, wanderer
 from tests.node.syncer.history import records
 from tests.node.syncer.worlds import World, happened
 from tests.node.timing.test_period import Fleet, link
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.commands.base import find_run
@@ -22,7 +23,6 @@ from gradientmail.exchange.curves import mean_loss
 from gradientmail.exchange.evaluations import EvaluationLog
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 RUNS = {
     "plain": gm.DiLoCo(8, 2),

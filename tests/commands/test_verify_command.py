@@ -12,14 +12,14 @@ from tests.commands.histories import plant
 from tests.exchange.wire import RUNS
 from tests.node.syncer.worlds import World
 from tests.recordings import GOLDEN
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.verify import REMEDIES, check
 from gradientmail.errors import MissingExtra
 from gradientmail.exchange import layout
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.verification import INVARIANTS, Report
 
 

@@ -5,12 +5,12 @@ from collections import Counter
 
 import pytest
 from tests.recordings import GOLDEN
+from tests.simulator.virtual_time import run_virtual
 from tests.verification.long_runs import short_run
 
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.verify import check
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.verification import verify
 from gradientmail.verification.reading import FrozenMailbox
 

@@ -6,12 +6,12 @@ import logging
 
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.events.reporting import EventEmitter, EventLog
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 BEGINS = 40.0
 SECONDS = 200.0

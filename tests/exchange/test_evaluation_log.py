@@ -2,10 +2,11 @@
 
 import asyncio
 
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import run_virtual
+
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def test_writers_at_once_lose_nothing_and_leave_one_summary():

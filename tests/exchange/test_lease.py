@@ -6,6 +6,8 @@ from collections.abc import Buffer, Iterable, Sequence
 from typing import override
 
 import pytest
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.exchange import layout
@@ -20,8 +22,6 @@ from gradientmail.exchange.lease import (
 from gradientmail.exchange.lease_book import LeaseBook, kept_seconds
 from gradientmail.exchange.records import SMALL_LIMIT, Beat
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def test_a_beat_at_the_end_of_the_range_does_not_stop_a_learner() -> None:

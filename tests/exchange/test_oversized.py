@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.exchange.wire import take
+from tests.simulator.faults import CountingMailbox
 
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
@@ -18,7 +19,6 @@ from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.testing.faults import CountingMailbox
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec
 

@@ -6,15 +6,15 @@ from random import Random
 from typing import Any
 
 import pytest
+from tests.simulator.faults import CountingMailbox, FaultyMailbox, fail_nth
+from tests.simulator.store import Connection, SimulatedMailbox
+from tests.simulator.virtual_time import VirtualClock, run_virtual
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox import MemoryMailbox, RetryingMailbox
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.testing.faults import CountingMailbox, FaultyMailbox, fail_nth
 from gradientmail.testing.mailbox_contract import MailboxContract
 from gradientmail.testing.mailbox_races import OpenMailbox
-from gradientmail.testing.simulation.store import Connection, SimulatedMailbox
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 
 SEED = 5
 

@@ -13,6 +13,9 @@ from typing import Any
 import numpy as np
 import pytest
 from tests.patterns.waiting import keys, no_threads_left, started, until
+from tests.simulator.faults import FaultyMailbox, fail_nth
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, run_virtual
 
 import gradientmail as gm
 from gradientmail import events
@@ -20,9 +23,6 @@ from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.patterns.barrier import Barrier, Meeting
-from gradientmail.testing.faults import FaultyMailbox, fail_nth
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 from gradientmail.utils.clock import Clock
 from gradientmail.utils.loop_thread import LoopThread
 

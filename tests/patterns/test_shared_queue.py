@@ -16,6 +16,9 @@ from typing import Any, ClassVar
 
 import pytest
 from tests.patterns.waiting import keys, no_threads_left, started, threads, until
+from tests.simulator.faults import FaultyMailbox, fail_nth
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, run_virtual
 
 import gradientmail as gm
 from gradientmail.errors import MailboxUnavailable
@@ -23,9 +26,6 @@ from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.patterns.claims import claim_unit
 from gradientmail.patterns.shared_queue import SharedQueue, shared_queue
-from gradientmail.testing.faults import FaultyMailbox, fail_nth
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 
 
 @pytest.fixture(autouse=True)

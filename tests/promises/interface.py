@@ -171,6 +171,7 @@ def broken_promises(release: str, group: str = "dev") -> list[str]:
     """What ``release`` offered and today's code does not, of the names that need ``group``."""
     lines = (GOLDEN / f"version-{release}" / "interface.jsonl").read_text("utf-8").splitlines()
     rows = [row for row in map(json.loads, lines) if _group(row[0]) == group]
+    rows = [row for row in rows if ".testing.schedules" not in row[0]]
     assert rows
     found = (
         (place, (_broken_name if ":" in place else _broken_flag)(place, was)) for place, was in rows

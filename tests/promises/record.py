@@ -90,8 +90,8 @@ def names(words: frozenset[str]) -> Iterator[tuple[str, Any]]:
 def record_interface(file: Path) -> None:
     """Write a line of JSON for each name and each flag: where it is, and what it takes."""
     rows = list(names(documented()))
-    for path in ("gradientmail.commands", "gradientmail.testing.schedules"):
-        rows += ((f"{path} {flag}", takes) for flag, takes in flags(path).items())
+    path = "gradientmail.commands"
+    rows += ((f"{path} {flag}", takes) for flag, takes in flags(path).items())
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 

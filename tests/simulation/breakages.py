@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 from tests.simulation.endings import BY_LENGTH, ON_REQUEST
+from tests.simulator.scenarios import Fault, NodeScenario, Scenario, Strike
+from tests.simulator.store import Connection
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.merge import Merge
@@ -45,8 +47,6 @@ from gradientmail.node.syncer.polling.run_end import RunEnd
 from gradientmail.node.syncer.publisher import Publisher
 from gradientmail.node.syncer.retention import Retention
 from gradientmail.node.timing.controller import capacity_of
-from gradientmail.testing.simulation.scenarios import Fault, NodeScenario, Scenario, Strike
-from gradientmail.testing.simulation.store import Connection
 from gradientmail.verification.reading import memory
 
 type Patch = Callable[[pytest.MonkeyPatch], None]

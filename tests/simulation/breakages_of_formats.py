@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 from tests.simulation.breakages import FAST, TWO, Breakage, scenario
+from tests.simulator.scenarios import Fault, Formats
+from tests.simulator.vector import VectorBackend
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.outer import FragmentState, OuterStep
@@ -16,8 +18,6 @@ from gradientmail.exchange.sealing import Payload, Sealed
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.syncer import deltas, versions
 from gradientmail.node.syncer.aggregation import collector, merge_step
-from gradientmail.testing.simulation.scenarios import Fault, Formats
-from gradientmail.testing.simulation.vector import VectorBackend
 from gradientmail.verification import arithmetic
 from gradientmail.verification.reading import memory
 

@@ -4,11 +4,11 @@ import json
 from dataclasses import replace
 
 from tests.simulation.breakages import FAST, Breakage, at, scenario
+from tests.simulator.store import SimulatedMailbox
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.session.data import shard_coordinator
-from gradientmail.testing.simulation.store import SimulatedMailbox
 
 FAULTY = scenario(
     FAST, 2, at(5.0, "partition", 1, 2.0), seconds=15.0, deals_data=True, evaluate_every=2

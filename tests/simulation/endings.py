@@ -3,9 +3,10 @@
 import math
 from dataclasses import replace
 
+from tests.simulator.scenarios import Fault, NodeScenario, Scenario
+from tests.simulator.store import Connection
+
 import gradientmail as gm
-from gradientmail.testing.simulation.scenarios import Fault, NodeScenario, Scenario
-from gradientmail.testing.simulation.store import Connection
 
 LINK = Connection(latency_seconds=0.05)
 BY_LENGTH = Scenario(

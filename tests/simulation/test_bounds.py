@@ -3,16 +3,16 @@
 from dataclasses import replace
 
 import pytest
-
-from gradientmail.exchange.lease_book import kept_seconds
-from gradientmail.testing.simulation.scenarios import (
+from tests.simulator.scenarios import (
     ALGORITHMS,
     Fault,
     NodeScenario,
     Scenario,
     long_scenario,
 )
-from gradientmail.testing.simulation.simulator import simulate
+from tests.simulator.simulator import simulate
+
+from gradientmail.exchange.lease_book import kept_seconds
 
 
 @pytest.mark.parametrize("crashes", [4, 16])

@@ -8,10 +8,9 @@ from tests.simulation import breakages
 from tests.simulation.breakages import Breakage
 from tests.simulation.breakages_of_formats import FORMAT_BREAKAGES
 from tests.simulation.breakages_that_nodes_survive import SILENT_BREAKAGES
-
-from gradientmail.testing.simulation.recording_mailbox import SIMULATED_INVARIANTS
-from gradientmail.testing.simulation.scenarios import Scenario
-from gradientmail.testing.simulation.simulator import Simulation, simulate
+from tests.simulator.recording_mailbox import SIMULATED_INVARIANTS
+from tests.simulator.scenarios import Scenario
+from tests.simulator.simulator import Simulation, simulate
 
 BREAKAGES = [*breakages.BREAKAGES, *FORMAT_BREAKAGES, *SILENT_BREAKAGES]
 SEEDS = 12

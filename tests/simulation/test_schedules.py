@@ -9,12 +9,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.errors import MissingExtra
-from gradientmail.exchange import layout
-from gradientmail.testing.schedules import main
-from gradientmail.testing.simulation.scenarios import (
+from tests.simulator.scenarios import (
     ALGORITHMS,
     BASIC_FAULTS,
     CALL_STRIKES,
@@ -32,9 +27,13 @@ from gradientmail.testing.simulation.scenarios import (
     with_random_formats,
     with_several_rounds_a_step,
 )
-from gradientmail.testing.simulation.simulator import Simulation, simulate
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
+from tests.simulator.schedules import main
+from tests.simulator.simulator import Simulation, simulate
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
+
+from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.exchange import layout
 from gradientmail.verification import Violation
 
 SHORT = Scenario(
@@ -224,7 +223,7 @@ def test_half_of_the_plans_have_other_formats_and_the_same_faults() -> None:
 def test_a_run_without_options_has_a_merger_and_a_node_that_leaves_after_a_signal(monkeypatch):
     heard = []
     monkeypatch.setattr(
-        "gradientmail.testing.simulation.lives.Life._check_event",
+        "tests.simulator.lives.Life._check_event",
         lambda *args: heard.append(args[-1]),
     )
     faults = (Fault(2, "merger", 0, 15), Fault(10, "signal", 1))
@@ -268,8 +267,8 @@ def test_the_same_seed_gives_the_same_history() -> None:
     """In this process again, and in another one, whose strings hash otherwise."""
     seed = 3
     code = (
-        "from gradientmail.testing.simulation.scenarios import random_scenario\n"
-        "from gradientmail.testing.simulation.simulator import simulate\n"
+        "from tests.simulator.scenarios import random_scenario\n"
+        "from tests.simulator.simulator import simulate\n"
         f"print(simulate(random_scenario({seed})).history)"
     )
     command = [sys.executable, "-c", code]
@@ -290,16 +289,8 @@ def test_a_failing_seed_is_one_line_to_run_again(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(Lease, "_remove", remove)
     said: list[str] = []
     assert main(["--first", "5", "--count", "1"], said.append) == 1
-    assert said[0].startswith("python -m gradientmail.testing.schedules --first 5 --count 1  # ")
+    assert said[0].startswith("python -m tests.simulator.schedules --first 5 --count 1  # ")
     assert "1 schedules failed" in said[-1]
-
-
-def test_a_missing_zstandard_is_reported_with_what_to_install(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setitem(sys.modules, "zstandard", None)
-    with pytest.raises(MissingExtra, match=r"pip install zstandard"):
-        main(["--count", "1"])
 
 
 @pytest.mark.parametrize(

@@ -6,11 +6,11 @@ from functools import cache
 from typing import Any
 
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 SCHEDULE = Schedule(4, 2)
 

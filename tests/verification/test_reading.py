@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 from tests.exchange.wire import recorded
+from tests.simulator.virtual_time import VirtualClock, run_virtual
 from tests.verification.long_runs import long_run
 
 import gradientmail as gm
@@ -19,7 +20,6 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.node.syncer.polling.commit_log import CommitLog
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 from gradientmail.verification import verify
 from gradientmail.verification.reading import AT_ONCE, FrozenMailbox
 

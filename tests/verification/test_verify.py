@@ -10,6 +10,8 @@ import pytest
 import torch
 from tests.exchange.wire import RUNS, recorded
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail.algorithm import merge
 from gradientmail.algorithm.diloco import DiLoCo
@@ -18,8 +20,6 @@ from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.exchange.compression import compress, decompress
 from gradientmail.exchange.records import Manifest
 from gradientmail.node.run import read_run
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 from gradientmail.verification import INVARIANTS, Report, verify
 from gradientmail.verification.reading import memory
 

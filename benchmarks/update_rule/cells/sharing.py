@@ -5,12 +5,13 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Any
 
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode, Training
+
 import gradientmail as gm
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, Training
 from update_rule.cells.scripts import SETUPS, Script, Trainer
 
 MODEL_BYTES = 80_000

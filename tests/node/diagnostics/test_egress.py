@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail import DiLoCo
 from gradientmail.events import MailboxCaution
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 @pytest.mark.parametrize(

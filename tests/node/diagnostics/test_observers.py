@@ -9,6 +9,8 @@ import pytest
 import torch
 from tests.node.syncer.history import records
 from tests.node.syncer.worlds import World, drift, happened, train_until
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode, train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import (
@@ -21,8 +23,6 @@ from gradientmail.events import (
 )
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.diagnostics.attendance import ALONE
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, train_together
 
 
 def life(node: SimulatedNode, steps: int) -> "asyncio.Task[None]":

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail import DiLoCo
 from gradientmail.events import TrainingProgress
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 
 def test_each_node_reports_its_own_speed_beside_that_of_the_run():

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import load
 from tests.node.syncer.worlds import Archive, World, model_of, train_until, values
+from tests.simulator.world import SimulatedNode
 
 from gradientmail.exchange.records import Estimates, Manifest, Participant, Ref, RoundRecord
 from gradientmail.node.run import read_run
-from gradientmail.testing.simulation.world import SimulatedNode
 
 type Arrays = dict[str, np.ndarray[Any, Any]]
 

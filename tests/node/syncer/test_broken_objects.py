@@ -7,6 +7,7 @@ from typing import Any, cast, override
 import pytest
 from tests.node.syncer.history import check_history, records
 from tests.node.syncer.worlds import World, delta_payload, happened, plant_snapshot
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import ProtocolError
@@ -16,7 +17,6 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.syncer.fetcher import TRIES
 from gradientmail.node.syncer.publisher import REPLACEMENTS
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 

@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 import torch
 from tests.node.syncer.worlds import World, train_until
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.outer import OuterStep, Transition
@@ -22,8 +24,6 @@ from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.learner.shared_state import Outgoing
 from gradientmail.node.syncer import publisher
 from gradientmail.node.syncer.deltas import DeltaPayload
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode
 
 ROUNDS = 6
 

@@ -6,6 +6,9 @@ from typing import Any
 import pytest
 from tests.node.syncer.history import check_history
 from tests.node.syncer.worlds import World, happened, train_until
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import (
@@ -17,9 +20,6 @@ from gradientmail.events import (
     LeasesLeftOver,
     RoundCommitted,
 )
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode
 
 LINK = Connection(0.05)
 

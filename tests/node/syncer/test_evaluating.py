@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.node.syncer.evaluation_writer import EvaluationWriter
-from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.utils.clock import Flag
 
 

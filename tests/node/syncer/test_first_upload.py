@@ -5,11 +5,11 @@ import asyncio
 import numpy as np
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail import DiLoCo
 from gradientmail.backend import NumpyBackend
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.verification import verify
 
 SIZE = 2**18

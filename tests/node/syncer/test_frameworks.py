@@ -13,11 +13,11 @@ import torch
 from mlx import nn
 from tests.node.syncer.history import check_history
 from tests.node.syncer.worlds import SHAPES, Archive, Tiny, World, happened, train_until
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode
 
 import gradientmail as gm
 from gradientmail.events import RoundCommitted
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode
 
 DTYPES = {torch.float32: mx.float32, torch.float16: mx.float16, torch.bfloat16: mx.bfloat16}
 NUMPY = {torch.float32: "f4", torch.float16: "f2", torch.bfloat16: ml_dtypes.bfloat16}

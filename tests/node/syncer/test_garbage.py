@@ -15,14 +15,14 @@ from tests.node.syncer.worlds import (
     mortal,
     plant_snapshot,
 )
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode
 from tests.sizes import full_size
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerLost, LeaseLost, TaskFailed
 from gradientmail.exchange.records import ROUND_LIMIT
 from gradientmail.node.syncer.aggregation.round_record import MOST_REJECTED
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 

@@ -7,11 +7,11 @@ import time
 import numpy as np
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.mailbox.memory import MemoryMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def overdue_after_a_hang(prefix, seconds, monkeypatch):

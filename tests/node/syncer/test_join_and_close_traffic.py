@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from tests.node.syncer.history import records
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail import DiLoCo, events
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 WHOLE = DiLoCo(sync_every=400, fragments=8, flush_on_close=True, sync_warmup=0)
 THIN = replace(WHOLE, delta_dtype="F4", commit_dtype="F4", full_every=16)

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 from tests.node.syncer.worlds import World, happened, model_of, same, train_until
 from tests.simulation.endings import BY_LENGTH, ON_REQUEST
+from tests.simulator.scenarios import Strike, ending_scenario
+from tests.simulator.simulator import simulate
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.events import EndNotStored, StopIgnored
 from gradientmail.exchange import layout
 from gradientmail.node.syncer.last_round import Facts, State, decide
-from gradientmail.testing.simulation.scenarios import Strike, ending_scenario
-from gradientmail.testing.simulation.simulator import simulate
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def is_stopping(node):

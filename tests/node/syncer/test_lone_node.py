@@ -6,12 +6,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 from gradientmail.verification import verify
 
 STEPS = 60

@@ -24,14 +24,14 @@ from tests.node.syncer.worlds import (
     plant_snapshot,
     values,
 )
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail.algorithm.diloco import DiLoCo, WeightedMean
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.events import ParametersNotFinite, ParametersOutOfRange
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 from gradientmail.verification import verify
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2, quorum_size=2)

@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 from tests.node.syncer.worlds import World, train_until
 from tests.session.models import QUICK
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail.backend.base import Backend
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.exchange import compression, payload_cache
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 ARITHMETIC = [
     name

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerLost, RoundSeen, StoreThrottled, StoreUnavailable
 from gradientmail.mailbox.base import Throttled
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.syncer.settings import QUICK_POLL
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 class Bucket:

@@ -17,11 +17,11 @@ from tests.node.syncer.worlds import (
     snapshot_record,
     train_until,
 )
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 EXAMPLES = 12
 

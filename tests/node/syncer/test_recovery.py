@@ -28,6 +28,9 @@ from tests.node.syncer.worlds import (
     train_until,
     values,
 )
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import LearnerReplaced
@@ -35,9 +38,6 @@ from gradientmail.events import LeaseLost, LeaseRenewed, RunCreated
 from gradientmail.exchange.records import Beat
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 

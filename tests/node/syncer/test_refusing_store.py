@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def refusing(prefix, refused, is_full=(True,)):

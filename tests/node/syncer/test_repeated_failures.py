@@ -8,6 +8,8 @@ from typing import override
 
 import pytest
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.store import SimulatedMailbox
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import MailboxRefused
@@ -16,8 +18,6 @@ from gradientmail.events.base import Event
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.syncer.failures import Failures
-from gradientmail.testing.simulation.store import SimulatedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
 

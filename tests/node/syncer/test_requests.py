@@ -14,15 +14,15 @@ from typing import Any, override
 
 import pytest
 from tests.node.syncer.worlds import Archive, World, happened, train_until
+from tests.simulator.faults import CountingMailbox
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.runs.bill import Workload, requests_of
 from gradientmail.events import Event, RoundSeen, SnapshotPublished
 from gradientmail.mailbox.wrapped import Operation
-from gradientmail.testing.faults import CountingMailbox
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode
 
 POLL = 0.5
 MICRODOLLARS = {"list": 5.0, "put_if_absent": 5.0, "get": 0.4, "delete": 0.0}

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail import events
@@ -15,7 +16,6 @@ from gradientmail.commands.runs.state import read_status
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import SnapshotRecord
 from gradientmail.node.syncer.publisher import Publisher
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 BATCH = 8
 

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 from tests.node.syncer.history import check_history, check_settled, check_tidy
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.store import Connection, SimulatedMailbox
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode, train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerLost, StoreUnavailable, TaskFailed, TookOver
-from gradientmail.testing.simulation.store import Connection, SimulatedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, train_together
 
 ALGORITHM = DiLoCo(sync_every=6, fragments=2, in_flight=2, quorum_size=2)
 

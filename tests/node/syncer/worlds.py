@@ -13,6 +13,9 @@ from typing import Any, Literal, override
 import numpy as np
 import torch
 from safetensors.numpy import save
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock
+from tests.simulator.world import SimulatedNode, Training
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event
@@ -20,9 +23,6 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.syncer.settings import Settings
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import VirtualClock
-from gradientmail.testing.simulation.world import SimulatedNode, Training
 from gradientmail.utils.clock import at_once
 
 SHAPES = {"a.weight": (3, 4), "b.weight": (5,), "c.bias": (2, 2), "embed.weight": (4, 3)}

@@ -6,6 +6,8 @@ from collections import Counter
 import pytest
 from tests.node.syncer.history import check_history, records
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import (
@@ -16,8 +18,6 @@ from gradientmail.events import (
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 
 def slowed(store, seconds):

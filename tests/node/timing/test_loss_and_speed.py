@@ -6,13 +6,13 @@ from dataclasses import replace
 import pytest
 from tests.node.syncer.history import record
 from tests.node.syncer.worlds import World
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail import DiLoCo
 from gradientmail.events import TrainingProgress
 from gradientmail.exchange.curves import samples_per_second
 from gradientmail.exchange.records import Participant
 from gradientmail.node.syncer.polling.run_poller import seen
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def test_a_seen_round_has_the_mean_loss_by_samples():

@@ -8,6 +8,9 @@ from random import Random
 
 import numpy as np
 import pytest
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import VirtualClock, run_virtual
+from tests.simulator.world import SimulatedNode, Training
 
 from gradientmail import DiLoCo, events
 from gradientmail.backend import NumpyBackend
@@ -21,9 +24,6 @@ from gradientmail.node.running_node import Executors
 from gradientmail.node.syncer.aggregation.merge_step import compute
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.node.timing.period import MOST_OVERHEAD, Capacity, Traffic, choose
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, Training
 from gradientmail.utils.clock import at_once, inline
 from gradientmail.verification import verify
 

@@ -7,11 +7,11 @@ from itertools import pairwise
 import pytest
 from tests.node.syncer.history import check_history
 from tests.node.syncer.worlds import World, drift
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode
 from gradientmail.verification import verify
 
 LINK = Connection(0.05)

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from tests.session.data import parts
 from tests.session.models import QUICK, Events, net
 from tests.session.ranks.launch import on_ranks
+from tests.simulator.faults import FaultyMailbox
 from torch.utils import data
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -21,7 +22,6 @@ from gradientmail.commands import main
 from gradientmail.events import DataDiffers, SameBatches, TaskFailed
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.session.data import custom_sampler, streams
-from gradientmail.testing.faults import FaultyMailbox
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 ALL = list(range(60))

@@ -8,6 +8,9 @@ from random import Random
 import numpy as np
 import pytest
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.faults import FaultyMailbox
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
@@ -17,9 +20,6 @@ from gradientmail.exchange.exchange import Exchange
 from gradientmail.session.data.committed_steps import cursors_at
 from gradientmail.session.data.grant_queue import TIMEOUT_SECONDS, Source
 from gradientmail.session.data.order import shuffled
-from gradientmail.testing.faults import FaultyMailbox
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 NAME = "0" * 32
 LINK = Connection(latency_seconds=0.02, jitter_seconds=0.02)

@@ -10,6 +10,8 @@ import torch
 import torch.distributed as dist
 from tests.node.syncer.worlds import Archive, World
 from tests.session.loop.scripts import ROWS, Script, together, values
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import SGD, Adagrad, AdamW, RMSprop
 from torch.optim.lr_scheduler import LinearLR, OneCycleLR
@@ -17,8 +19,6 @@ from torch.utils.data import DataLoader
 
 import gradientmail as gm
 from gradientmail.session.loop.rates import kind_of, scale_rates
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs PyTorch 2.9")
 

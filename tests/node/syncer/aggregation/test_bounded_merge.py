@@ -5,13 +5,13 @@ import json
 import numpy as np
 import pytest
 from tests.node.syncer.worlds import World
+from tests.simulator.recording_mailbox import RecordingMailbox
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 MOVE = np.diag(np.float32([1, 0.001]))
 

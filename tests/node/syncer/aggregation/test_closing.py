@@ -14,14 +14,14 @@ from tests.node.syncer.worlds import (
     snapshot_record,
     train_until,
 )
+from tests.simulator.store import Connection, SimulatedMailbox
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode, train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import SnapshotRejected
 from gradientmail.exchange.records import SnapshotRecord
 from gradientmail.node.syncer.aggregation.collector import judge
-from gradientmail.testing.simulation.store import Connection, SimulatedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, train_together
 
 # In a world
 

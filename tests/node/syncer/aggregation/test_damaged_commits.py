@@ -8,14 +8,14 @@ from typing import Any, cast, override
 import pytest
 from tests.node.syncer.history import check_history
 from tests.node.syncer.worlds import Archive, World, happened, model_of, train_until, values
+from tests.simulator.store import Connection, SimulatedMailbox
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import GradientMailError, PayloadCorrupt
 from gradientmail.events import MomentumLost, RoundCommitted, SnapshotRejected, TaskFailed
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.testing.simulation.store import Connection, SimulatedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 

@@ -5,11 +5,11 @@ from typing import override
 
 import pytest
 from tests.node.syncer.worlds import Archive, World
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=2)
 

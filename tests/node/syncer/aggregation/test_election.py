@@ -8,6 +8,10 @@ from typing import Any
 import pytest
 from tests.node.syncer.history import check_history, check_settled, check_tidy
 from tests.node.syncer.worlds import World, happened, train_until
+from tests.simulator.faults import FailurePoint, FaultyMailbox
+from tests.simulator.store import Connection, SimulatedMailbox
+from tests.simulator.virtual_time import VirtualClock, run_virtual
+from tests.simulator.world import SimulatedNode, train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import (
@@ -20,10 +24,6 @@ from gradientmail.events import (
 )
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call
-from gradientmail.testing.faults import FailurePoint, FaultyMailbox
-from gradientmail.testing.simulation.store import Connection, SimulatedMailbox
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode, train_together
 
 ALGORITHM = DiLoCo(sync_every=6, fragments=2, in_flight=2, quorum_size=2)
 

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from tests.node.syncer.history import newest, records
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail import DiLoCo, events
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 OPTIONS = DiLoCo(sync_every=20, fragments=2, flush_on_close=True)
 CENTRES = np.random.default_rng(0).normal(size=(10, 32))

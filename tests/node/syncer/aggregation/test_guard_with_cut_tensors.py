@@ -9,6 +9,8 @@ import pytest
 from tests.algorithm.tensors import take
 from tests.node.syncer.worlds import World
 from tests.session.models import Keeping
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 from tests.sizes import full_size
 
 import gradientmail as gm
@@ -17,8 +19,6 @@ from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange.records import RoundRecord
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 from gradientmail.utils.clock import at_once
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import slice_of

@@ -4,12 +4,12 @@ import asyncio
 import json
 
 from tests.node.syncer.worlds import World, happened, train_until
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail import DiLoCo, events
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.syncer.aggregation.quorum import SnapshotWaiter
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 SLOW = 10
 

@@ -13,9 +13,9 @@ from tests.node.syncer.worlds import (
     mortal,
     train_until,
 )
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 STEPS = 5

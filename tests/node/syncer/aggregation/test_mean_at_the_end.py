@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from tests.node.syncer.history import records
 from tests.node.syncer.worlds import World
+from tests.simulator.recording_mailbox import RecordingMailbox
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
-from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 MOVES = np.random.default_rng(0).standard_normal((2, 8, 8), np.float32)
 

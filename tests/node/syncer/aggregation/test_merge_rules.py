@@ -8,6 +8,9 @@ import numpy as np
 import pytest
 from tests.node.syncer.history import check_history, committed_at, manifest, newest, records
 from tests.node.syncer.worlds import World, drift, happened, values
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail import DiLoCo, Spectral, events
 from gradientmail.backend import NumpyBackend
@@ -15,9 +18,6 @@ from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 from gradientmail.verification import verify
 
 FLUSHING = DiLoCo(sync_every=20, fragments=2, flush_on_close=True)

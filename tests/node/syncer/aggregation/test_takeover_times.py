@@ -7,6 +7,9 @@ import pytest
 import torch
 from tests.node.syncer.history import check_history
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.store import Connection
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import SimulatedNode
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import (
@@ -16,9 +19,6 @@ from gradientmail.events import (
 )
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.store import Connection
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import SimulatedNode
 
 
 async def pair(algorithm):

@@ -8,13 +8,13 @@ from typing import override
 
 import pytest
 from tests.node.syncer.worlds import World, train_until
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.exchange import layout
 from gradientmail.exchange.layout import BlobKey
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 from gradientmail.utils.clock import Flag
 
 PATIENCE = 100.0

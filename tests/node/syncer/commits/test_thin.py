@@ -18,6 +18,8 @@ from tests.node.syncer.worlds import (
     same,
     train_until,
 )
+from tests.simulator.virtual_time import VirtualClock, run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail import DiLoCo, GradientMailError, events
 from gradientmail.backend import NumpyBackend
@@ -26,8 +28,6 @@ from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.running_node import Executors
 from gradientmail.node.syncer.settings import Settings
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
-from gradientmail.testing.simulation.world import train_together
 from gradientmail.utils.clock import inline
 from gradientmail.verification import verify
 

@@ -13,6 +13,8 @@ from random import Random
 import ml_dtypes
 import numpy as np
 import pytest
+from tests.simulator.scenarios import random_scenario
+from tests.simulator.simulator import simulate
 
 import gradientmail as gm
 from gradientmail import events
@@ -20,8 +22,6 @@ from gradientmail.node.joiner import Joiner
 from gradientmail.node.syncer.memory.scratch import budget, mapped_files
 from gradientmail.node.syncer.memory.scratch import folder as scratch
 from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles, is_mapped
-from gradientmail.testing.simulation.scenarios import random_scenario
-from gradientmail.testing.simulation.simulator import simulate
 from gradientmail.utils.buffers import BufferPool
 
 linux = pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="reads /proc")

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 from tests.node.syncer.worlds import World, drift
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 @pytest.mark.parametrize("closer", ["a", "b"])

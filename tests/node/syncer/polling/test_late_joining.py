@@ -5,11 +5,11 @@ import asyncio
 import pytest
 from tests.node.syncer.history import check_history
 from tests.node.syncer.worlds import World, happened, train_until
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerMissing
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 USUAL = {"poll": 0.5, "lease_every": 38.0, "lease_timeout": 120.0}
 

@@ -5,10 +5,10 @@ import signal
 
 import pytest
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import RoundCommitted, RoundSeen, SnapshotPublished
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 async def after(rounds):

@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 from tests.node.syncer.worlds import World, happened
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import LearnerReplaced, MailboxRefused, ProtocolError
 from gradientmail.events import MailboxCaution, TaskFailed
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 async def wipe(world) -> None:

@@ -5,13 +5,13 @@ import json
 
 import pytest
 from tests.node.syncer.worlds import World, happened, train_until
+from tests.simulator.virtual_time import run_virtual
+from tests.simulator.world import train_together
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerLost
 from gradientmail.exchange.layout import beat_key
 from gradientmail.exchange.lease_book import LeaseBook
-from gradientmail.testing.simulation.virtual_time import run_virtual
-from gradientmail.testing.simulation.world import train_together
 
 
 async def joined(timeout, others=1):

@@ -9,9 +9,10 @@ from functools import partial
 from random import Random
 from typing import Literal, get_args
 
+from tests.simulator.store import Connection
+
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.node.syncer.settings import Settings
-from gradientmail.testing.simulation.store import Connection
 
 type BasicFault = Literal[
     "crash", "pause", "partition", "outage", "leave", "twin", "vandal", "not_finite"
@@ -101,7 +102,7 @@ class Formats:
     """The dtype of each tensor: F32, F16 or BF16. If there are more tensors than entries, the
     entries repeat."""
     compressed: tuple[bool, ...] = (False,)
-    """Whether each node compresses its payloads, which needs zstandard. If there are more nodes
+    """Whether each node compresses its payloads. If there are more nodes
     than entries, the entries repeat."""
     buffers: bool = False
     """Whether models have buffers, which are averaged."""

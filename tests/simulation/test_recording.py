@@ -6,6 +6,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+from tests.simulator.recording_mailbox import RecordingMailbox
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.precision import encode_tensors, scale_name
@@ -17,7 +18,6 @@ from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Manifest, SnapshotRecord
 from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.node.run import arrays_over, cut_into_fragments
-from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, schema_digest
 from gradientmail.verification.reading import memory

@@ -50,6 +50,4 @@ def _as_understood(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> 
         return canonical({"run": run_id, "evaluations": evaluations})
     if key == layout.MANIFEST:
         return Manifest.from_bytes(data).to_bytes()
-    raise ProtocolError(
-        "gradientmail.testing.simulation.strict_reader knows no reader for this key"
-    )
+    raise ProtocolError("tests.simulator.strict_reader knows no reader for this key")

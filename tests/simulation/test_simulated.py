@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
+from tests.simulator.store import Connection, SimulatedStore
+from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.testing.simulation.store import Connection, SimulatedStore
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 def now() -> float:

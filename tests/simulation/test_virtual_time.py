@@ -5,8 +5,7 @@ import threading
 from random import Random
 
 import pytest
-
-from gradientmail.testing.simulation.virtual_time import (
+from tests.simulator.virtual_time import (
     Deadlock,
     TimeLimitReached,
     VirtualClock,

@@ -11,6 +11,14 @@ from collections.abc import Awaitable, Buffer, Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import override
 
+from tests.simulator.expected_values import (
+    buffer_faults,
+    delta_fault,
+    expected_delta,
+    skipped_positions,
+)
+from tests.simulator.strict_reader import read_back
+
 from gradientmail.backend.base import Backend
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
@@ -27,13 +35,6 @@ from gradientmail.node.run import Run, read_run
 from gradientmail.node.syncer.aggregation.collector import judge
 from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.node.syncer.retention import Retention
-from gradientmail.testing.simulation.expected_values import (
-    buffer_faults,
-    delta_fault,
-    expected_delta,
-    skipped_positions,
-)
-from gradientmail.testing.simulation.strict_reader import read_back
 from gradientmail.utils.clock import at_once
 from gradientmail.verification import INVARIANTS, Violation
 from gradientmail.verification.commits import CommitChecker

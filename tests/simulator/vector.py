@@ -11,8 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import override
 
-from gradientmail.backend.base import Array, Backend, Combination, Parameters, fp32_factors
-from gradientmail.testing.simulation.vector_formats import (
+from tests.simulator.vector_formats import (
     Packed,
     decode_e2m1,
     decode_e4m3,
@@ -20,6 +19,8 @@ from gradientmail.testing.simulation.vector_formats import (
     encode_e4m3,
     pack,
 )
+
+from gradientmail.backend.base import Array, Backend, Combination, Parameters, fp32_factors
 from gradientmail.utils.schema import Schema, TensorSpec
 
 type Row = memoryview | Packed

@@ -10,6 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from random import Random
 from typing import override
 
+from tests.simulator.faults import INJECTED
+from tests.simulator.scenarios import CALL_STRIKES, WORK_STRIKES, Counted, Strike
+
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.exchange import layout
 from gradientmail.exchange.payload import PayloadLayout
@@ -17,8 +20,6 @@ from gradientmail.exchange.records import Ref, SnapshotRecord
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.run import Run
-from gradientmail.testing.faults import INJECTED
-from gradientmail.testing.simulation.scenarios import CALL_STRIKES, WORK_STRIKES, Counted, Strike
 from gradientmail.utils.clock import Inline
 
 

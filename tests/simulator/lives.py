@@ -9,6 +9,22 @@ from functools import partial
 from itertools import batched, cycle, repeat
 from signal import SIGTERM
 
+from tests.simulator.faults import INJECTED
+from tests.simulator.recording_mailbox import RecordingMailbox, SweepChecker
+from tests.simulator.scenarios import (
+    PLAIN,
+    SAMPLES_A_STEP,
+    Formats,
+    NodeScenario,
+    Scenario,
+)
+from tests.simulator.store import SimulatedMailbox, SimulatedStore
+from tests.simulator.strikes import StrikingMailbox, StrikingWork
+from tests.simulator.vector import Vector, put
+from tests.simulator.vector_formats import Packed
+from tests.simulator.virtual_time import VirtualClock
+from tests.simulator.world import SimulatedNode, Training
+
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import LearnerReplaced, MailboxUnavailable
 from gradientmail.events import Event, LearnerLost, RoundCommitted, TaskFailed, TookOver
@@ -16,21 +32,6 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.session.data.grant_queue import GrantQueue, Source
-from gradientmail.testing.faults import INJECTED
-from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox, SweepChecker
-from gradientmail.testing.simulation.scenarios import (
-    PLAIN,
-    SAMPLES_A_STEP,
-    Formats,
-    NodeScenario,
-    Scenario,
-)
-from gradientmail.testing.simulation.store import SimulatedMailbox, SimulatedStore
-from gradientmail.testing.simulation.strikes import StrikingMailbox, StrikingWork
-from gradientmail.testing.simulation.vector import Vector, put
-from gradientmail.testing.simulation.vector_formats import Packed
-from gradientmail.testing.simulation.virtual_time import VirtualClock
-from gradientmail.testing.simulation.world import SimulatedNode, Training
 
 SHAPES = {"a.weight": 3, "b.weight": 2, "c.embed": 4}
 BUFFERS = {"d.mean": 2, "d.variance": 2}

@@ -1,31 +1,27 @@
 """Simulates runs with random faults, and checks every invariant of the protocol.
 
-``python -m gradientmail.testing.schedules --count 10000`` runs the scenarios of 10,000 seeds. For
-each failure it prints the command that repeats it. It needs zstandard.
+``python -m tests.simulator.schedules --count 10000`` runs the scenarios of 10,000 seeds. For
+each failure it prints the command that repeats it.
 """
 
 import argparse
 import sys
 from collections.abc import Callable, Sequence
 
-from gradientmail.exchange.compression import require_zstandard
-from gradientmail.testing.simulation.scenarios import (
+from tests.simulator.scenarios import (
     ending_scenario,
     long_scenario,
     random_scenario,
 )
-from gradientmail.testing.simulation.simulator import simulate
+from tests.simulator.simulator import simulate
 
 
 def main(
     arguments: Sequence[str] | None = None, say: Callable[[str], object] = sys.stdout.write
 ) -> int:
-    """Run the scenarios of many seeds. Return 1 if any of them fails, else 0.
-
-    Without ``--long``, it raises ``MissingExtra`` if zstandard is not installed.
-    """
+    """Run the scenarios of many seeds. Return 1 if any of them fails, else 0."""
     parser = argparse.ArgumentParser(
-        prog="python -m gradientmail.testing.schedules", description=__doc__.partition("\n")[0]
+        prog="python -m tests.simulator.schedules", description=__doc__.partition("\n")[0]
     )
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--count", type=int, default=100, help="how many seeds")
@@ -45,7 +41,6 @@ def main(
         scenario_of = long_scenario
         command = f"{parser.prog} --long"
     else:
-        require_zstandard()
         scenario_of = ending_scenario if chosen.endings else random_scenario
         command = f"{parser.prog} --endings" if chosen.endings else parser.prog
     failed = 0

@@ -4,10 +4,7 @@ import asyncio
 from random import Random
 
 import pytest
-
-from gradientmail.errors import MailboxUnavailable
-from gradientmail.mailbox import MemoryMailbox
-from gradientmail.testing.faults import (
+from tests.simulator.faults import (
     CountingMailbox,
     Decide,
     FaultyMailbox,
@@ -15,10 +12,13 @@ from gradientmail.testing.faults import (
     fail_nth,
     fail_randomly,
 )
+from tests.simulator.store import SimulatedStore
+from tests.simulator.virtual_time import run_virtual
+
+from gradientmail.errors import MailboxUnavailable
+from gradientmail.mailbox import MemoryMailbox
 from gradientmail.testing.mailbox_contract import MailboxContract
 from gradientmail.testing.mailbox_races import OpenMailbox
-from gradientmail.testing.simulation.store import SimulatedStore
-from gradientmail.testing.simulation.virtual_time import run_virtual
 
 
 class TestWrappersWithoutFaults(MailboxContract):

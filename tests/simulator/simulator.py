@@ -6,23 +6,24 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
 
+from tests.simulator.faults import INJECTED
+from tests.simulator.lives import BUFFERS, MOST_A_STEP, Life
+from tests.simulator.recording_mailbox import RecordingMailbox
+from tests.simulator.scenarios import (
+    Fault,
+    NodeScenario,
+    Scenario,
+)
+from tests.simulator.store import SimulatedStore
+from tests.simulator.strikes import vandalism
+from tests.simulator.vector import VectorBackend
+from tests.simulator.virtual_time import VirtualClock, run_virtual
+
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.events import Event, TaskFailed
 from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.running_node import Executors
-from gradientmail.testing.faults import INJECTED
-from gradientmail.testing.simulation.lives import BUFFERS, MOST_A_STEP, Life
-from gradientmail.testing.simulation.recording_mailbox import RecordingMailbox
-from gradientmail.testing.simulation.scenarios import (
-    Fault,
-    NodeScenario,
-    Scenario,
-)
-from gradientmail.testing.simulation.store import SimulatedStore
-from gradientmail.testing.simulation.strikes import vandalism
-from gradientmail.testing.simulation.vector import VectorBackend
-from gradientmail.testing.simulation.virtual_time import VirtualClock, run_virtual
 from gradientmail.utils.clock import inline
 from gradientmail.verification import Violation
 

@@ -13,13 +13,14 @@ from dataclasses import dataclass
 from random import Random
 from typing import override
 
+from tests.simulator.faults import INJECTED, received_bytes
+from tests.simulator.virtual_time import VirtualClock, passing
+
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.testing.faults import INJECTED, received_bytes
-from gradientmail.testing.simulation.virtual_time import VirtualClock, passing
 from gradientmail.utils.clock import Signal, wait_or_sleep
 
 

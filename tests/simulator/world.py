@@ -15,6 +15,9 @@ from functools import partial
 from random import Random
 from typing import override
 
+from tests.simulator.vector import Vector, VectorBackend
+from tests.simulator.virtual_time import VirtualClock
+
 from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend import backend_for
@@ -33,8 +36,6 @@ from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.session.data.grant_queue import GrantQueue, Source
 from gradientmail.session.data.shard_coordinator import ShardCoordinator
 from gradientmail.session.main_worker import LEAVE_SECONDS
-from gradientmail.testing.simulation.vector import Vector, VectorBackend
-from gradientmail.testing.simulation.virtual_time import VirtualClock
 from gradientmail.utils.clock import Offload, Signal, inline, wait_or_sleep
 
 

@@ -9,12 +9,12 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
+from tests.simulator.vector import Vector, VectorBackend
 
 from gradientmail.backend.base import Backend
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.testing.backend_formats import INPUTS, BackendFormats, ties
 from gradientmail.testing.backend_values import LARGEST, Floats, around, blank, draw, put, put_bytes
-from gradientmail.testing.simulation.vector import Vector, VectorBackend
 
 SMALL = {name: values for name, values in INPUTS.items() if values().size <= 500}
 PLAIN = ("F32", "F16", "BF16")

@@ -1,1 +1,0 @@
-"""Simulates whole runs in virtual time, with the real node code and injected faults."""
