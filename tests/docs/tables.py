@@ -32,8 +32,8 @@ AUTOMATIC = frozenset(
     | {"recipes", "raises_rate"}
 )
 """The options of ``DiLoCo`` whose values a default session chooses for each new run."""
-LEFTOVER = re.compile(r"^No longer |\bolder name\b")
-"""Describes a flag or an event that exists only for old programs and runs. The manual omits it."""
+LEFTOVER = re.compile(r"\bolder name\b")
+"""Describes a flag that exists only for old programs. The manual omits it."""
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -116,8 +116,7 @@ def events() -> str:
     """A table for each level, the highest first."""
     by_level = defaultdict(list)
     for kind in subclasses(gm.events, gm.events.Event):
-        if not LEFTOVER.search(summary(kind)):
-            by_level[kind.level].append((f"`{kind.__name__}`", summary(kind)))
+        by_level[kind.level].append((f"`{kind.__name__}`", summary(kind)))
     return "\n\n".join(
         f"### Level `{logging.getLevelName(level)}`\n\n{table(('event', 'meaning'), rows)}"
         for level, rows in sorted(by_level.items(), reverse=True)

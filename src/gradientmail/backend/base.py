@@ -252,10 +252,6 @@ class Backend(ABC):
     def dot(self, x: Array, y: Array) -> float:
         """``Σ x·y`` of two F32, F16 or BF16 arrays with finite elements, in float64."""
 
-    def sum_of_products(self, x: Array, y: Array) -> float:
-        """Another name for ``dot``."""
-        return self.dot(x, y)
-
     def subtract_squares(self, left: Array, right: Array, out: Array) -> float:
         """``subtract``, then return ``sum_of_squares(out)``. A backend may do both in one pass."""
         self.subtract(left, right, out)
