@@ -7,17 +7,22 @@
 
 MAILBOX is a folder that all machines reach, or a bucket such as s3://bucket/run. Machines may come
 and go. After SIGTERM a node saves a checkpoint, hands in its last steps, and exits with 143; the
-same command resumes. The tokens of --text are its bytes, so that it needs no tokenizer. A file of
-tokens has 16 bits for each and no header, as numpy.array(ids, "uint16").tofile(path) writes it.
+same command resumes.
+
+The files of --text are uncompressed UTF-8. Their bytes are the tokens, so they need no tokenizer.
+A file of tokens has no header, as numpy.array(ids, "uint16").tofile(path) writes it. A token has
+16 bits, or 32 if --vocabulary is above 65,536, unless you pass --token-bits.
 """
 
 import argparse
 import bisect
+import codecs
 import copy
 import functools
 import itertools
 import math
 import os
+import re
 import signal
 import sys
 import sysconfig
@@ -43,6 +48,15 @@ WARMUP_STEPS = 100
 LOG_STEPS = 50
 HELD_OUT_WINDOWS = 256
 PRIME = 2**61 - 1
+SAMPLE_BYTES = 2**16  # of each file, to check its format
+SIGNATURES = {
+    b"\x1f\x8b\x08": "gzip",
+    b"BZh91AY": "bzip2",
+    b"\xfd7zXZ": "xz",
+    b"\x28\xb5\x2f\xfd": "zstd",
+    b"PK\x03\x04": "zip or torch.save",
+    b"\x93NUMPY": "numpy.save",
+}
 
 type Optimizers = dict[str, torch.optim.Optimizer]
 """By their keys in a checkpoint."""
@@ -111,21 +125,83 @@ def optimizers_for(model: Transformer, kind: str) -> Optimizers:
 
 
 @functools.lru_cache(maxsize=128)  # a map keeps its file open, and macOS allows 256 open files
-def mapped(path: Path, dtype: np.dtype) -> np.ndarray:
-    """The file as an array that stays on the disk."""
-    return np.memmap(path, dtype, "r", shape=path.stat().st_size // dtype.itemsize)
+def mapped(path: Path, bits: int) -> np.ndarray:
+    """The file's tokens, as an array that stays on the disk."""
+    dtype = f"uint{bits}"
+    count = path.stat().st_size * 8 // bits
+    tokens = np.memmap(path, dtype, "r", shape=count) if count else np.empty(0, dtype)
+    has_mark = bits == 8 and tokens[:3].tobytes() == codecs.BOM_UTF8
+    return tokens[3:] if has_mark else tokens
+
+
+def check_text(start: bytes) -> None:
+    """Raise ``ValueError`` unless a file that begins with ``start`` is text in UTF-8."""
+    line = 1 if b"\0" in start.partition(b"\n")[0] else None  # UTF-16 can be valid UTF-8
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(start)  # it may end within a character
+    except UnicodeDecodeError as error:
+        line = line or start.count(b"\n", 0, error.start) + 1
+    if line:
+        raise ValueError(
+            f"line {line} is not UTF-8. Convert text, as with iconv -f ENCODING -t UTF-8, "
+            "and pass tokens as --token-files"
+        )
+
+
+def check_tokens(path: Path, start: bytes, bits: int) -> None:
+    """Raise ``ValueError`` unless the file, which begins with ``start``, has tokens of ``bits``."""
+    size = path.stat().st_size
+    if bits > 8 and re.fullmatch(rb"[\s -\xff]{1000,}", start):  # not one control character
+        raise ValueError("it is text. Pass it as --text, or write its ids with numpy's tofile")
+    if size * 8 % bits:
+        raise ValueError(f"its {size:,} bytes are no whole number of {bits}-bit tokens")
+    for wider in (width for width in (64, 32) if width > bits):
+        tokens = mapped(path, wider)
+        sample = tokens[len(tokens) // 2 :][: SAMPLE_BYTES * 8 // wider]
+        parts = sample.view(f"uint{bits}")
+        # A wider token has upper bits that are zero, or nearly so. Several tokens do not.
+        if np.count_nonzero(sample) > 100 and int(sample.max()) < 64 * int(parts.max()):
+            raise ValueError(f"its tokens have {wider} bits. Pass --token-bits {wider}")
 
 
 class Windows(Dataset):
     """The files, joined and cut into windows of ``context + 1`` tokens."""
 
-    def __init__(self, paths: list[Path], dtype: str, context: int, vocabulary: int) -> None:
-        self.paths = paths
-        self.dtype = np.dtype(dtype)
-        self.context = context
-        self.vocabulary = vocabulary
-        lengths = (path.stat().st_size // self.dtype.itemsize for path in paths)
-        self.starts = [0, *itertools.accumulate(lengths)]
+    def __init__(self, options: argparse.Namespace) -> None:
+        self.paths = options.token_files or options.text
+        self.bits = options.token_bits if options.token_files else 8
+        self.context = options.context
+        self.vocabulary = options.vocabulary
+        self.starts = [0]
+        for path in self.paths:
+            try:
+                self.check_format(path, is_text=not options.token_files)
+            except (OSError, ValueError) as error:
+                sys.exit(f"{path}: {error}")
+            self.starts.append(self.starts[-1] + len(mapped(path, self.bits)))
+
+    def check_format(self, path: Path, is_text: bool) -> None:
+        """Raise ``ValueError`` if a sample of the file shows that it would be misread."""
+        with path.open("rb") as file:
+            start = file.read(SAMPLE_BYTES)
+        for signature, writer in SIGNATURES.items():
+            if start.startswith(signature):
+                raise ValueError(f"{writer} wrote it. Unpack it to plain text or bare tokens")
+        if is_text:
+            check_text(start)
+        else:
+            check_tokens(path, start, self.bits)
+        self.read(path, 0, SAMPLE_BYTES * 8 // self.bits)  # a header rarely fits the vocabulary
+
+    def read(self, path: Path, start: int, end: int) -> np.ndarray:
+        """A range of the file's tokens. One that is outside the vocabulary ends the script."""
+        tokens = mapped(path, self.bits)[start:end]
+        if (largest := tokens.max(initial=0)) >= self.vocabulary:
+            sys.exit(
+                f"{path}: it has the token {largest}, if it has no header and --token-bits is "
+                f"{self.bits}. If so, --vocabulary must be above that token"
+            )
+        return tokens.astype(np.int64)
 
     def __len__(self) -> int:
         return (self.starts[-1] - 1) // self.context
@@ -137,20 +213,15 @@ class Windows(Dataset):
         parts = []
         while position < end:
             file = bisect.bisect(self.starts, position) - 1
-            path = self.paths[file]
             start = self.starts[file]
-            part = mapped(path, self.dtype)[position - start : end - start].astype(np.int64)
-            if part.max() >= self.vocabulary:
-                sys.exit(f"{path} has the token {part.max()}, so --vocabulary must be above that")
-            parts.append(part)
-            position += len(part)
+            parts.append(self.read(self.paths[file], position - start, end - start))
+            position += len(parts[-1])
         return torch.from_numpy(np.concatenate(parts))
 
 
 def loaders(options: argparse.Namespace) -> tuple[DataLoader, list[Tensor]]:
     """The training's batches, and held-out ones, which are the same on every machine."""
-    dtype = "uint16" if options.token_files else "uint8"
-    data = Windows(options.token_files or options.text, dtype, options.context, options.vocabulary)
+    data = Windows(options)
     least = (HELD_OUT_WINDOWS + RANKS) * options.context
     if data.starts[-1] <= least:
         sys.exit(f"the files have {data.starts[-1]:,} tokens; they need over {least:,}")
@@ -298,7 +369,8 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("mailbox", help="the run's folder or bucket")
     add("--text", type=Path, nargs="+", default=stdlib, help="files (default: Python's source)")
-    add("--token-files", type=Path, nargs="+", help="files of 16-bit tokens, in place of --text")
+    add("--token-files", type=Path, nargs="+", help="files of token ids, in place of --text")
+    add("--token-bits", type=int, choices=(8, 16, 32, 64), help="of each id (default: 16 or 32)")
     add("--vocabulary", type=int, default=256, help="of --token-files (default: 50304, for GPT-2)")
     add("--tiny", action="store_true", help="a model for a first try on a CPU")
     add("--tokens", type=int, help="of all nodes together (default: 20 for each parameter)")
@@ -312,7 +384,7 @@ def parse_options() -> argparse.Namespace:
     given = parser.parse_args()
     parser.set_defaults(**TINY if given.tiny else GPT2)
     if given.token_files:
-        parser.set_defaults(vocabulary=50304)
+        parser.set_defaults(vocabulary=50304, token_bits=32 if given.vocabulary > 2**16 else 16)
     # A large vocabulary needs more memory, and so does float32: make the same step in more parts.
     needs_more = given.token_files or not torch.cuda.is_available()
     if needs_more and not (given.tiny or given.batch_size or given.accumulation):
