@@ -180,7 +180,7 @@ def parse_options() -> argparse.Namespace:
     add("--model", default="distilbert/distilgpt2", help="a name on the hub, or a folder")
     add("--dataset", help="a file, a folder, or a name on the hub (default: Python's source)")
     add("--columns", nargs="+", help="one of texts or chats, or the prompt's and then the answer's")
-    add("--encoding", help="of the file, such as cp1251 (default: Unicode, or else cp1252)")
+    add("--encoding", help="of a file without a byte order mark, such as cp1252 (default: UTF-8)")
     add("--max-length", type=int, default=1024, help="tokens kept of an example (default: 1024)")
     add("--lora", action="store_true", help="train a LoRA adapter")
     add("--epochs", type=float, default=1, help="of all nodes together (default: 1)")

@@ -86,7 +86,8 @@ SAME_PAIRS = {
     "response.csv": table(("prompt", "response"), *PAIRS),
     "dolly.jsonl": lines(*({"instruction": q, "context": "", "response": a} for q, a in PAIRS)),
     "faq [v2].CSV": CSV,
-    "excel.csv": CSV.encode("cp1252"),
+    "big_endian.csv": ("\ufeff" + CSV).encode("utf-16-be"),
+    "powershell.jsonl.gz": gzip.compress(lines(*ROWS).encode("utf-16")),
     "excel_utf8.csv": CSV.encode("utf-8-sig"),
     "excel_unicode.txt": TSV.encode("utf-16"),
     "excel.tsv": TSV,
@@ -259,16 +260,26 @@ def test_the_prompts_of_a_folder_get_no_second_template():
         ("Привет", "cp1251"),
         ("你好世界", "gbk"),
         ("こんにちは。", "cp932"),
-        ("była", "cp1250"),
+        ("Proszę iść prosto, później w lewo.", "cp1250"),
+        ("Jděte rovně, přes řeku a doleva.", "cp1250"),
+        ("Először menjen előre, a fűtött épületig.", "cp1250"),
+        ("Düz gidin, sağa dönün, ışıkları geçin.", "cp1254"),
+        ("café", "cp1252"),
         ("café", "mac_roman"),
         ("café", "cp850"),
     ],
 )
-def test_another_code_page_must_be_named(text, encoding):
+def test_a_code_page_must_be_named(text, encoding):
     write("a.csv", table(HEADER, ("a", text)).encode(encoding))
     with pytest.raises(ValueError, match=r"line 2 .*--encoding"):
         read("a.csv")
     assert read("a.csv", encoding=encoding) == chats(("a", text))
+
+
+def test_a_byte_order_mark_overrules_the_named_encoding():
+    for number, encoding in enumerate(["cp1252", "utf-8-sig", "utf-16"]):
+        write(f"data/{number}.csv", "text\ncafé\n".encode(encoding))
+    assert read("data", encoding="cp1252") == ["<s>café<end>"] * 3
 
 
 BROKEN = {
@@ -278,6 +289,11 @@ BROKEN = {
     "unknown.csv": ("Title\nq;kind\na;text\nb;code\n", r"\['q', 'kind'\].*--columns"),
     "header.csv": ("text\n", "no rows"),
     "mixed.csv": (CSV.encode() + "é,b\n".encode("cp1252"), "line 6 is not UTF-8"),
+    "late.txt": (b"a\n" * 99 + "é".encode("cp1252"), "line 100 is not UTF-8.*--encoding"),
+    "unmarked.txt": ("Здравствуйте все".encode("utf-16-le"), "line 1 .*UTF-16.*--encoding"),
+    "damaged.txt.gz": (gzip.compress(b"a")[:10] + b"\xff" * 20, "decompressing"),
+    "plain.txt.gz": ("a line\n", "Not a gzipped file"),
+    "plain.txt.xz": ("a line of some length\n", "format not supported"),
     "chat.csv": (table(["text"], [json.dumps(CHAT)[:-5]]), "line 2: .*not JSON"),
     "cut.jsonl": (lines(*ROWS)[:-5], "line 3 is not JSON"),
     "comma.json": ('[\n{"text": "a"}\n{"text": "b"}]', "line 3 is not JSON"),

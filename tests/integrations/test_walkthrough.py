@@ -56,7 +56,7 @@ def generate():
 def as_excel_saves_it(pairs):
     rows = [("Dates for the café", ""), ("Question", "Answer"), *pairs]
     Path("mine.csv").write_text("\n".join(map(";".join, rows)), "cp1252", newline="\r\n")
-    return []
+    return ["--encoding=cp1252"]
 
 
 def as_sharegpt(pairs):

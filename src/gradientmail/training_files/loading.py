@@ -76,7 +76,7 @@ def load_training_data(
         raise error.__cause__ or error from None
 
     kept = records.filter(truth, input_columns="is_kept")
-    lines = [f"{opened.name}: {'; '.join(opened.remarks)}" for opened in sources[:SHOWN_FILES]]
+    lines = [f"{opened.name}: {opened.description}" for opened in sources[:SHOWN_FILES]]
     if len(sources) > SHOWN_FILES:
         lines.append(f"and more files, {len(sources):,} in all")
     if unread := unread_files(source, sources):
