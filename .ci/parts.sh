@@ -114,13 +114,20 @@ part_python_3_13() {
     test_python
 }
 
-# The JAX example trains from a wheel, and without PyTorch.
+# A wheel without extras trains two NumPy nodes. The JAX example needs only its extra, not PyTorch.
 part_wheel() {
     local wheels
     use_empty_environment
     uv build --quiet --out-dir "$scratch/dist"
     wheels=("$scratch"/dist/*.whl)
-    uv pip install --quiet "${wheels[0]}[jax]" optax
+    uv pip install --quiet "${wheels[0]}"
+    cp .ci/two_nodes.py "$scratch"
+    (
+        cd "$scratch" || exit
+        python two_nodes.py numpy-run
+        gradientmail verify numpy-run | awk '1; END { exit $0 != "every invariant holds" }'
+    )
+    uv pip install --quiet "${wheels[0]}[jax,numpy,zstd,cli]" optax
     python -c "from importlib.util import find_spec; assert not find_spec('torch')"
     JAX_PLATFORMS=cpu python examples/jax_learner.py "$scratch/run" --rounds 10 |
         awk '1; /bits per byte/ { trained = $3 < 7 } END { exit !trained }'

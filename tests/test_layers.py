@@ -12,29 +12,21 @@ import pytest
 
 PACKAGE = Path(__file__).parents[1] / "src" / "gradientmail"
 
-BACKEND_CONTRACT = {
-    f"testing/backend_{part}.py"
-    for part in ("arithmetic", "formats", "parameters", "range", "sums", "values")
-}
-# Packages from outside the standard library, and the only places that may name them.
+DEPENDENCIES = {"ml_dtypes", "numpy", "zstandard"}
+# Optional packages, and the only places that may name them.
 THIRD_PARTY = {
     "torch": {"backend/torch/chunks.py"},
     "jax": {"backend/jax.py"},
     "keras": {"backend/keras.py", "integrations/keras.py"},
     "mlx": {"backend/mlx.py"},
-    # The contract of backends is written in numpy; compression uses it only if it is installed.
-    "numpy": {"backend/numpy/chunks.py", "exchange/compression.py", *BACKEND_CONTRACT},
-    "ml_dtypes": {"backend/numpy/chunks.py"},
     "numba": {"backend/compiler.py", "backend/numpy/kernels.py"},
     "boto3": {"mailbox/s3/client.py"},
     "botocore": {"mailbox/s3/client.py"},
     "obstore": {"mailbox/cloud/bucket.py"},
-    "zstandard": {"exchange/compression.py"},
 }
 # Folders that are imported on demand, and may name these packages anywhere.
 FOLDERS = {
     "testing": {"hypothesis", "pytest"},
-    "commands": {"rich"},
     "training_files": {"datasets", "pyarrow"},
     "integrations/launch": {"sitecustomize"},
     "integrations/mlx_lm.py": {"mlx", "mlx_lm"},
@@ -89,7 +81,7 @@ def faults_of_import(path: Path, name: str) -> Iterator[str]:
     if top in THIRD_PARTY:
         if path.relative_to(PACKAGE).as_posix() not in THIRD_PARTY[top]:
             yield f"imports {top}, which only {', '.join(THIRD_PARTY[top])} may"
-    elif top not in sys.stdlib_module_names:
+    elif top not in sys.stdlib_module_names | DEPENDENCIES:
         yield f"imports {top}, which is not a dependency"
     if name in ("os.environ", "os.environb", "os.getenv"):
         yield f"imports {name}: no module reads the environment"
@@ -172,14 +164,15 @@ def test_names_say_what_a_thing_is() -> None:
 def test_import_loads_no_framework() -> None:
     code = (
         "import sys, gradientmail as gm\n"
-        "gm.MemoryMailbox(), gm.DiLoCo(100, 8)\n"
+        "import gradientmail.commands\n"
+        "gm.MemoryMailbox(), gm.DiLoCo(100, 8), gm.Session\n"
         "print(*sorted({name.partition('.')[0] for name in sys.modules}))"
     )
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     loaded = set(shown.stdout.split())
     assert "gradientmail" in loaded
-    assert loaded & {"torch", "numpy", "mlx", "boto3", "botocore", "obstore", "zstandard"} == set()
-    assert "urllib3" not in loaded
+    assert loaded & {"torch", "mlx", "boto3", "botocore", "obstore", "urllib3"} == set()
+    assert loaded & {"numpy", "ml_dtypes", "zstandard"} == set()
 
 
 def loaded_by(code: str) -> set[str]:
@@ -210,17 +203,25 @@ def test_subpackages_are_attributes_of_the_package() -> None:
     assert "gradientmail.backend.numpy" in loaded_by("gm.backend.NumpyBackend, gm.events.Closed")
 
 
+def messages(path: Path) -> list[str]:
+    """The string constants of a file, except for its docstrings."""
+    nodes = nodes_of(path)
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    return [str(x.value) for x in nodes if isinstance(x, ast.Constant) and x not in docstrings]
+
+
 def test_errors_and_log_lines_are_ascii():
     """A log file in a Latin-1 locale would lose the whole line. Commands replace such signs."""
-    root = Path(__file__).parents[1] / "src/gradientmail"
-    found = []
-    for path in root.rglob("*.py"):
-        if path.relative_to(root).parts[0] not in ("commands", "testing", "verification"):
-            nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
-            docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-            texts = (x.value for x in nodes if isinstance(x, ast.Constant) and x not in docstrings)
-            found += [x for x in map(str, texts) if any(c > "~" and c.isprintable() for c in x)]
-    assert found == []
+    found = in_all_files(
+        lambda path: [x for x in messages(path) if any(c > "~" and c.isprintable() for c in x)]
+    )
+    assert [x for x in found if not x.startswith(("commands/", "testing/", "verification/"))] == []
+
+
+def test_no_message_advises_installing_this_package_by_name():
+    """In a package index, the name may belong to another project."""
+    by_name = re.compile(r"(?i)(install|uv add)( +-\S+)* +['\"`]?gradientmail|gradientmail\[")
+    assert in_all_files(lambda path: filter(by_name.search, messages(path))) == []
 
 
 def test_no_object_of_a_session_or_its_loop_assigns_the_fields_of_another():

@@ -84,7 +84,7 @@ class MissingExtra(GradientMailError, ImportError):
         The message recommends the dependency itself and not ``gradientmail[extra]``, because a
         package index may hold a different project named ``gradientmail``.
         """
-        package = {"ml_dtypes": "ml-dtypes", "mlx": "'mlx[cpu]'"}.get(module, module)
+        package = "'mlx[cpu]'" if module == "mlx" else module
         if too_old:
             message = f"{module} {too_old} is too old; upgrade it with: pip install -U {package}"
         else:

@@ -1,7 +1,5 @@
 """``Spectral`` against its formula, computed by a singular value decomposition."""
 
-import sys
-
 import numpy as np
 import pytest
 from tests.algorithm.tensors import merge_of
@@ -78,12 +76,10 @@ def test_the_size_of_the_deltas_does_not_matter():
     assert norm(merged(1e30 * skewed(2)) / 1e30 - expected) < 1e-5 * norm(expected)
 
 
-def test_pytorch_without_numpy_computes_the_same(monkeypatch):
+def test_pytorch_computes_the_same():
     deltas = skewed(2, 90, 70)
     expected = merged(deltas)
-    with monkeypatch.context() as patch:
-        patch.setitem(sys.modules, "numpy", None)
-        found = merged(deltas, backend=TorchBackend)
+    found = merged(deltas, backend=TorchBackend)
     assert norm(found - expected) < 1e-5 * norm(expected)
 
 

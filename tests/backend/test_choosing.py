@@ -119,7 +119,7 @@ import sys
 import numpy
 from gradientmail.backend import NumpyBackend, backend_for
 assert type(backend_for({"w": numpy.zeros(3, "float32")})) is NumpyBackend
-print({"torch", "mlx", "ml_dtypes"} & set(sys.modules))
+print({"torch", "mlx"} & set(sys.modules))
 """
     assert run_python(code) == "set()\n"
 
@@ -128,7 +128,6 @@ print({"torch", "mlx", "ml_dtypes"} & set(sys.modules))
     ("module", "name", "package"),
     [
         ("torch", "TorchBackend", "torch"),
-        ("numpy", "NumpyBackend", "numpy"),
         ("mlx", "MlxBackend", "'mlx[cpu]'"),
     ],
 )
@@ -169,57 +168,17 @@ print(gm.align(fresh, mailbox=box), bool((fresh.weight == model.weight).all()))
 
 
 @pytest.mark.full_size
-def test_only_bfloat16_needs_ml_dtypes() -> None:
+def test_read_only_buffers_do_not_warn() -> None:
     code = """
-import sys
-sys.modules["ml_dtypes"] = None
-import numpy
-from gradientmail.backend import NumpyBackend
-from gradientmail.errors import MissingExtra
-backend = NumpyBackend()
-for dtype in ("F32", "F16", "F8_E4M3", "F8_E8M0", "F4"):
-    backend.array(memoryview(bytearray(4)), dtype, (8,) if dtype == "F4" else (1,))\
-        if dtype in ("F32", "F4") else backend.array(memoryview(b""), dtype, (0,))
-x = numpy.ones((3, 32), "float32")
-backend.encode(x, "F4", numpy.empty(48, "uint8"), numpy.empty(3, "uint8"))
-backend.encode(x, "F8_E4M3", numpy.empty((3, 32), "uint8"), numpy.empty((), "float32"))
-try:
-    backend.array(memoryview(b""), "BF16", (0,))
-except MissingExtra as error:
-    print(error)
-"""
-    assert run_python(code) == (
-        "ml_dtypes is not installed; install it with: pip install ml-dtypes\n"
-    )
-
-
-@pytest.mark.full_size
-def test_numpy_is_not_needed_and_read_only_buffers_do_not_warn() -> None:
-    code = """
-import gc, sys
-gc.disable()  # PyTorch loads faster
-sys.modules["numpy"] = None
-import warnings
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # torch's own about the missing numpy
-    import torch
-from gradientmail.backend import backend_for
-model = torch.nn.Linear(4, 4)
-backend = backend_for(model)
-parameters = backend.bind(model)
-blank = lambda spec: backend.array(backend.pool().take(spec.nbytes), spec.dtype, spec.shape)
-arrays = {spec.name: blank(spec) for spec in parameters.schema}
-parameters.capture(arrays)()
-parameters.apply(parameters.stage(arrays))
+from gradientmail.backend import TorchBackend
+backend = TorchBackend()
 read_only = backend.array(memoryview(bytes(64)), "F32", (4, 4))
 data = backend.array(memoryview(bytearray(16)), "F4", (32,))
 scale = backend.array(memoryview(bytearray(1)), "F8_E8M0", (1,))
 backend.encode(read_only, "F4", data, scale)
-backend.decode(data, "F4", scale, arrays["weight"])
-print(backend.sum_of_squares(read_only), parameters.not_finite())
-gc.freeze()  # and unloads faster
+print(backend.sum_of_squares(read_only), scale.tolist())
 """
-    assert run_python(code) == "0.0 []\n"
+    assert run_python(code) == "0.0 [127]\n"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="counts threads in /proc")

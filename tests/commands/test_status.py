@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import sys
 
 import pytest
@@ -325,11 +326,11 @@ def test_watch_may_stand_before_the_url(line, seconds, watch):
 @pytest.mark.parametrize("terminal", [True, False])
 def test_watching_outlasts_an_outage_and_a_change_of_keys(terminal, watch, monkeypatch):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
-    monkeypatch.setenv("TERM", "xterm")
     errors = gm.MailboxUnavailable("[bold]503"), None, gm.MailboxRefused("AccessDenied")
     out = watch("status run --watch", *errors)[0].out
     assert out.index("[bold]503") < out.index("round 39") < out.index("AccessDenied")
     assert ("\x1b[" in out) == terminal
+    assert bool(re.search(r"\x1b\[3[123]m.+\x1b\[0m\n", out)) == terminal  # a line in color
 
 
 def test_watching_ends_if_the_keys_never_worked(watch):

@@ -18,7 +18,6 @@ from tests.simulator.virtual_time import run_virtual
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.verify import REMEDIES, check
-from gradientmail.errors import MissingExtra
 from gradientmail.exchange import layout
 from gradientmail.verification import INVARIANTS, Report
 
@@ -94,19 +93,10 @@ def test_flags_limit_the_rounds_and_turn_off_the_arithmetic(since, rounds, recor
 
 
 def test_a_backend_that_is_not_installed_is_named(recorded, cli, monkeypatch):
-    monkeypatch.setitem(sys.modules, "gradientmail.backend.mlx", None)
+    monkeypatch.delitem(sys.modules, "gradientmail.backend.mlx", raising=False)
+    monkeypatch.setitem(sys.modules, "mlx.core", None)
     ended = cli("verify run --backend mlx")
     assert (ended.status, "pip install" in ended.err) == (1, True)
-
-
-def test_auto_goes_on_to_a_backend_that_has_bfloat16(cli, monkeypatch):
-    def lacking():
-        raise MissingExtra("numpy", "ml_dtypes")
-
-    for name, module in tuple(sys.modules.items()):
-        if name.startswith("gradientmail.backend.numpy") and hasattr(module, "bfloat16"):
-            monkeypatch.setattr(module, "bfloat16", lacking)
-    assert cli(f"verify {GOLDEN / 'bf16-f4-zstd'} --json").json["backend"] == "torch"
 
 
 @pytest.mark.full_size

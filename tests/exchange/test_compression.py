@@ -2,9 +2,7 @@
 
 import json
 import random
-import sys
 import tracemalloc
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.exchange.wire import own_bytes, random_data, specs, take
 
-from gradientmail.errors import MissingExtra, PayloadCorrupt
+from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange import compression
-from gradientmail.exchange.compression import compress, decompress
+from gradientmail.exchange.compression import compress, decompress, shuffle, unshuffle
 from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.utils.buffers import BufferPool
 from gradientmail.utils.schema import BITS, TensorSpec
@@ -52,18 +50,9 @@ def test_the_stored_bytes_follow_the_definition_of_the_format(
     assert decompress(layout, stored, take) == payload
 
 
-IMPLEMENTATIONS = [
-    (compression.slice_shuffle, compression.slice_unshuffle),
-    (compression.numpy_shuffle, compression.numpy_unshuffle),
-]
-
-
-@pytest.mark.parametrize(("shuffle", "unshuffle"), IMPLEMENTATIONS, ids=["slices", "numpy"])
 @pytest.mark.parametrize("width", [2, 4])
 @pytest.mark.parametrize("count", [1, 2, 7, 8, 9, 64, 1000])
-def test_shuffles_agree_at_every_chunk_border(
-    shuffle: Callable[..., None],
-    unshuffle: Callable[..., None],
+def test_shuffling_is_right_at_every_chunk_border(
     width: int,
     count: int,
     monkeypatch: pytest.MonkeyPatch,
@@ -78,11 +67,8 @@ def test_shuffles_agree_at_every_chunk_border(
     assert back == data
 
 
-@pytest.mark.parametrize(("shuffle", "unshuffle"), IMPLEMENTATIONS, ids=["slices", "numpy"])
 @pytest.mark.parametrize("width", [2, 4])
-def test_shuffling_needs_memory_for_one_chunk(
-    shuffle: Callable[..., None], unshuffle: Callable[..., None], width: int
-) -> None:
+def test_shuffling_needs_memory_for_one_chunk(width: int) -> None:
     data = memoryview(bytearray(random.Random(7).randbytes(2**20)) * 8)
     out = take(len(data))
     back = take(len(data))
@@ -111,23 +97,6 @@ def test_large_tensors_pass_through_many_chunks() -> None:
     shuffled = zstandard.ZstdDecompressor().decompress(stored, allow_extra_data=False)
     start = layout.slots["w"].start
     assert shuffled[start : start + count] == payload[start : start + 4 * count : 4]
-
-
-def test_without_numpy_the_bytes_are_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compression, "_numpy", lambda: None)
-    assert compress(LAYOUT, PAYLOAD, take) == STORED
-    assert decompress(LAYOUT, STORED, take) == PAYLOAD
-
-
-def test_without_zstandard_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "zstandard", None)
-    for call in (
-        lambda: compress(LAYOUT, PAYLOAD, take),
-        lambda: decompress(LAYOUT, STORED, take),
-    ):
-        with pytest.raises(MissingExtra, match=r"pip install zstandard") as caught:
-            call()
-        assert caught.value.extra == "zstd"
 
 
 def test_a_payload_of_another_size_is_a_mistake() -> None:

@@ -196,15 +196,6 @@ def test_samples_of_all_steps_together_fit_a_record() -> None:
     assert heard.of(events.SnapshotRejected) == []
 
 
-def test_compression_without_its_extra_is_refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that joins would otherwise fail to publish, again and again."""
-    options: dict[str, Any] = {"algorithm": ALGORITHM, "mailbox": gm.MemoryMailbox(), **QUICK}
-    with gm.Session(net(), callbacks=[], **options):
-        monkeypatch.setitem(sys.modules, "zstandard", None)
-        with pytest.raises(gm.MissingExtra, match=r"pip install zstandard"):
-            gm.Session(net(), compression="zstd", learner_id="b", **options)
-
-
 FORKED = """
     import os, signal, sys, time
     import numpy

@@ -104,8 +104,8 @@ def test_commits_have_the_same_bytes_on_any_number_of_threads(dtype):
     assert len(found) == 1
 
 
-def test_a_pytorch_model_is_computed_by_numpy_if_that_is_installed(monkeypatch):
-    def steps_of_pytorch():
+def test_a_pytorch_model_is_merged_by_numpy_unless_pytorch_is_chosen(monkeypatch):
+    def steps_of_pytorch(backend):
         calls = []
         model = torch.nn.Linear(2, 2).bfloat16()
         with monkeypatch.context() as patch:
@@ -114,17 +114,16 @@ def test_a_pytorch_model_is_computed_by_numpy_if_that_is_installed(monkeypatch):
                 TorchBackend, "nesterov", lambda *a, **k: calls.append(1) or step(*a, **k)
             )
             with gm.Session(
-                model, gm.MemoryMailbox(), algorithm=gm.DiLoCo(1, 1, overlap_steps=0)
+                model,
+                gm.MemoryMailbox(),
+                algorithm=gm.DiLoCo(1, 1, overlap_steps=0),
+                backend=backend,
             ) as session:
                 session.step(samples=1)
         return len(calls)
 
-    def missing():
-        raise gm.errors.MissingExtra("numpy", "ml_dtypes")
-
-    assert steps_of_pytorch() == 0
-    monkeypatch.setattr("gradientmail.backend.numpy.backend.bfloat16", missing)
-    assert steps_of_pytorch() == 2
+    assert steps_of_pytorch(None) == 0
+    assert steps_of_pytorch(TorchBackend()) == 2
 
 
 @pytest.mark.parametrize(

@@ -4,9 +4,11 @@ import math
 from abc import abstractmethod
 from collections.abc import Collection, Mapping
 
+import numpy as np
+
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
-from gradientmail.backend.numpy.chunks import Values, bfloat16, np, quiet
+from gradientmail.backend.numpy.chunks import DTYPES, Values, quiet
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate
 
@@ -63,7 +65,7 @@ class AssignedParameters(Parameters):
         for name, array in self._read(self._frozen).items():
             values = self._to_numpy(array)
             if values.ndim:
-                bits = values.flat[sampled(values.size)].astype(bfloat16()).view(np.int16)
+                bits = values.flat[sampled(values.size)].astype(DTYPES["BF16"]).view(np.int16)
                 entries |= fingerprints(name, values.shape, bits.tolist(), values.dtype)
         return entries
 

@@ -193,10 +193,7 @@ class Backend(ABC):
         return False
 
     def background(self) -> "Backend":
-        """The backend that computes beside a model's training.
-
-        It may raise ``MissingExtra``, here or for a dtype. This backend then computes itself.
-        """
+        """The backend that computes beside a model's training."""
         return self
 
     @abstractmethod

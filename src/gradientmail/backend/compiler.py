@@ -114,7 +114,7 @@ def _without_kernels(error: Exception) -> FeatureOff:
         subject="kernels",
         detail=f"A large model's arithmetic runs without fused kernels ({error}), and takes over "
         "twice as long",
-        advice="To install them: pip install 'gradientmail[fast]'",
+        advice="To install them: pip install numba",
     )
 
 

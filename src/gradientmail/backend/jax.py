@@ -21,10 +21,12 @@ try:
 except ModuleNotFoundError as error:
     raise MissingExtra("jax", "jax") from error
 
+import numpy as np
+
 from gradientmail.backend.assigned import Arrays, AssignedParameters, spec_of
 from gradientmail.backend.base import Array
 from gradientmail.backend.numpy.backend import HostArithmetic
-from gradientmail.backend.numpy.chunks import Values, np
+from gradientmail.backend.numpy.chunks import Values
 from gradientmail.backend.pieces import Piece
 from gradientmail.backend.tree import Cell, Tree
 from gradientmail.utils.slices import locate

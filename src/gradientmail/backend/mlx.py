@@ -1,4 +1,4 @@
-"""MLX models. The arithmetic is done by NumPy, which the same extra installs.
+"""MLX models. The arithmetic is done by NumPy.
 
 MLX arrays are immutable: a model changes by getting new arrays. So a snapshot costs the training
 thread only a second reference, and writing a commit replaces each array in the module tree.
@@ -14,10 +14,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+import numpy as np
+
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.backend import HostArithmetic
-from gradientmail.backend.numpy.chunks import np
 from gradientmail.errors import MissingExtra
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate
@@ -25,7 +26,7 @@ from gradientmail.utils.slices import locate
 try:
     import mlx.core as mx
     from mlx import nn
-except ModuleNotFoundError as error:
+except ImportError as error:
     raise MissingExtra("mlx", "mlx") from error
 
 _DTYPES = {mx.float32: "F32", mx.float16: "F16", mx.bfloat16: "BF16"}

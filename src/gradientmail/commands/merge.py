@@ -4,12 +4,12 @@ import argparse
 import asyncio
 import logging
 
+from gradientmail import backend as backends
 from gradientmail.commands.base import (
     FINE,
     URL_HELP,
     Subcommands,
     amount,
-    any_backend,
     cancelled_by_signals,
     customer_key,
 )
@@ -27,8 +27,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         help="act as a run's dedicated aggregator, without training",
         description="Merge a run's rounds until Ctrl-C or SIGTERM, so that the training nodes do "
         "not have to upload commits. Start it on a small machine near the bucket, "
-        "before or during the run. It needs only NumPy and the extras for the run's "
-        "store and compression. If it dies, a training node takes over.",
+        "before or during the run. It needs no framework, only the extra for the run's "
+        "store. If it dies, a training node takes over.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(
@@ -52,7 +52,6 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Log to standard error. A signal ends the command after the commit under way."""
-    backend = any_backend()
     store = await asyncio.to_thread(open_with_key, arguments.url, customer_key())
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logger.setLevel(logging.INFO)
@@ -62,7 +61,7 @@ async def run(arguments: argparse.Namespace) -> int:
     with cancelled_by_signals():
         await merge(
             store,
-            backend,
+            backends.NumpyBackend(),
             EventEmitter((log_events,)),
             threads,
             billed=billed,

@@ -11,7 +11,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from weakref import WeakValueDictionary
 
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.exchange import compression, layout
+from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import CREATE_ATTEMPTS
 from gradientmail.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.exchange.records import Ref
@@ -71,7 +71,9 @@ class PayloadCache:
         stored = unsealed.buffer
         extension = layout.RAW_EXT
         if self.compressed:
-            stored = compression.compress(unsealed.layout, stored, take)
+            from gradientmail.exchange.compression import compress
+
+            stored = compress(unsealed.layout, stored, take)
             extension = layout.ZSTD_EXT
         digest = sha256_hex(stored)
         ref = Ref(key=key_of(digest, extension), sha256=digest, size=stored.nbytes)
@@ -154,9 +156,9 @@ class PayloadCache:
         for key in keys:
             stored = unsealed.buffer
             if key.endswith(layout.ZSTD_EXT):
-                stored = await self.offload(
-                    compression.compress, unsealed.layout, stored, self.take
-                )
+                from gradientmail.exchange.compression import compress
+
+                stored = await self.offload(compress, unsealed.layout, stored, self.take)
             digest = await self.sha256(stored)
             if digest in key:
                 return self.hold(Ref(key, digest, stored.nbytes), unsealed.buffer, unsealed.layout)
@@ -223,8 +225,11 @@ def _open(stored: memoryview, ref: Ref, payload_layout: PayloadLayout, take: Tak
     """Check stored bytes against their ref, decompress, check the tensors."""
     _check(stored, ref)
     try:
-        compressed = ref.key.endswith(layout.ZSTD_EXT)
-        buffer = compression.decompress(payload_layout, stored, take) if compressed else stored
+        buffer = stored
+        if ref.key.endswith(layout.ZSTD_EXT):
+            from gradientmail.exchange.compression import decompress
+
+            buffer = decompress(payload_layout, stored, take)
         return Payload(ref, buffer, payload_layout.check(buffer))
     except PayloadCorrupt as error:
         raise PayloadCorrupt(f"{ref.key}: {error}") from None

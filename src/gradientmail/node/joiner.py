@@ -33,9 +33,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.description import description_of
 from gradientmail.node import diagnostics
 from gradientmail.node.arguments import (
-    arithmetic_for,
     check_finite,
-    check_formats,
     in_the_runs_names,
     options_for,
 )
@@ -159,11 +157,11 @@ class Joiner:
         existing = await self._on_loop(self._exchange.manifest())
         if existing is not None:
             run = matching(existing)
-            await self._prepare(run.fragments, run.algorithm)
+            await self._open_scratch(run.fragments, run.algorithm)
         else:
             algorithm = options_for(parameters, wanted)
             fragments = cut_into_fragments(parameters.schema, algorithm, parameters.averaged)
-            await self._prepare(fragments, algorithm)
+            await self._open_scratch(fragments, algorithm)
             close_other_sessions()
             manifest = await self._await_creator(parameters, fragments)
             if manifest is not None:
@@ -200,7 +198,7 @@ class Joiner:
 
     async def join_without_model(self, run: Run) -> Syncer:
         """Join an existing run as a dedicated aggregator, and return its syncer."""
-        await self._prepare(run.fragments, run.algorithm)
+        await self._open_scratch(run.fragments, run.algorithm)
         context = await self._read_run(run, None)
         await self._on_loop(self.connection.hold_lease())
         syncer = await self._on_loop(inline(Syncer, self.connection, context, self._shared_state))
@@ -212,9 +210,8 @@ class Joiner:
 
     # Before the first write
 
-    async def _prepare(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
-        """Check that this node supports the run's dtypes, and choose its scratch folder."""
-        self._check_formats(fragments, algorithm)
+    async def _open_scratch(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
+        """Choose this node's scratch folder."""
         if not self._executors.has_disk:
             return
         threads = self._settings.threads or 1
@@ -227,11 +224,6 @@ class Joiner:
             emit=self._emit,
         )
         self._memory, self._overflow = await self._on_loop(opening)
-
-    def _check_formats(self, fragments: Sequence[Fragment], algorithm: DiLoCo) -> None:
-        schema = tuple(spec for fragment in fragments for spec in fragment.specs)
-        for backend in {self._backend, self._settings.merge_backend or self._backend}:
-            check_formats(backend, schema, algorithm)
 
     # While there is no run
 
@@ -352,8 +344,6 @@ class Joiner:
 
     async def _read_run(self, run: Run, parameters: Parameters | None) -> Context:
         """Load the run's latest records and parameters, reusing the model's if they match."""
-        self._check_formats(run.fragments, run.algorithm)
-        arithmetic = arithmetic_for(self._backend, run.schema, run.algorithm)
         if self._settings.is_billed is None:  # only a store that has answered knows its address
             is_billed = not (self._description.is_local or self._description.is_private())
             self._settings = replace(self._settings, is_billed=is_billed)
@@ -372,7 +362,7 @@ class Joiner:
             if parameters is not None and not self._payloads.held(initial):
                 keys = useful_keys(run, poller.commit_log, fragment.index)
                 await self._take_from_model(parameters, fragment, keys)
-        context = await self._on_loop(self._download(run, poller, arithmetic, observe))
+        context = await self._on_loop(self._download(run, poller, observe))
         self._at_hand.clear()  # the anchors keep them alive from here on
         return context
 
@@ -388,10 +378,9 @@ class Joiner:
         await poller.commit_log.find_end()
         return poller
 
-    async def _download(
-        self, run: Run, poller: RunPoller, arithmetic: Backend, observe: Observe
-    ) -> Context:
+    async def _download(self, run: Run, poller: RunPoller, observe: Observe) -> Context:
         """Download the latest parameters into the shared state. Runs on the background thread."""
+        arithmetic = self._backend.background()
         commit_reader = CommitReader(
             run, self._exchange, self._payloads, lambda: arithmetic, self._executors.offload
         )

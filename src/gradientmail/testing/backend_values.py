@@ -9,15 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from gradientmail.backend.base import Backend
-from gradientmail.errors import MissingExtra
-from gradientmail.utils.schema import BITS, TensorSpec
+import numpy as np
+from numpy.typing import NDArray
 
-try:
-    import numpy as np
-    from numpy.typing import NDArray
-except ModuleNotFoundError as error:
-    raise MissingExtra("numpy", "numpy") from error
+from gradientmail.backend.base import Backend
+from gradientmail.utils.schema import BITS, TensorSpec
 
 type Floats = NDArray[np.float32]
 type Doubles = NDArray[np.float64]

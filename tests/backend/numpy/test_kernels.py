@@ -117,7 +117,7 @@ def test_without_numba_numpy_goes_on_and_the_doctor_says_so(monkeypatch, caplog)
     monkeypatch.setitem(sys.modules, "numba", None)
     assert after_enough_work() is None
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
-    assert "gradientmail[fast]" in arithmetic_line()
+    assert "pip install numba" in arithmetic_line()
 
 
 def test_kernels_that_fail_draw_one_warning(monkeypatch, caplog, tmp_path):

@@ -281,30 +281,3 @@ def test_a_machine_without_other_frameworks_trains_closes_and_aligns(
     assert done.returncode == 0, done.stderr
     install = "torch is not installed; install it with: pip install torch"
     assert done.stdout == f"True set()\n{install}\n"
-
-
-@pytest.mark.parametrize("option", ["delta_dtype", "commit_dtype"])
-@pytest.mark.full_size
-def test_a_precision_that_this_machine_cannot_compute_is_refused_at_once(
-    option: str, tmp_path: Path
-) -> None:
-    code = """
-import sys
-sys.modules["ml_dtypes"] = None
-import numpy as np
-import gradientmail as gm
-algorithm = gm.DiLoCo(4, 1, in_flight=1, **{sys.argv[1]: "BF16"})
-try:
-    gm.Session({"w": np.ones(3, "f4")}, algorithm=algorithm, mailbox=gm.MemoryMailbox())
-except gm.MissingExtra as error:
-    print(error)
-"""
-    done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", code, option],
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.startswith("ml_dtypes is not installed; install it with")

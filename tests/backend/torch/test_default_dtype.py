@@ -1,4 +1,4 @@
-"""The backend's tables do not depend on the default dtype that a user sets before the import."""
+"""The backend's results do not depend on the default dtype that a user sets before the import."""
 
 import textwrap
 
@@ -34,6 +34,6 @@ PROGRAM = """
 
 @pytest.mark.parametrize("default", ["bfloat16", "float16", "float64"])
 @pytest.mark.one_case
-def test_tables_are_fp32_whatever_the_default_dtype_is(default) -> None:
+def test_arithmetic_is_fp32_whatever_the_default_dtype_is(default) -> None:
     """``torch.set_default_dtype(torch.bfloat16)`` before the first session is common."""
     output_of(textwrap.dedent(PROGRAM).format(default=default))

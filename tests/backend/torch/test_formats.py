@@ -3,10 +3,9 @@
 import pytest
 import torch
 
-from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.backend.torch.formats import BLOCK
 from gradientmail.utils.pool import PIECE
+from gradientmail.utils.schema import BLOCK
 
 BACKEND = TorchBackend()
 COUNT = PIECE + 45
@@ -29,20 +28,6 @@ def _encoded(x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
 
 def _draw(seed: int) -> torch.Tensor:
     return torch.randn(COUNT, generator=torch.Generator().manual_seed(seed))
-
-
-@pytest.mark.parametrize("k", [0, 110, 112, 113, 114, 125, -110, -124, -126, -148])
-@pytest.mark.parametrize("block", [0, COUNT // BLOCK])
-@pytest.mark.one_case
-def test_a_large_tensor_is_encoded_as_numpy_encodes_it(k: int, block: int) -> None:
-    """Also when one block, the first or the last, is very large or very small."""
-    x = _draw(1)
-    x[block * BLOCK : (block + 1) * BLOCK] *= 2.0**k
-    data, scale = _encoded(x)
-    expected, scales = _blank(COUNT)
-    NumpyBackend().encode(x.numpy(), "F4", expected.numpy(), scales.numpy())
-    assert torch.equal(data, expected)
-    assert torch.equal(scale, scales)
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])

@@ -1,7 +1,7 @@
 """The NumPy backend, for models that are dicts of arrays. It is the reference implementation.
 
-With NumPy alone, a node can aggregate, train its own arrays and read a run. Once ``kernels.py``
-is compiled, it does the outer step and the work on 4-bit floats (F4), with the same results.
+Its arithmetic serves the other frameworks too. Once ``kernels.py`` is compiled, that does the outer
+step and the work on 4-bit floats (F4), with the same results.
 """
 
 import math
@@ -9,9 +9,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from types import ModuleType
 
+import numpy as np
+
 from gradientmail.backend.base import Backend, Combination, WeightedSum, fp32_factors
 from gradientmail.backend.compiler import COMPILER
-from gradientmail.backend.numpy.chunks import Values, bfloat16, fp32, in_pieces, np, quiet, staging
+from gradientmail.backend.numpy.chunks import DTYPES, Values, fp32, in_pieces, quiet, staging
 from gradientmail.backend.numpy.formats import (
     DECODERS,
     ENCODERS,
@@ -24,7 +26,7 @@ from gradientmail.backend.numpy.model import NumpyParameters
 from gradientmail.utils.pool import PIECE, SMALL, each_piece
 from gradientmail.utils.schema import BLOCK
 
-_DTYPES = {"F32": "f4", "F16": "f2", "F8_E4M3": "u1", "F8_E8M0": "u1", "F4": "u1"}
+_DTYPES = DTYPES | dict.fromkeys(("F8_E4M3", "F8_E8M0", "F4"), np.uint8)
 ROW = 64
 """A large dot product is summed in fp32 in rows of this many products, and the rows in float64."""
 STACKED = 8 * PIECE
@@ -46,10 +48,9 @@ class HostArithmetic(Backend):
         """
         if dtype == "F4":
             shape = (math.prod(shape) // 2,)
-        kind = bfloat16() if dtype == "BF16" else np.dtype(_DTYPES[dtype])
         if not math.prod(shape):
-            return np.empty(shape, kind)
-        return np.frombuffer(buffer, kind).reshape(shape)
+            return np.empty(shape, _DTYPES[dtype])
+        return np.frombuffer(buffer, _DTYPES[dtype]).reshape(shape)
 
     def subtract(self, left: Values, right: Values, out: Values) -> None:
         """``out = left − right`` in fp32, rounded to ``out``'s dtype."""

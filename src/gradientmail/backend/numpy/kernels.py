@@ -12,9 +12,10 @@ from collections.abc import Callable
 from typing import Any
 
 import numba
+import numpy as np
 from numba import types
 
-from gradientmail.backend.numpy.chunks import Values, np
+from gradientmail.backend.numpy.chunks import Values
 from gradientmail.backend.numpy.formats import NOT_FINITE_SCALE, e2m1_pairs, e8m0_values
 from gradientmail.utils.schema import BLOCK
 

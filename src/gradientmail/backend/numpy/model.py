@@ -8,9 +8,11 @@ local, like a module's buffers. Arrays are looked up on every use, so both
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Literal
 
+import numpy as np
+
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
-from gradientmail.backend.numpy.chunks import Values, np, quiet
+from gradientmail.backend.numpy.chunks import Values, quiet
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate
 

@@ -12,7 +12,7 @@ from gradientmail.utils.pool import PIECE
 try:
     import torch
     from torch import Tensor
-except ModuleNotFoundError as error:
+except ImportError as error:
     raise MissingExtra("torch", "torch") from error
 
 
@@ -26,9 +26,9 @@ def chunks(*arrays: Tensor, size: int = PIECE) -> Iterator[tuple[Tensor, ...]]:
     return zip(*(pieces(array, size) for array in arrays), strict=True)
 
 
-def constant(value: float, dtype: torch.dtype = torch.float32) -> Tensor:
-    """``value`` as a tensor, whatever the user's default dtype and device."""
-    return torch.tensor(value, dtype=dtype, device="cpu")
+def constant(value: float) -> Tensor:
+    """``value`` as an F32 tensor, whatever the user's default dtype and device."""
+    return torch.tensor(value, dtype=torch.float32, device="cpu")
 
 
 def factors(scale: float) -> list[Tensor]:

@@ -1,11 +1,9 @@
 """Reads the global weights of a run that may be committing and collecting garbage meanwhile."""
 
 import math
-import struct
 from collections.abc import AsyncGenerator, Callable
-from functools import cache
 
-from gradientmail.commands.base import any_backend
+from gradientmail import backend as backends
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
@@ -31,7 +29,7 @@ class CommittedModel:
         self._wanted = wanted
         self._commit_log = CommitLog(exchange, len(run.fragments))
         self._commit_reader = CommitReader(
-            run, exchange, payloads_in(exchange.mailbox), cache(any_backend), inline
+            run, exchange, payloads_in(exchange.mailbox), backends.NumpyBackend, inline
         )
         self.round = -1
         """The last round that the model includes; −1 for the initial parameters."""
@@ -129,16 +127,11 @@ class CommittedModel:
 
 
 def _normalized(data: memoryview, spec: TensorSpec) -> memoryview:
-    """A mean of unit vectors, scaled to length 1 as ``align`` does. BF16 is the top half of F32."""
-    count = spec.count
-    code = "e" if spec.dtype == "F16" else "f"
-    if spec.dtype == "BF16":
-        widened = (bits << 16 for bits in struct.unpack(f"<{count}H", data))
-        data = memoryview(struct.pack(f"<{count}I", *widened))
-    values = struct.unpack(f"<{count}{code}", data)
-    length = max(math.hypot(*values), 1e-12)
-    scaled = struct.pack(f"<{count}{code}", *(value / length for value in values))
-    if spec.dtype == "BF16":
-        rounded = ((bits + 0x8000) >> 16 for bits in struct.unpack(f"<{count}I", scaled))
-        scaled = struct.pack(f"<{count}H", *rounded)
-    return memoryview(scaled)
+    """A mean of unit vectors, scaled to length 1 as ``align`` does."""
+    import numpy as np
+
+    from gradientmail.backend.numpy.chunks import DTYPES
+
+    values = np.frombuffer(data, DTYPES[spec.dtype]).astype(np.float64)
+    scaled = values / max(math.hypot(*values), 1e-12)
+    return memoryview(scaled.astype(DTYPES[spec.dtype]).tobytes())

@@ -11,7 +11,6 @@ from typing import Annotated, Any, NamedTuple, Self, get_args, get_origin
 
 from gradientmail.algorithm.rules import CARRY
 from gradientmail.backend.base import Backend
-from gradientmail.exchange.compression import require_zstandard
 from gradientmail.exchange.node_ids import check_learner_id, default_learner_id
 from gradientmail.node.syncer.memory.scratch.budget import Where
 from gradientmail.utils.checks import count_of, seconds_of, share_of
@@ -48,8 +47,6 @@ def _quick_poll(_name: str, poll_interval: object) -> float | None:
 def _is_compressed(name: str, value: object) -> bool:
     if not isinstance(value, str) or value not in ("off", "zstd"):
         raise ValueError(f'{name} must be "off" or "zstd", not {value!r}')
-    if value == "zstd":
-        require_zstandard()  # fail now, not when the node first publishes
     return value == "zstd"
 
 
