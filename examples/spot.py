@@ -49,7 +49,12 @@ def train(options: Namespace) -> int:
     signals = signal.SIGTERM, signal.SIGHUP
     with (
         gm.Session(
-            model, mailbox, optimizer=optimizer, learner_id=name, stop_on=signals
+            model,
+            mailbox,
+            optimizer=optimizer,
+            learner_id=name,
+            stop_on=signals,
+            rescue_dir=options.checkpoints,  # a container's own files end with it
         ) as session,
         shared_queue(
             shards, mailbox=mailbox, learner_id=session.learner_id, load=load, prefetch=1

@@ -3,6 +3,7 @@
 #     kubectl apply -f examples/spot_kubernetes.yaml
 #
 # Name an image that has GradientMail, PyTorch and examples/, and a ReadWriteMany volume claim.
+# The volume holds the run, the checkpoints, and the weights that a failing node has rescued.
 apiVersion: batch/v1
 kind: Job
 metadata:
