@@ -49,7 +49,7 @@ def load_training_data(
         columns: one column of texts or chats, or those of the prompt and then that of the answer.
             Those of OpenAI's, ShareGPT's, Alpaca's, Dolly's and TRL's formats need no naming.
         max_length: the number of tokens after which an example is cut.
-        encoding: the encoding of files without a byte order mark, if it is not UTF-8 or cp1252.
+        encoding: the encoding of files without a byte order mark, if it is not UTF-8.
 
     Raises:
         ValueError: a file is broken or ambiguous. The message gives the cause and the line.
