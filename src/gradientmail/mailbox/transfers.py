@@ -8,56 +8,31 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Buffer, Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
 
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import POOLED_BYTES, check_size, size_limit
+from gradientmail.mailbox.bucket import Bucket
 from gradientmail.mailbox.download import Download, current_download
+from gradientmail.mailbox.names import name_of
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut, named_hash
 from gradientmail.utils.buffers import HOST, Take
-from gradientmail.utils.lanes import Lanes
-
-
-@dataclass(frozen=True, slots=True)
-class Content:
-    """A response whose body is unread: the bytes up to ``stop`` of an object of ``total`` bytes."""
-
-    body: Any
-    stop: int
-    total: int
-    etag: str = ""
-
-
-class RangeReader(Protocol):
-    """A bucket client that can read byte ranges of an object, with blocking requests."""
-
-    where: str
-    """The bucket, as messages name it."""
-
-    def open(self, name: str, start: int, stop: int) -> Content | None:
-        """Request a range of an object; None if it is missing. The answer may hold all of it."""
-        ...
-
-    def fill(self, name: str, found: Content, view: memoryview) -> None:
-        """Read an answer's body into ``view``, which has the same length."""
-        ...
 
 
 class ObjectChanged(MailboxUnavailable):
     """The object was deleted or replaced during its download."""
 
 
-async def read_object(lanes: Lanes, bucket: RangeReader, name: str, key: str) -> Buffer | None:
-    """``Mailbox.get`` of ``key``, whose object is called ``name`` in the bucket."""
+async def read_object(bucket: Bucket, key: str) -> Buffer | None:
+    """``Mailbox.get`` of ``key``."""
+    name = name_of(bucket.base, key)
     allocate = current_download().take or HOST.take
     limit = size_limit.get()
 
     def take(nbytes: int) -> memoryview:
         return allocate(check_size(key, nbytes, limit)) if nbytes else memoryview(b"")
 
-    attempt = partial(_fetch, lanes, bucket, name, take, bulk=bool(named_hash(name)))
+    attempt = partial(_fetch, bucket, name, take, bulk=bool(named_hash(name)))
     try:
         found = await attempt()
     except ObjectChanged:
@@ -67,9 +42,7 @@ async def read_object(lanes: Lanes, bucket: RangeReader, name: str, key: str) ->
     return found.toreadonly() if found.nbytes >= POOLED_BYTES else bytes(found)
 
 
-async def _fetch(
-    lanes: Lanes, bucket: RangeReader, name: str, take: Take, *, bulk: bool
-) -> memoryview | None:
+async def _fetch(bucket: Bucket, name: str, take: Take, *, bulk: bool) -> memoryview | None:
     """Download an object into a buffer from ``take``; None if it is missing.
 
     The first request asks for ``WHOLE_BYTES``, and its headers give the object's size. Any further
@@ -80,7 +53,7 @@ async def _fetch(
     loop = asyncio.get_running_loop()
     buffer = download.buffer
     if buffer is not None:
-        await _fetch_ranges(lanes, bucket, name, buffer, download, with_first=True)
+        await _fetch_ranges(bucket, name, buffer, download, with_first=True)
         return buffer
     allocated: asyncio.Future[tuple[memoryview, str]] = loop.create_future()
 
@@ -99,7 +72,7 @@ async def _fetch(
         bucket.fill(name, found, whole[: found.stop])
         return whole
 
-    first = asyncio.wrap_future(lanes.submit(fetch_first, bulk=bulk))
+    first = asyncio.wrap_future(bucket.lanes.submit(fetch_first, bulk=bulk))
     try:
         await asyncio.wait((first, allocated), return_when=asyncio.FIRST_COMPLETED)
         if allocated.done():
@@ -107,7 +80,7 @@ async def _fetch(
             download.buffer = buffer
             download.parts = {}
             first.add_done_callback(partial(_note_first, download.parts))
-            await _fetch_ranges(lanes, bucket, name, buffer, download, with_first=False)
+            await _fetch_ranges(bucket, name, buffer, download, with_first=False)
         return await first
     except MailboxUnavailable:
         await asyncio.wait([first])  # the first range may still arrive, for the next attempt
@@ -123,13 +96,7 @@ def _note_first(parts: dict[int, int], first: asyncio.Future[memoryview | None])
 
 
 async def _fetch_ranges(
-    lanes: Lanes,
-    bucket: RangeReader,
-    name: str,
-    buffer: memoryview,
-    download: Download,
-    *,
-    with_first: bool,
+    bucket: Bucket, name: str, buffer: memoryview, download: Download, *, with_first: bool
 ) -> None:
     """Fetch the ranges that ``download`` lacks."""
     etag = download.etag
@@ -146,17 +113,17 @@ async def _fetch_ranges(
 
     async def receive(piece: tuple[int, int]) -> None:
         start, stop = piece
-        is_unchanged = await lanes.run(read, start, stop, bulk=True)
+        is_unchanged = await bucket.lanes.run(read, start, stop, bulk=True)
         if not is_unchanged:
             download.buffer = None
             raise ObjectChanged(f"{name!r} in {bucket.where} was replaced while it was read")
         download.parts[start] = stop - start
 
     pieces = [(0, WHOLE_BYTES)] if with_first else []
-    for start, stop in cut(buffer.nbytes - WHOLE_BYTES, lanes.bulk_width):
+    for start, stop in cut(buffer.nbytes - WHOLE_BYTES, bucket.lanes.bulk_width):
         pieces.append((WHOLE_BYTES + start, WHOLE_BYTES + stop))
     missing = [(start, stop) for start, stop in pieces if start not in download.parts]
-    await side_by_side(receive, missing, lanes.bulk_width)
+    await side_by_side(receive, missing, bucket.lanes.bulk_width)
 
 
 def _has_succeeded(call: asyncio.Future[None]) -> bool:

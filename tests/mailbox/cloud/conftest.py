@@ -32,7 +32,8 @@ def _credentials(monkeypatch, tmp_path_factory):
         "AZURE_MSI_ENDPOINT": f"http://{NOBODY}",
     }.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(store, "APART_SECONDS", 0.0)
+    monkeypatch.setattr("gradientmail.mailbox.bucket.APART_SECONDS", 0.0)
+    monkeypatch.setattr("gradientmail.mailbox.bucket.PAUSES_SECONDS", (0.001,) * 6)
 
 
 @pytest.fixture

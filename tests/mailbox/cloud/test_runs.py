@@ -98,9 +98,9 @@ FORKS_AND_EXITS = """
 import asyncio, os, signal, sys
 import numpy as np
 import gradientmail as gm
-from gradientmail.mailbox.cloud import store
+from gradientmail.mailbox import bucket
 
-store.APART_SECONDS = 0
+bucket.APART_SECONDS = 0
 box = gm.open_mailbox(sys.argv[1])
 
 def list_in_a_child():

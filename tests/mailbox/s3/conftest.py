@@ -8,7 +8,8 @@ from tests.mailbox.s3.boxes import BUCKET, mailbox, put, wait_for
 from tests.mailbox.s3.fault_proxy import FaultProxy
 
 from gradientmail.mailbox import parts, transfers
-from gradientmail.mailbox.s3 import bucket, probe, store
+from gradientmail.mailbox.bucket import PAUSES_SECONDS
+from gradientmail.mailbox.s3 import bucket, store
 
 _prefixes = count()
 
@@ -70,9 +71,11 @@ def part_bytes(monkeypatch):
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
-    monkeypatch.setattr(probe, "APART_SECONDS", 0.0)
+    monkeypatch.setattr("gradientmail.mailbox.bucket.APART_SECONDS", 0.0)
     monkeypatch.setattr(bucket, "RACE_SECONDS", 0.0)
-    monkeypatch.setattr(bucket, "PAUSES_SECONDS", (0.001,) * len(bucket.PAUSES_SECONDS))
+    monkeypatch.setattr(
+        "gradientmail.mailbox.bucket.PAUSES_SECONDS", (0.001,) * len(PAUSES_SECONDS)
+    )
 
 
 @pytest.fixture(autouse=True)

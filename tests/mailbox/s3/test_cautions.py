@@ -9,7 +9,7 @@ from tests.mailbox.s3.boxes import BUCKET, always, mailbox, put, wait_for
 from tests.mailbox.s3.fault_proxy import Fault
 
 from gradientmail import S3Mailbox
-from gradientmail.mailbox.s3 import probe
+from gradientmail.mailbox.s3 import leftovers
 
 
 def subjects(box):
@@ -54,7 +54,7 @@ OTHER_UPLOADS = ["datasets/corpus.tar", "blobs/model.safetensors", f"cache/{PAYL
 
 @pytest.mark.parametrize("is_old", [True, False])
 def test_the_first_put_removes_only_old_leftovers_of_nodes(proxy, prefix, monkeypatch, is_old):
-    monkeypatch.setattr(probe, "OLD", timedelta(days=-1 if is_old else 36_500))
+    monkeypatch.setattr(leftovers, "OLD", timedelta(days=-1 if is_old else 36_500))
     s3 = servers.client(proxy.upstream)
     base = f"{prefix}/"
     for key in OUR_UPLOADS + OTHER_UPLOADS:
@@ -73,8 +73,6 @@ def test_a_server_that_the_environment_names_is_not_aws(moto, prefix, monkeypatc
     monkeypatch.setenv("AWS_ENDPOINT_URL", moto)
     box = S3Mailbox("tests", prefix, region="us-east-1")
     assert put(box, "a", b"")
-    assert (box._connections().bucket.endpoint, box.describe_store().provider()) == (moto, "")
-    monkeypatch.setattr(
-        type(box._connections().bucket), "endpoint", "https://s3.eu-west-1.amazonaws.com"
-    )
+    assert (box._connected().endpoint, box.describe_store().provider()) == (moto, "")
+    monkeypatch.setattr(type(box._connected()), "endpoint", "https://s3.eu-west-1.amazonaws.com")
     assert box.describe_store().provider() == "AWS"

@@ -64,7 +64,7 @@ def test_a_broken_answer_is_an_outage(answering, answer):
 
 def test_a_large_body_is_sent_to_a_server_that_never_asks_for_it(answering):
     box = answering("HTTP/1.1 200 OK\r\nETag: 1\r\nContent-Length: 0\r\n\r\n", end=b"end")
-    box._connections().has_conditions = True
+    box._connected().creates_once = True
     assert put(box, "a", bytes(client.CONTINUE_BYTES) + b"end")
 
 

@@ -10,12 +10,12 @@ from tests.mailbox.s3.fault_proxy import TRANSIENT, Fault
 
 from gradientmail import MailboxRefused, MailboxUnavailable
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.mailbox import bucket
 from gradientmail.mailbox.base import Throttled, Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.mailbox.s3 import probe
 from gradientmail.utils.clock import MonotonicClock
 
-APART_SECONDS = probe.APART_SECONDS
+APART_SECONDS = bucket.APART_SECONDS
 CALLS = (
     lambda box: put(box, "new", b"1"),
     lambda box: get(box, "known"),
@@ -204,12 +204,12 @@ def test_a_mailbox_tests_the_store_once_and_leaves_nothing(proxy, prefix):
 
 
 def test_the_test_of_the_store_waits_only_if_it_must(proxy, prefix, monkeypatch):
-    monkeypatch.setattr(probe, "APART_SECONDS", -1.0)  # ``sleep`` would raise
+    monkeypatch.setattr(bucket, "APART_SECONDS", -1.0)  # ``sleep`` would raise
     assert put(mailbox(proxy.endpoint, prefix), "a", b"1")
 
 
 def test_a_store_may_take_only_one_write_a_second_to_a_key(proxy, prefix, monkeypatch):
-    monkeypatch.setattr(probe, "APART_SECONDS", APART_SECONDS)
+    monkeypatch.setattr(bucket, "APART_SECONDS", APART_SECONDS)
     written = {}
 
     def decide(request):

@@ -77,7 +77,7 @@ def test_a_failed_upload_leaves_nothing(box, proxy, prefix, large):
 
 
 def test_a_cancelled_upload_leaves_nothing(box, proxy, prefix, large, monkeypatch):
-    monkeypatch.setattr(bucket, "PAUSES_SECONDS", (1e6,))
+    monkeypatch.setattr("gradientmail.mailbox.bucket.PAUSES_SECONDS", (1e6,))
     proxy.decide = always(BUSY, "partNumber")
 
     async def main():
@@ -185,7 +185,7 @@ def test_a_store_may_ignore_ranges(box, proxy, part_bytes):
 
 
 def test_a_transfer_adapts_to_a_limit_on_connections(box, large, monkeypatch):
-    request = bucket.Bucket.call
+    request = bucket.S3Bucket.call
     only_one = threading.Lock()
 
     def limited(*arguments, **parameters):
@@ -196,7 +196,7 @@ def test_a_transfer_adapts_to_a_limit_on_connections(box, large, monkeypatch):
         finally:
             only_one.release()
 
-    monkeypatch.setattr(bucket.Bucket, "call", limited)
+    monkeypatch.setattr(bucket.S3Bucket, "call", limited)
     assert put(box, *large)
     assert get(box, large[0]) == large[1]
 
@@ -251,6 +251,6 @@ def test_a_put_that_is_cancelled_after_its_headers_stores_nothing(seaweedfs, pre
     abandoned = threading.Event()
     abandoned.set()
     with pytest.raises(MailboxUnavailable):
-        box._connections().bucket.put(f"{prefix}/a", Body(memoryview(bytes(100_000)), abandoned))
+        box._connected().put(f"{prefix}/a", Body(memoryview(bytes(100_000)), abandoned))
     time.sleep(0.2)  # the store goes on after the connection has ended
     assert put(box, "a", b"1")

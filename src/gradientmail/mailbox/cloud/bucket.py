@@ -5,23 +5,22 @@ obstore's coroutines would call into Python from its own threads, also while the
 
 import re
 import threading
-import time
-from collections.abc import Callable, Container, Generator, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Container, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from gradientmail.errors import MailboxUnavailable, MissingExtra
-from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
+from gradientmail.errors import MissingExtra
+from gradientmail.mailbox.bucket import Bucket, Content
 from gradientmail.mailbox.cloud.azure import azure_options
 from gradientmail.mailbox.cloud.errors import STATUS, CloudFailure
 from gradientmail.mailbox.parts import named_hash
-from gradientmail.mailbox.transfers import Content
+from gradientmail.utils.lanes import Lanes
 
 SILENT_SECONDS = 30
 """A request fails after this many seconds without an answer, unless it uploads a large object."""
 UPLOAD_SECONDS = (120, 480, 1800)
-"""A request of a large upload gets the first of these that is twice the last such upload's time."""
+"""The timeouts of a large upload's requests. Only slow uploads get more than the first."""
 UPLOAD_RETRIES = 6
 """obstore repeats the requests of large uploads, since the caller's retry would start over."""
 FILL_BYTES = 2**21
@@ -70,13 +69,10 @@ class Address:
         )
 
 
-class CloudBucket:
-    """Makes blocking requests to one store of obstore, from any thread.
+class CloudBucket(Bucket):
+    """Makes blocking requests to one store of obstore."""
 
-    Raises ``MailboxUnavailable`` or ``MailboxRefused``.
-    """
-
-    def __init__(self, store: Any) -> None:
+    def __init__(self, store: Any, lanes: Lanes) -> None:
         """``store`` is an ``Address`` or a store of obstore. Nothing is sent yet."""
         try:
             from obstore.exceptions import BaseError
@@ -85,22 +81,20 @@ class CloudBucket:
             raise MissingExtra("cloud", "obstore") from error
         if not isinstance(store, Address | ObjectStore):
             raise TypeError("pass a store of obstore.store; open_mailbox takes a URL")
-        self.where = str(store)
+        super().__init__(str(store), "", lanes)
         self._store = store
         self._errors = (BaseError, OSError, NotImplementedError)
         self._connected: dict[float, Any] = {}
-        self._upload_seconds: dict[int, float] = {}
-        """The seconds of the last large upload, by the bit length of its size."""
         self._lock = threading.Lock()
         self._answered = False
 
-    def create(self, name: str, data: bytes, *, bulk: bool = False) -> bool:
+    def put(self, name: str, body: bytes, *, bulk: bool = False) -> bool:
         """Create an object in one request, the only kind of upload that takes a condition."""
         doing = f"putting {name!r}"
-        with self._timed(len(data)) if bulk else nullcontext(0) as seconds:
+        with self._timed(len(body), UPLOAD_SECONDS) if bulk else nullcontext(0) as seconds:
             answer = self._call(
                 doing,
-                lambda store: store.put(name, data, mode="create"),
+                lambda store: store.put(name, body, mode="create"),
                 expected=(409, 412),
                 upload_seconds=seconds,
             )
@@ -112,23 +106,12 @@ class CloudBucket:
 
     def upload(self, name: str, parts: Iterator[bytes], part_bytes: int, width: int) -> None:
         """Write an object in parts, ``width`` at a time. If ``parts`` raises, none appears."""
-        with self._timed(part_bytes * width) as seconds:
+        with self._timed(part_bytes * width, UPLOAD_SECONDS) as seconds:
             self._call(
                 f"putting {name!r}",
                 lambda store: store.put(name, parts, chunk_size=part_bytes, max_concurrency=width),
                 upload_seconds=seconds,
             )
-
-    @contextmanager
-    def _timed(self, nbytes: int) -> Generator[float]:
-        """Yield an upload's timeout. It grows after one has run out, as the link may be slow."""
-        size_class = nbytes.bit_length()
-        began = time.monotonic()
-        needed = 2 * self._upload_seconds.get(size_class, 0.0)
-        try:
-            yield next((limit for limit in UPLOAD_SECONDS if limit > needed), UPLOAD_SECONDS[-1])
-        finally:
-            self._upload_seconds[size_class] = time.monotonic() - began
 
     def open(self, name: str, start: int, stop: int) -> Content | None:
         """Request a range of a payload, or all of another object; None if it is missing."""
@@ -143,7 +126,7 @@ class CloudBucket:
             return Content(_chunks(answer), end, meta["size"], meta["e_tag"] or "")
         if answer.status == 416:  # past the object's end
             return Content(_chunks(None), stop=0, total=0)
-        self._confirm_missing(doing, name, answer)
+        self._note_missing(doing, name, answer)
         return None
 
     def fill(self, name: str, found: Content, view: memoryview) -> None:
@@ -157,17 +140,11 @@ class CloudBucket:
         except self._errors as error:
             reason = CloudFailure.of(error).words
         if done < view.nbytes:
-            raise Unreadable(
-                f"getting {name!r} in {self.where}: only {done} of {view.nbytes} bytes arrived "
-                f"({reason}); {MAYBE_DAMAGED}"
-            )
+            raise self._cut_short(name, done, view.nbytes, reason)
 
-    def exists(self, name: str) -> bool:
-        """Whether the object exists. It asks for its bytes, as a HEAD's errors have no code."""
-        return self.open(name, 0, 1) is not None
-
-    def list_names(self, folder: str, start_after: str = "") -> list[str]:
-        """The names below ``folder``, in any order. A store may ignore ``start_after``."""
+    def list_names(self, prefix: str, start_after: str = "") -> list[str]:
+        """The names below the folder of ``prefix``. A store may ignore ``start_after``."""
+        folder = prefix.rpartition("/")[0]
         found = self._call(
             f"listing {folder!r}",
             lambda store: store.list(folder or None, offset=start_after or None).collect(),
@@ -186,15 +163,12 @@ class CloudBucket:
         doing = f"deleting {name!r}"
         answer = self._call(doing, lambda store: store.delete(name), expected=(404,))
         if isinstance(answer, CloudFailure):
-            self._confirm_missing(doing, name, answer)
+            self._note_missing(doing, name, answer)
 
-    def _confirm_missing(self, doing: str, name: str, failure: CloudFailure) -> None:
+    def _note_missing(self, doing: str, name: str, failure: CloudFailure) -> None:
         """A server's 404 must name the object as missing, or else a listing must agree."""
-        is_unclear = STATUS.search(failure.words) and not NO_OBJECT.search(failure.words)
-        if is_unclear and name in self.list_names(name.rpartition("/")[0]):
-            raise MailboxUnavailable(
-                f"{doing} in {self.where}: {failure.words}, but a listing shows the object"
-            )
+        if STATUS.search(failure.words) and not NO_OBJECT.search(failure.words):
+            self._confirm_missing(doing, name, failure.words)
         self._answered = True
 
     def _call(

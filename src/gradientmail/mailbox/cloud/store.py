@@ -1,32 +1,26 @@
 """A mailbox in Google Cloud Storage or Azure Blob Storage, through the client library obstore.
 
-Create-once is obstore's ``mode="create"``. A store that ignores it would let two nodes commit one
-round, so a mailbox tests the condition before its first put.
+Create-once is obstore's ``mode="create"``.
 """
 
 import os
-import secrets
 import threading
-import time
 from collections.abc import Buffer, Generator, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
 from urllib.parse import urlsplit
 
-from gradientmail.errors import GradientMailError, MailboxRefused, MailboxUnavailable
-from gradientmail.mailbox.base import POOLED_BYTES, RESERVED, Abandoned, flat, is_key
+from gradientmail.errors import GradientMailError, MailboxRefused
+from gradientmail.mailbox.base import POOLED_BYTES, Abandoned, flat
 from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.cloud.bucket import Address, CloudBucket
 from gradientmail.mailbox.description import StoreDescription
-from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
+from gradientmail.mailbox.names import name_of
 from gradientmail.mailbox.parts import PART_BYTES, WHOLE_BYTES, divide_up, named_hash
 from gradientmail.mailbox.transfers import read_object, side_by_side
 from gradientmail.utils.fork_safety import unshare_epolls
 from gradientmail.utils.lanes import Lanes
-
-APART_SECONDS = 1.1
-"""Seconds to wait if a key's second write fails: Google allows one a second."""
 
 
 class CloudMailbox:
@@ -84,12 +78,9 @@ class CloudMailbox:
         """Set the mailbox up from the constructor's arguments, with new threads."""
         self._arguments = arguments
         store, max_concurrency = arguments
-        self._bucket = CloudBucket(store)
-        self._lanes = Lanes(max_concurrency, "gradientmail-cloud")
-        self._test_lock = threading.Lock()
-        self._creates_once = False
+        self._bucket = CloudBucket(store, Lanes(max_concurrency, "gradientmail-cloud"))
         self._next_upload = threading.Lock()
-        self._free_parts = threading.Semaphore(self._lanes.bulk_width)
+        self._free_parts = threading.Semaphore(self._bucket.lanes.bulk_width)
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         """Create ``key`` with ``data``, and wait until it is stored. Return False if it exists.
@@ -97,80 +88,52 @@ class CloudMailbox:
         If obstore repeats a request, this may return False for an object that it has created.
         """
         name = name_of("", key)
-        lanes = self._usable_lanes()
+        bucket = self._usable()
         abandoned = threading.Event()
-        if not self._creates_once:
-            await lanes.run(self._test_create_once)
+        if bucket.creates_once is None:
+            await bucket.lanes.run(bucket.test_create_once)
         with flat(data) as view:
             if view.nbytes < POOLED_BYTES:
-                return await lanes.run(self._bucket.create, name, bytes(view))
+                return await bucket.lanes.run(bucket.put, name, bytes(view))
             try:
-                return await lanes.run(self._send, name, view[:], abandoned, bulk=True)
+                return await bucket.lanes.run(self._send, name, view[:], abandoned, bulk=True)
             finally:
                 abandoned.set()
 
     async def get(self, key: str, /) -> Buffer | None:
         """The object, read-only. A large object's buffer is reused after its last view is gone."""
-        return await read_object(self._usable_lanes(), self._bucket, name_of("", key), key)
+        return await read_object(self._usable(), key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
         """The keys that start with ``prefix`` and are greater than ``after``.
 
         obstore lists whole folders, so a prefix that ends in ``/`` costs least.
         """
-        if not may_begin_a_key("", prefix):
-            return ()
-        folder = prefix.rpartition("/")[0]
-        start = start_after("", prefix, after)
-        keys = await self._usable_lanes().run(self._bucket.list_names, folder, start)
-        return sorted(key for key in keys if key.startswith(prefix) and key > after and is_key(key))
+        bucket = self._usable()
+        return await bucket.lanes.run(bucket.list_keys, prefix, after)
 
     async def delete(self, keys: Iterable[str], /) -> None:
         """Validate all ``keys``, then delete them with a request each."""
         names = dict.fromkeys(name_of("", key) for key in keys)
-        lanes = self._usable_lanes()
+        lanes = self._usable().lanes
         await side_by_side(
             lambda name: lanes.run(self._bucket.delete, name), names, lanes.bulk_width
         )
 
     async def folders(self, prefix: str, /) -> Sequence[str]:
         """The names of the folders directly in ``prefix``, which is empty or ends in ``/``."""
-        found = await self._usable_lanes().run(self._bucket.list_folders, prefix.removesuffix("/"))
+        bucket = self._usable()
+        found = await bucket.lanes.run(bucket.list_folders, prefix.removesuffix("/"))
         return [name.removeprefix(prefix) for name in found]
 
-    def _usable_lanes(self) -> Lanes:
-        """Return the mailbox's threads. Raises if obstore would hang in this process."""
+    def _usable(self) -> CloudBucket:
+        """Return the mailbox's client. Raises if obstore would hang in this process."""
         if _first_process() != os.getpid():
             raise MailboxRefused(
                 f"{self._bucket.where} cannot be reached from a child made by fork, once its "
                 "parent has used obstore. Start the child with spawn or forkserver"
             )
-        return self._lanes
-
-    def _test_create_once(self) -> None:
-        """Write an object twice, unless another thread has. The second must fail. Blocking."""
-        with self._test_lock:
-            if self._creates_once:
-                return
-            name = f"{RESERVED}/create-once-{secrets.token_hex(8)}"
-            self._bucket.create(name, b"1")
-            try:
-                self._creates_once = not self._create_again(name)
-            finally:
-                with suppress(GradientMailError):
-                    self._bucket.delete(name)
-            if not self._creates_once:
-                raise MailboxRefused(
-                    f"{self._bucket.where} overwrites an object that it should only create, so two "
-                    "nodes could commit one round. Use a store with conditional writes"
-                )
-
-    def _create_again(self, name: str) -> bool:
-        try:
-            return self._bucket.create(name, b"2")
-        except MailboxUnavailable:
-            time.sleep(APART_SECONDS)
-            return self._bucket.create(name, b"2")
+        return self._bucket
 
     def _send(self, name: str, view: memoryview, abandoned: threading.Event) -> bool:
         """Create a large object. Blocking.
@@ -181,7 +144,7 @@ class CloudMailbox:
         bucket = self._bucket
         with view, self._reserved(view.nbytes) as width:
             if view.nbytes <= WHOLE_BYTES or not named_hash(name):
-                return bucket.create(name, next(_copies(view, view.nbytes, abandoned)), bulk=True)
+                return bucket.put(name, next(_copies(view, view.nbytes, abandoned)), bulk=True)
             if bucket.exists(name):
                 return False
             parts = _copies(view, PART_BYTES, abandoned)
@@ -196,7 +159,7 @@ class CloudMailbox:
     @contextmanager
     def _reserved(self, nbytes: int) -> Generator[int]:
         """Wait for an upload's share of the parts. With more on a slow link, all would time out."""
-        width = min(divide_up(nbytes, PART_BYTES), self._lanes.bulk_width)
+        width = min(divide_up(nbytes, PART_BYTES), self._bucket.lanes.bulk_width)
         with self._next_upload:
             for _ in range(width):
                 self._free_parts.acquire()

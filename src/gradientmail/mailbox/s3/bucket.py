@@ -3,25 +3,24 @@
 import base64
 import hashlib
 import math
-import random
+import os
 import re
 import threading
 import time
 import zlib
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import partial
 from io import BytesIO
 from typing import Any
 
-from gradientmail.errors import MailboxUnavailable
+from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import MAYBE_DAMAGED, Unreadable
+from gradientmail.mailbox.bucket import Bucket, Content, persist
 from gradientmail.mailbox.s3.body import Body
 from gradientmail.mailbox.s3.client import Client, Options
 from gradientmail.mailbox.s3.errors import CREDENTIALS, Failure, status_of, translate
-from gradientmail.mailbox.transfers import Content
+from gradientmail.utils.lanes import Lanes
 
-PAUSES_SECONDS = (0.2, 0.4, 1.0, 2.0, 4.0, 8.0)
-"""Seconds, before jitter, between the tries of ``persist``."""
 RACE_SECONDS = 0.4
 """Seconds that the loser of a race leaves the winner to finish its write."""
 RENEW_SECONDS = 5.0
@@ -34,31 +33,19 @@ DIRECTORY_BUCKETS = ("--x-s3", "--xa-s3")
 """The ends of the names of directory buckets, and of their access points."""
 
 
-def persist[T](attempt: Callable[[], T], abandoned: threading.Event | None = None) -> T:
-    """Retry a request in the middle of a call, since the caller's retry would start over.
+class S3Bucket(Bucket):
+    """The threads and connections of an ``S3Mailbox`` in one process, and the requests on them."""
 
-    Setting ``abandoned`` ends the pauses.
-    """
-    for pause in PAUSES_SECONDS:
-        try:
-            return attempt()
-        except MailboxUnavailable:
-            abandoned = abandoned or threading.Event()
-            if abandoned.wait(pause * random.uniform(0.5, 1.0)):
-                raise
-    return attempt()
-
-
-class Bucket:
-    """Makes blocking requests to one bucket of S3, from any thread.
-
-    Raises ``MailboxUnavailable`` or ``MailboxRefused``.
-    """
-
-    def __init__(self, name: str, options: Options) -> None:
-        self.options = options
+    def __init__(self, name: str, base: str, options: Options) -> None:
         at = f" at {options.endpoint_url}" if options.endpoint_url else ""
-        self.where = f"bucket {name!r}{at}"
+        lanes = Lanes(options.connections, f"gradientmail-s3-{name}")
+        super().__init__(f"bucket {name!r}{at}", base, lanes)
+        self.options = options
+        self.pid = os.getpid()
+        self.takes_parts = True
+        """False once the store has refused a payload in parts, and has accepted it whole."""
+        self.takes_batches = True
+        """False once the store has refused a batch of deletions, and accepted them one by one."""
         self.last_put: Mapping[str, Any] = {}
         """The answer to the last put that created an object."""
         self._name = name
@@ -66,7 +53,6 @@ class Bucket:
         self._lock = threading.Lock()
         self._client = Client(options)
         self._renewed_at = -math.inf
-        self._upload_seconds: dict[int, float] = {}
         self._answered = False
 
     @property
@@ -95,7 +81,11 @@ class Bucket:
 
         AWS answers 409 during a race, and Cloudflare R2 429. A store may also cut off the upload
         of a payload that it has. In each case a read tells whether the object exists.
+
+        On a store without conditions, it looks for the object first.
         """
+        if not self.creates_once:
+            return not self.exists(name) and self.put(name, body, condition=False)
         try:
             return self.put(name, body)
         except MailboxUnavailable as error:
@@ -108,6 +98,16 @@ class Bucket:
             if not (is_race and again):
                 raise
         return self.create(name, body, again=False)
+
+    def _broken_condition(self, name: str) -> str | None:
+        try:
+            return super()._broken_condition(name)
+        except MailboxRefused as error:
+            if status_of(error) not in (400, 405, 501):
+                raise
+            self.put(name, b"1", condition=False)  # fails too, unless the condition is to blame
+            self._remove_probe(name)
+            return f"does not support If-None-Match ({error.__cause__})"
 
     def begin(self, name: str) -> str:
         """Begin an upload in parts, and return its id."""
@@ -165,7 +165,8 @@ class Bucket:
         if isinstance(answer, Failure):
             if answer.status == 416:
                 return Content(BytesIO(), stop=0, total=0)
-            self._confirm_missing(doing, name, answer)
+            if answer.code != "NoSuchKey":
+                self._confirm_missing(doing, name, str(answer))
             return None
         first, end, total = _range_of(answer)
         if first == start and min(stop, total) <= end <= total:
@@ -188,10 +189,7 @@ class Bucket:
             found.body.read(1)  # finds the end of an answer in chunks, which keeps the connection
         except Exception as error:  # botocore translates only some of urllib3's errors here
             found.body.close()
-            raise Unreadable(
-                f"getting {name!r} in {self.where}: only {done} of {view.nbytes} bytes arrived "
-                f"({type(error).__name__}); {MAYBE_DAMAGED}"
-            ) from error
+            raise self._cut_short(name, done, view.nbytes, type(error).__name__) from error
 
     def exists(self, name: str) -> bool:
         """Whether the object exists. It reads one byte, as the errors of a HEAD have no code."""
@@ -203,12 +201,6 @@ class Bucket:
         else:
             self.fill(name, found, memoryview(bytearray(found.stop)))  # keeps the connection
         return True
-
-    def _confirm_missing(self, doing: str, name: str, failure: Failure) -> None:
-        """A 404 without S3's code may come from a proxy, or concern the bucket. A listing tells."""
-        if failure.code != "NoSuchKey" and name in self.list_names(name):
-            message = f"{doing} in {self.where}: {failure}, but a listing shows the object"
-            raise MailboxUnavailable(message) from failure
 
     def list_names(self, prefix: str, start_after: str = "") -> list[str]:
         """The names with ``prefix``, in the store's order. A store may ignore ``start_after``.
@@ -251,8 +243,8 @@ class Bucket:
         """Remove an object, if it exists."""
         doing = f"deleting {name!r}"
         answer = self.call(doing, "delete_object", (404,), Key=name)
-        if isinstance(answer, Failure):
-            self._confirm_missing(doing, name, answer)
+        if isinstance(answer, Failure) and answer.code != "NoSuchKey":
+            self._confirm_missing(doing, name, str(answer))
 
     def delete_batch(self, names: Sequence[str]) -> Sequence[str] | None:
         """Remove up to 1,000 objects, and return those that stay. None if the store refuses."""
@@ -288,24 +280,13 @@ class Bucket:
         raise self._error(doing, answer) from answer
 
     def _request(self, client: Client, operation: str, params: Mapping[str, Any]) -> Any:
-        """Make a request. An upload may wait twice as long as the last one of its size has taken.
-
-        A proxy may take a body at once, and pass it on over a slow link. With a fixed timeout,
-        every try would fail.
-        """
         params = {"Bucket": self._name, **params}
         body = params.get("Body")
         if not isinstance(body, Body):
             return client.request(operation, TIMEOUTS_SECONDS[0], params)
-        size_class = len(body).bit_length()
-        began = time.monotonic()
-        needed = 2 * self._upload_seconds.get(size_class, 0.0)
-        long_enough = (limit for limit in TIMEOUTS_SECONDS if limit > needed)
-        timeout = next(long_enough, TIMEOUTS_SECONDS[-1])
         body.seek(0)
-        answer = client.request(operation, timeout, params)
-        self._upload_seconds[size_class] = time.monotonic() - began
-        return answer
+        with self._timed(len(body), TIMEOUTS_SECONDS) as seconds:
+            return client.request(operation, seconds, params)
 
     def _renew(self, client: Client, failure: Failure) -> bool:
         """Replace ``client`` if other credentials may help. Return whether there is a new one."""

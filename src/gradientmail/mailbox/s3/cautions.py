@@ -6,7 +6,7 @@ from typing import Any
 
 from gradientmail.errors import GradientMailError
 from gradientmail.mailbox.base import Caution
-from gradientmail.mailbox.s3.bucket import Bucket
+from gradientmail.mailbox.s3.bucket import S3Bucket
 
 MOST_DAYS = 7
 """A lifecycle rule prevents the warning if it expires versions within this many days."""
@@ -19,14 +19,14 @@ VERSIONS = Caution(
 )
 
 
-def bucket_cautions(bucket: Bucket, base: str) -> list[Caution]:
-    """What the answer to the last put reveals about the objects below ``base``."""
+def bucket_cautions(bucket: S3Bucket) -> list[Caution]:
+    """What the answer to the last put reveals about the mailbox's objects."""
     answer = bucket.last_put
     cautions: list[Caution] = []
     # R2 has no versions, but answers each put with a version id.
     is_r2 = ".r2.cloudflarestorage.com" in (bucket.options.endpoint_url or "")
     has_version = answer.get("VersionId") not in (None, "", "null") and not is_r2
-    if has_version and not any(_expires_versions(rule, base) for rule in _rules(bucket)):
+    if has_version and not any(_expires_versions(rule, bucket.base) for rule in _rules(bucket)):
         cautions.append(VERSIONS)
     expiry = re.search(r'expiry-date="([^"]{1,40})"', answer.get("Expiration", ""))
     if expiry:
@@ -39,7 +39,7 @@ def bucket_cautions(bucket: Bucket, base: str) -> list[Caution]:
     return cautions
 
 
-def _rules(bucket: Bucket) -> list[Mapping[str, Any]]:
+def _rules(bucket: S3Bucket) -> list[Mapping[str, Any]]:
     """The bucket's lifecycle rules; none if they cannot be read."""
     try:
         return bucket.call("reading rules", "get_bucket_lifecycle_configuration").get("Rules", [])

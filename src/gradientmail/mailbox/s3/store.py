@@ -1,7 +1,6 @@
 """A store in a bucket of AWS S3, or of any service that speaks the S3 protocol.
 
-Create-once is S3's conditional write (``If-None-Match: *``). A store that ignores the condition
-would let two nodes commit one round, so a mailbox tests the condition before its first put.
+Create-once is S3's conditional write (``If-None-Match: *``).
 
 A record takes one request. A payload is sent without a copy and fetched into pooled memory. Large
 payloads are transferred in parallel parts.
@@ -10,7 +9,6 @@ payloads are transferred in parallel parts.
 import os
 import threading
 from collections.abc import Buffer, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import batched
 from multiprocessing.context import get_spawning_popen
@@ -18,18 +16,18 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from gradientmail.errors import MailboxRefused
-from gradientmail.mailbox.base import POOLED_BYTES, Caution, flat, is_key
+from gradientmail.mailbox.base import POOLED_BYTES, Caution, flat
+from gradientmail.mailbox.bucket import persist
 from gradientmail.mailbox.description import StoreDescription
-from gradientmail.mailbox.names import may_begin_a_key, name_of, start_after
+from gradientmail.mailbox.names import name_of
 from gradientmail.mailbox.parts import MAX_WHOLE_BYTES, WHOLE_BYTES, cut, named_hash
 from gradientmail.mailbox.s3.arguments import check_options, check_place, checked_parameters
 from gradientmail.mailbox.s3.body import Body
-from gradientmail.mailbox.s3.bucket import Bucket, persist
+from gradientmail.mailbox.s3.bucket import S3Bucket
 from gradientmail.mailbox.s3.cautions import bucket_cautions
 from gradientmail.mailbox.s3.client import Addressing, Checksums, Options, require_boto3
-from gradientmail.mailbox.s3.probe import broken_condition, tidy
+from gradientmail.mailbox.s3.leftovers import tidy
 from gradientmail.mailbox.transfers import read_object, side_by_side
-from gradientmail.utils.lanes import Lanes
 
 BATCH = 1000
 """S3 deletes at most this many keys in one request."""
@@ -102,7 +100,7 @@ class S3Mailbox:
             "checksums": request_checksums,
             "parameters": checked_parameters(parameters or {}),
         }
-        self._process = self._new_connections()
+        self._process = self._connect()
 
     def __repr__(self) -> str:
         """A constructor call with the bucket, the prefix and the endpoint."""
@@ -112,7 +110,7 @@ class S3Mailbox:
     def describe_store(self) -> StoreDescription:
         """Say where the requests go, which boto3's configuration may decide."""
         return StoreDescription(
-            find_host=lambda: urlsplit(self._connections().bucket.endpoint).hostname or ""
+            find_host=lambda: urlsplit(self._connected().endpoint).hostname or ""
         )
 
     def __str__(self) -> str:
@@ -138,7 +136,7 @@ class S3Mailbox:
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the arguments, with new threads and connections."""
         vars(self).update(state)
-        self._process = self._new_connections()
+        self._process = self._connect()
 
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
         """Create ``key`` with ``data``, and wait until it is stored. Return False if it exists.
@@ -147,159 +145,116 @@ class S3Mailbox:
         upload has created it. If the store refuses a payload in parts, it is sent whole.
         """
         name = name_of(self._base, key)
-        connections = await self._tested_connections()
+        bucket = await self._tested()
         with flat(data) as view:
             if view.nbytes < POOLED_BYTES:
-                return await connections.lanes.run(connections.create, name, bytes(view))
-            whole_bytes = WHOLE_BYTES if connections.takes_parts else MAX_WHOLE_BYTES
+                return await bucket.lanes.run(bucket.create, name, bytes(view))
+            whole_bytes = WHOLE_BYTES if bucket.takes_parts else MAX_WHOLE_BYTES
             if view.nbytes <= whole_bytes or not named_hash(name):
-                return await connections.send_whole(name, view)
+                return await _send_whole(bucket, name, view)
             try:
-                return await _send_parts(connections.lanes, connections.bucket, name, view)
+                return await _send_parts(bucket, name, view)
             except MailboxRefused:  # a policy may demand headers that parts cannot carry
                 if view.nbytes > MAX_WHOLE_BYTES:
                     raise
-            is_created = await connections.send_whole(name, view)
-            connections.takes_parts = False
+            is_created = await _send_whole(bucket, name, view)
+            bucket.takes_parts = False
             return is_created
 
     async def get(self, key: str, /) -> Buffer | None:
         """The object, read-only. A large object's buffer is reused after its last view is gone."""
-        name = name_of(self._base, key)
-        connections = self._connections()
-        return await read_object(connections.lanes, connections.bucket, name, key)
+        return await read_object(self._connected(), key)
 
     async def list(self, prefix: str, /, *, after: str = "") -> Sequence[str]:
-        """The keys that start with ``prefix`` and are greater than ``after``.
-
-        Objects whose names are not valid keys are skipped.
-        """
-        if not may_begin_a_key(self._base, prefix):
-            return ()
-        connections = self._connections()
-        start = self._base + prefix
-        names = await connections.lanes.run(
-            connections.bucket.list_names, start, start_after(self._base, prefix, after)
-        )
-        keys = (name.removeprefix(self._base) for name in names if name.startswith(start))
-        return sorted(key for key in keys if key > after and is_key(key))
+        """The keys that start with ``prefix`` and are greater than ``after``."""
+        bucket = self._connected()
+        return await bucket.lanes.run(bucket.list_keys, prefix, after)
 
     async def delete(self, keys: Iterable[str], /) -> None:
         """Validate all ``keys``, then delete them in batches of up to 1,000."""
-        connections = self._connections()
         names = dict.fromkeys(name_of(self._base, key) for key in keys)
         for batch in batched(names, BATCH):
-            await connections.delete(batch)
+            await _delete(self._connected(), batch)
 
     async def folders(self, prefix: str, /) -> Sequence[str]:
         """The names of the folders directly in ``prefix``, which is empty or ends in ``/``."""
-        connections = self._connections()
+        bucket = self._connected()
         start = self._base + prefix
-        found = await connections.lanes.run(connections.bucket.list_folders, start)
-        return [name[len(start) : -1] for name in found]
+        return [
+            name[len(start) : -1] for name in await bucket.lanes.run(bucket.list_folders, start)
+        ]
 
     async def cautions(self) -> Sequence[Caution]:
         """Warnings if the bucket would bill deleted objects, or delete a run's objects itself."""
-        connections = await self._tested_connections()
-        return await connections.lanes.run(bucket_cautions, connections.bucket, self._base)
+        bucket = await self._tested()
+        return await bucket.lanes.run(bucket_cautions, bucket)
 
     def limit_ranges(self, most: int) -> None:
         """In this process, transfer no more than ``most`` parts of payloads at a time."""
-        lanes = self._connections().lanes
+        lanes = self._connected().lanes
         lanes.bulk_width = min(lanes.bulk_width, most)
 
-    def _new_connections(self) -> "_Connections":
-        options = Options(**self._options)
-        lanes = Lanes(options.connections, f"gradientmail-s3-{self.bucket}")
-        return _Connections(os.getpid(), lanes, Bucket(self.bucket, options))
+    def _connect(self) -> S3Bucket:
+        return S3Bucket(self.bucket, self._base, Options(**self._options))
 
-    def _connections(self) -> "_Connections":
+    def _connected(self) -> S3Bucket:
         """This process's threads and connections. A forked child gets new ones."""
         if self._process.pid != os.getpid():
-            self._process = self._new_connections()
+            self._process = self._connect()
         return self._process
 
-    async def _tested_connections(self) -> "_Connections":
+    async def _tested(self) -> S3Bucket:
         """This process's threads and connections, once the store's create-once has been tested."""
-        connections = self._connections()
-        if connections.has_conditions is None:
-            await connections.lanes.run(
-                connections.test_create_once, self._base, self._allow_overwrites
-            )
-        return connections
+        bucket = self._connected()
+
+        def test() -> None:
+            advice = "; to take the risk, pass S3Mailbox(..., allow_overwrites=True)"
+            if bucket.test_create_once(is_required=not self._allow_overwrites, advice=advice):
+                bucket.lanes.submit(tidy, bucket)
+
+        if bucket.creates_once is None:
+            await bucket.lanes.run(test)
+        return bucket
 
 
-@dataclass(slots=True)
-class _Connections:
-    """The threads and connections of a mailbox in one process, and what it knows of the store."""
+async def _delete(bucket: S3Bucket, names: Sequence[str]) -> None:
+    """Delete objects in one request. Those that stay are deleted one by one."""
+    lanes = bucket.lanes
+    if len(names) == 1:
+        await lanes.run(bucket.delete, names[0])
+        return
+    is_batch = bucket.takes_batches and all(map(str.isprintable, names))  # as XML demands
+    left = await lanes.run(bucket.delete_batch, names) if is_batch else names
 
-    pid: int
-    lanes: Lanes
-    bucket: Bucket
-    lock: threading.Lock = field(default_factory=threading.Lock)
-    has_conditions: bool | None = None
-    """Whether the store honours ``If-None-Match``; None until that is tested."""
-    takes_parts: bool = True
-    """False once the store has refused a payload in parts, and has accepted it whole."""
-    takes_batches: bool = True
-    """False once the store has refused a batch of deletions, and has accepted them one by one."""
+    async def delete_one(name: str) -> None:
+        await lanes.run(persist, partial(bucket.delete, name))
 
-    def test_create_once(self, base: str, allow_overwrites: bool) -> None:
-        """Test create-once, unless another thread has. Blocking."""
-        with self.lock:
-            if self.has_conditions is not None:
-                return
-            fault = broken_condition(self.bucket, base)
-            if fault and not allow_overwrites:
-                raise MailboxRefused(
-                    f"{self.bucket.where} {fault}, so two nodes could commit one round, and work "
-                    "would be lost. Use a store with conditional writes, or a shared folder; to "
-                    "take the risk, pass S3Mailbox(..., allow_overwrites=True)"
-                )
-            self.has_conditions = not fault
-        self.lanes.submit(tidy, self.bucket, base)
-
-    def create(self, name: str, body: bytes | Body) -> bool:
-        """Create an object in one request. Without conditions, look for it first. Blocking."""
-        if self.has_conditions:
-            return self.bucket.create(name, body)
-        return not self.bucket.exists(name) and self.bucket.put(name, body, condition=False)
-
-    async def send_whole(self, name: str, view: memoryview) -> bool:
-        """Create an object without a copy. ``view`` may change once this call has ended."""
-        abandoned = threading.Event()
-
-        def send(own: memoryview) -> bool:
-            with own:
-                return self.create(name, Body(own, abandoned, named_hash(name)))
-
-        try:
-            return await self.lanes.run(send, view[:], bulk=True)
-        finally:
-            abandoned.set()
-
-    async def delete(self, names: Sequence[str]) -> None:
-        """Delete objects in one request. Those that stay are deleted one by one."""
-        if len(names) == 1:
-            await self.lanes.run(self.bucket.delete, names[0])
-            return
-        is_batch = self.takes_batches and all(map(str.isprintable, names))  # as XML demands
-        left = await self.lanes.run(self.bucket.delete_batch, names) if is_batch else names
-
-        async def delete_one(name: str) -> None:
-            await self.lanes.run(persist, partial(self.bucket.delete, name))
-
-        await side_by_side(delete_one, names if left is None else left, self.lanes.bulk_width)
-        if left is None:
-            self.takes_batches = False
+    await side_by_side(delete_one, names if left is None else left, lanes.bulk_width)
+    if left is None:
+        bucket.takes_batches = False
 
 
-async def _send_parts(lanes: Lanes, bucket: Bucket, name: str, view: memoryview) -> bool:
+async def _send_whole(bucket: S3Bucket, name: str, view: memoryview) -> bool:
+    """Create an object without a copy. ``view`` may change once this call has ended."""
+    abandoned = threading.Event()
+
+    def send(own: memoryview) -> bool:
+        with own:
+            return bucket.create(name, Body(own, abandoned, named_hash(name)))
+
+    try:
+        return await bucket.lanes.run(send, view[:], bulk=True)
+    finally:
+        abandoned.set()
+
+
+async def _send_parts(bucket: S3Bucket, name: str, view: memoryview) -> bool:
     """Create a payload in parts; return False if it exists.
 
     The upload is unconditional, because every writer of this name writes the same bytes. After a
     failure or a cancellation, it is aborted in the background.
     """
+    lanes = bucket.lanes
     if await lanes.run(bucket.exists, name):
         return False
     pieces = cut(view.nbytes, lanes.bulk_width)
