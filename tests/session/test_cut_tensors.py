@@ -94,9 +94,9 @@ def test_two_nodes_move_only_the_rows_that_they_train(formats, monkeypatch):
     block_rows = set()
     flatten = spectral._flatten
 
-    def watched(library, blocks, bound, **layout):
+    def watched(blocks, bound, **layout):
         block_rows.add(blocks.shape[1])
-        flatten(library, blocks, bound, **layout)
+        flatten(blocks, bound, **layout)
 
     monkeypatch.setattr(spectral, "_flatten", watched)
     joined = Barrier(2, timeout=60)
