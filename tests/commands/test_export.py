@@ -18,6 +18,7 @@ from torch import nn
 import gradientmail as gm
 from gradientmail.utils import safetensors_file
 
+MODULES = json.dumps([{"path": ""}, {"path": "1_Pooling"}])
 SPECTRAL_NORMS = [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm]
 
 
@@ -294,6 +295,53 @@ def test_shards_are_read_by_their_index(lost, newest, cli):
         assert_holds("out/model.safetensors", newest | extra)
 
 
+@pytest.mark.parametrize(
+    "file",
+    ["2_Dense/model.safetensors", "2/model.safetensors", "2.safetensors"],
+)
+def test_tensors_go_back_into_the_files_that_they_came_from(file, cli):
+    train(model := nn.ModuleDict({"0": net(), "2": nn.Linear(2, 3)}), 2)
+    write({"like/model.safetensors": net().state_dict()})
+    write({f"like/{file}": nn.Linear(2, 3).state_dict()})
+    write({"like/checkpoint-2/model.safetensors": net().state_dict()})
+    assert [cli("export run out --like like").status for _ in range(2)] == [0, 0]
+    assert names_in("out") == {"model.safetensors", file}
+    assert_holds("out/model.safetensors", model["0"].state_dict())
+    assert_holds(f"out/{file}", model["2"].state_dict())
+    assert cli("export run one.safetensors --like like").status == 2
+
+
+def test_a_tensor_that_two_modules_share_is_trained_in_both_files(cli):
+    model = nn.ModuleDict({"head": nn.Linear(4, 2), "body": net()})
+    model["body"][1].weight = model["head"].weight
+    write({"like/model.safetensors": model["body"].state_dict()})
+    write({"like/head/model.safetensors": model["head"].state_dict()})
+    train(model, 2)
+    assert cli("export run out --like like").status == 0
+    assert_holds("out/model.safetensors", model["body"].state_dict())
+    assert_holds("out/head/model.safetensors", model["head"].state_dict())
+
+
+def test_a_copy_of_the_model_in_a_subfolder_does_not_take_its_tensors(cli):
+    train(model := nn.ModuleDict({"net": net()}), 2)
+    write({f"like/{folder}/model.safetensors": net().state_dict() for folder in (".", "net")})
+    assert cli("export run out --like like").status == 0
+    assert_holds("out/model.safetensors", model["net"].state_dict())
+
+
+def test_a_folder_whose_weights_are_all_in_subfolders_gets_none_at_its_top(cli):
+    train(model := nn.ModuleDict({"unet": net()}), 2)
+    weights = "diffusion_pytorch_model.safetensors"
+    write({f"like/{name}/{weights}": net().state_dict() for name in ("unet", "vae")})
+    write({"like/model_index.json": '{"unet": [], "vae": []}'})
+    assert cli("export run out --like like").status == 0
+    assert names_in("out") == names_in("like")
+    assert_holds(f"out/unet/{weights}", model["unet"].state_dict())
+    assert_holds(f"out/vae/{weights}", load_file(f"like/vae/{weights}"))
+    train(net(), 2, "bare")  # nothing says which of the two this is
+    assert cli("export bare other --like like").status == 2
+
+
 # The other files of --like, and those of the target
 
 
@@ -308,10 +356,12 @@ def test_shards_are_read_by_their_index(lost, newest, cli):
 )
 def test_the_layout_of_a_library_is_kept(weights, others, newest, cli):
     left_out = ["old.bin", "model.onnx_data", "manifest.json", ".env", "checkpoint-5/config.json"]
+    left_out += ["_gradientmail-0a1b", "_gradientmail-0a1b.notes", "gradientmail.json"]
     write({f"like/{name}": "{}" for name in others + left_out})
+    write({"like/modules.json": MODULES})
     write({f"like/{weights}.safetensors": net().state_dict()})
     assert cli("export run out --like like").status == 0
-    assert names_in("out") == {f"{weights}.safetensors", *others}
+    assert names_in("out") == {f"{weights}.safetensors", "modules.json", *others}
     assert_holds(f"out/{weights}.safetensors", newest)
 
 
@@ -328,13 +378,15 @@ def test_an_export_loses_no_file_and_loads_as_its_model(code, newest, cli):
     for folder in ("like", "out"):
         write({f"{folder}/{name}": folder for name in replaced + own})
         write({f"{folder}/config.json": json.dumps({code: {}})})
+        write({f"{folder}/modules.json": MODULES})
+    write({"like/model.safetensors": net().state_dict()})
     write({"out/dict.txt.~1~": "earlier"})
     first, second = (cli("export run out --like like") for _ in range(2))
     assert ("dict.txt.~2~" in first.err, ".~" in second.err) == (True, False)
     backups = ["dict.txt.~2~", "1_Pooling/config.json.~1~", "tokenizer_model.~1~"]
     backups += ["layers.py.~1~"] * bool(code)
     expected = dict.fromkeys(replaced, "like") | dict.fromkeys(own + backups, "out")
-    texts = names_in("out") - {"config.json", "model.safetensors"}
+    texts = names_in("out") - {"config.json", "modules.json", "model.safetensors"}
     assert {x: Path("out", x).read_text() for x in texts} == expected | {"dict.txt.~1~": "earlier"}
 
 
@@ -356,15 +408,32 @@ def test_two_tokenizers_are_not_mixed(new, old, status, newest, cli):
     assert names_in("out") == ({old} if status else {old, new, "model.safetensors"})
 
 
-def test_only_the_weights_of_an_earlier_model_are_deleted(newest, cli):
+def contents_of(folder):
+    return {name: Path(folder, name).read_bytes() for name in names_in(folder)}
+
+
+def test_the_weights_of_another_model_are_renamed(newest, cli):
     listed = ["part.safetensors", "../outside.safetensors"]
-    others = ["model-best.safetensors", "model-00001-of-00002.safetensors"]
-    write({f"out/{name}": {"other": torch.ones(1)} for name in listed + others})
+    others = ["model-best.safetensors", "model-00001-of-00002.safetensors", "model.safetensors"]
+    write({f"out/{name}": {"other": torch.rand(1)} for name in listed + others})
     index = {"weight_map": dict(zip("ab", listed, strict=True))}
     write({"out/model.safetensors.index.json": json.dumps(index)})
-    assert cli("export run out").status == 0
-    assert names_in("out") == {"model.safetensors", "model-best.safetensors"}
+    before = contents_of("out")
+    assert "part.safetensors.~1~" in cli("export run out").err
+    assert_holds("out/model.safetensors", newest)
+    after = contents_of("out")
+    del after["model.safetensors"]
+    assert after.pop("model-best.safetensors") == before.pop("model-best.safetensors")
+    assert after == {f"{name}.~1~": content for name, content in before.items()}
     assert Path("outside.safetensors").exists()
+
+
+def test_an_export_replaces_an_earlier_one_without_a_backup(newest, cli, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(safetensors_file, "SHARD_BYTES", 60)
+        assert [cli("export run out").status for _ in range(2)] == [0, 0]
+    assert cli("export run out").status == 0
+    assert names_in("out") == {"model.safetensors"}
 
 
 @pytest.mark.parametrize("out", ["base", "base/model.safetensors"])
@@ -382,10 +451,11 @@ def test_an_export_of_a_part_does_not_replace_the_whole_model(newest, cli):
     assert cli("export run m.safetensors").status == 2
 
 
-def test_an_export_replaces_a_damaged_file_and_an_earlier_export(cli):
+def test_an_export_renames_a_file_in_its_way_and_replaces_an_earlier_export(cli):
     partly_frozen()
     write({"m.safetensors": "half"})
     assert [cli("export run m.safetensors").status for _ in range(2)] == [0, 0]
+    assert [path.read_text() for path in Path().glob("*~")] == ["half"]
 
 
 @pytest.mark.parametrize(
@@ -397,6 +467,7 @@ def test_an_export_replaces_a_damaged_file_and_an_earlier_export(cli):
         ("adapter", 2),
         ("adapter --like like", 2),
         ("diffusers", 2),
+        ("modules", 2),
         ("adapter --like mistyped", 1),
         ("like/config.json", 1),
         ("like/config.json/a/b", 1),
@@ -404,6 +475,7 @@ def test_an_export_replaces_a_damaged_file_and_an_earlier_export(cli):
 )
 def test_mistakes_write_nothing(arguments, status, newest, cli):
     files = ["like/config.json", "folder.safetensors/a", "adapter/adapter_config.json"]
+    files += ["modules/modules.json"]
     write(dict.fromkeys([*files, "diffusers/diffusion_pytorch_model.safetensors"], "{}"))
     before = set(Path().rglob("*"))
     ended = cli(f"export run {arguments}")

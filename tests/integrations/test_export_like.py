@@ -81,6 +81,17 @@ def test_a_model_with_a_new_head_loads_as_trained(base):
     assert_same(type(model).from_pretrained("out"), model)
 
 
+def test_a_new_head_inside_a_module_loads_as_trained():
+    import transformers
+
+    if transformers.__version__.startswith("4."):
+        pytest.skip("it does not load a head that is saved beside a bare base model")
+    saved("BertModel")
+    model = transformers.BertForSequenceClassification.from_pretrained("base")
+    assert train_and_export(torch.nn.ModuleDict({"net": model})) == 0
+    assert_same(type(model).from_pretrained("out"), model)
+
+
 def test_an_adapter_is_exported_as_an_adapter(capsys):
     import peft
 

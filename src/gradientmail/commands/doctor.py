@@ -30,7 +30,7 @@ from gradientmail.commands.base import (
     table,
     warn,
 )
-from gradientmail.commands.models.like import weight_files
+from gradientmail.commands.models.parts import weight_files
 from gradientmail.commands.runs import bill, estimates, links
 from gradientmail.commands.runs.bill import Prices, Workload
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records

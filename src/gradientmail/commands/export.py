@@ -25,18 +25,13 @@ from gradientmail.commands.base import (
 from gradientmail.commands.models import target
 from gradientmail.commands.models.commits import CommittedModel
 from gradientmail.commands.models.fingerprints import differs
-from gradientmail.commands.models.like import (
-    ADAPTER_CONFIG,
-    ADAPTER_FOLDER,
-    Like,
-    has_lora,
-    read_like,
-)
+from gradientmail.commands.models.like import ADAPTER_FOLDER, Like, WeightFile, has_lora, read_like
+from gradientmail.commands.models.parts import ADAPTER_CONFIG, MODULE_LISTS
 from gradientmail.commands.models.tensor_match import untrained_of
 from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
 from gradientmail.events.base import counted, shown_names
 from gradientmail.exchange.records import Manifest
-from gradientmail.utils.safetensors_file import TensorEntry, sharded, writing
+from gradientmail.utils.safetensors_file import SavedTensor, TensorEntry, sharded, writing
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -82,34 +77,44 @@ async def run(arguments: argparse.Namespace) -> int:
     else:
         like = read_like(arguments.like, found.manifest)
     target.check_target(out, folder, arguments.like)
+    if is_one_file and len(like.weights) > 1:
+        raise ValueError(f"{arguments.like} has several files of weights: export into a folder")
     changes = None if is_one_file else target.changes_to(folder, like)
 
     best = await read_best(exchange, found) if arguments.best else None
     commits = CommittedModel(exchange, found, best.round if best else arguments.round)
     await commits.find()
-    tensors = [
-        TensorEntry(like.names.get(spec.name, spec.name), spec.dtype, spec.shape, spec.nbytes)
-        for spec in found.schema
-    ]
-    tensors += [saved.tensor for saved in like.tensors]
     with cancelled_by_signals(), _staging(out, folder) as staging:
         if changes is None:
-            tensors += _tied_copies(found.manifest, tensors)
-            await _write({staging / out.name: tensors}, commits, like, found.manifest)
-            folder.mkdir(parents=True, exist_ok=True)
-            (staging / out.name).replace(out)
+            tensors = _entries(like.weights[0], found.manifest)
+            files = {staging / out.name: tensors + _tied_copies(found.manifest, tensors)}
+            old_weights = {out}
         else:
-            await _write(sharded(staging, like.stem, tensors), commits, like, found.manifest)
-            _complete(staging, folder, like.stem, changes)
+            files = _lay_out(staging, like, changes, found.manifest)
+            old_weights = {
+                path
+                for file in like.weights
+                for path in target.weight_files(folder / file.folder, file.stem)
+            }
+        await _write(files, commits, like, found.manifest)
+        backups = target.move_in(staging, folder, old_weights)
 
+    tensors = [tensor for entries in files.values() for tensor in entries]
+    if backups:
+        names = shown_names([str(path.relative_to(folder)) for path in backups], 30)
+        warn(f"existing files in {folder} were renamed to {names}")
+    if changes and changes.kept:
+        warn(f"{folder} keeps its own {shown_names([str(name) for name in changes.kept], 30)}")
     for warning in (*like.warnings, *sorted(commits.warnings)):
         warn(warning)
     if best:
         print(f"the best state is {in_words(best)}")
     when = f"as of round {commits.round}" if commits.round >= 0 else "from before the first round"
-    copied = f", {len(like.tensors)} of them from {arguments.like}" if like.tensors else ""
+    count = sum(len(file.copied) for file in like.weights)
+    copied = f", {count} of them from {arguments.like}" if count else ""
     print(f"{out}: {counted(len(tensors), 'tensor')} {when}{copied}")
-    has_config = any((out / name).exists() for name in ("config.json", ADAPTER_CONFIG))
+    configurations = "config.json", ADAPTER_CONFIG, *MODULE_LISTS
+    has_config = any((out / name).exists() for name in configurations)
     if not is_one_file and not has_config and not has_lora(tensor.name for tensor in tensors):
         print("from_pretrained also needs a config.json: pass a folder that has one as --like")
     return FINE
@@ -125,14 +130,43 @@ def _without_like(manifest: Manifest, out: Path, folder: Path) -> Like:
     elif frozen := shown_names(untrained_of(manifest)):
         lack = f"the export lacks the untrained {frozen}"
         warnings.append(f"{lack}. If loading does not rebuild them, copy them with --like")
-    return Like(warnings=warnings)
+    names = {spec.name: spec.name for spec in manifest.model_schema}
+    return Like([WeightFile(Path(), "model", names)], warnings=warnings)
+
+
+def _lay_out(
+    staging: Path, like: Like, changes: target.Changes, manifest: Manifest
+) -> dict[Path, list[TensorEntry]]:
+    """Copy configuration and tokenizer into ``staging``, and return the files of weights to add."""
+    for name, source in changes.copied.items():
+        (staging / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, staging / name)
+    files: dict[Path, list[TensorEntry]] = {}
+    for file in like.weights:
+        (staging / file.folder).mkdir(parents=True, exist_ok=True)
+        files |= sharded(staging / file.folder, file.stem, _entries(file, manifest))
+    return files
+
+
+def _entries(file: WeightFile, manifest: Manifest) -> list[TensorEntry]:
+    """The tensors of a file. Each is a copy of its source, as names may repeat between files."""
+    trained = [
+        TensorEntry(file.names[spec.name], spec.dtype, spec.shape, spec.nbytes, copy_of=spec.name)
+        for spec in manifest.model_schema
+        if spec.name in file.names
+    ]
+    return trained + [replace(saved.tensor, copy_of=_source(saved)) for saved in file.copied]
+
+
+def _source(saved: SavedTensor) -> str:
+    return f"{saved.path}:{saved.tensor.name}"
 
 
 def _tied_copies(manifest: Manifest, tensors: list[TensorEntry]) -> list[TensorEntry]:
     """The tied tensors under their other names, which ``load_state_dict`` needs."""
     known = {tensor.name: tensor for tensor in tensors}
     return [
-        replace(known[first], name=name, copy_of=first)
+        replace(known[first], name=name)
         for name, first in of_kind(manifest.untrained, ALIAS).items()
         if first in known and name not in known
     ]
@@ -159,32 +193,20 @@ async def _write(
 ) -> None:
     """Write the run's tensors, and those of ``like``. Warn if these are of another model."""
     fingerprints = dict(manifest.untrained)
-    names_in_run = {exported: name for name, exported in like.names.items()}
     differing: list[str] = []
-    with writing(files, {"format": "pt", "gradientmail.round": str(commits.round)}) as write:
-        await commits.read(lambda name, data, start: write(like.names.get(name, name), data, start))
-        for saved in like.tensors:
-            tensor = saved.tensor
-            data = await asyncio.to_thread(saved.read)
-            write(tensor.name, data, 0)
-            if differs(names_in_run.get(tensor.name, ""), tensor, data, fingerprints):
-                differing.append(tensor.name)
+    with writing(files, {"format": "pt", target.ROUND_KEY: str(commits.round)}) as write:
+        await commits.read(write)
+        for file in like.weights:
+            names_in_run = {exported: name for name, exported in file.names.items()}
+            for saved in file.copied:
+                tensor = saved.tensor
+                data = await asyncio.to_thread(saved.read)
+                write(_source(saved), data, 0)
+                if differs(names_in_run.get(tensor.name, ""), tensor, data, fingerprints):
+                    differing.append(tensor.name)
     if differing:
         warn(
             f"the untrained {shown_names(sorted(differing))} of --like had different values when "
             "the run was created. If training does not change them, pass the run's starting "
             "model, including its randomly initialized parts"
         )
-
-
-def _complete(staging: Path, folder: Path, stem: str, changes: target.Changes) -> None:
-    """Add configuration and tokenizer to the weights, and move all of them into ``folder``."""
-    for name, source in changes.copied.items():
-        (staging / name).parent.mkdir(exist_ok=True)
-        shutil.copyfile(source, staging / name)
-    backups = target.move_in(staging, folder, stem, changes)
-    if backups:
-        names = shown_names([str(path.relative_to(folder)) for path in backups], 30)
-        warn(f"existing files in {folder} were renamed to {names}")
-    if changes.kept:
-        warn(f"{folder} keeps its own {shown_names([str(name) for name in changes.kept], 30)}")

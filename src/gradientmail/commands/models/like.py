@@ -3,30 +3,30 @@
 import errno
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from gradientmail.commands.models.parts import (
+    ADAPTER_CONFIG,
+    MODULE_LISTS,
+    Part,
+    find_parts,
+)
 from gradientmail.commands.models.tensor_match import MOMENTS, WAY_OUT, Match, match, untrained_of
-from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_names
 from gradientmail.exchange import layout
 from gradientmail.exchange.records import Manifest
-from gradientmail.utils.safetensors_file import (
-    SavedTensor,
-    index_of,
-    shards_in,
-    tensors_in,
-)
+from gradientmail.utils.safetensors_file import SavedTensor
 
-ADAPTER_CONFIG = "adapter_config.json"
-DIFFUSERS = "diffusion_pytorch_model"
 WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".ot", ".onnx")
 WEIGHTS += (".gguf", ".tflite", ".mlmodel", ".keras", ".nemo")
 """Suffixes of the files that hold a model's parameters."""
 NOT_COPIED = (*WEIGHTS, ".index.json", ".onnx_data", ".onnx.data", "weights.npz", ".bak", "~")
-COPIED = ("[!.]*", "additional_chat_templates/*", "[0-9]_*/*.json")
-"""A model's files: those at the top, chat templates, and modules of sentence-transformers."""
+COPIED = ("[!.]*", "additional_chat_templates/*")
+"""The files of a model, and of each of its modules that has a subfolder."""
+OUR_FILES = (layout.MANIFEST, "_gradientmail-*", "gradientmail.*")
+"""These mark a folder as a mailbox, as a node's own, or as a checkpoint. An export is none."""
 ADAPTER_NAME = r"\.modules_to_save\.[^.]+|(\.lora_\w+)\.(?!weight$|bias$)[^.]+|\.default\b"
 """The part of a parameter's name that PEFT leaves out when it saves an adapter."""
 ADAPTER_ALIASES = {
@@ -42,17 +42,23 @@ ADAPTER_FOLDER = (
 
 
 @dataclass(frozen=True, slots=True)
+class WeightFile:
+    """The contents of one of an export's files of weights, which may be written as shards."""
+
+    folder: Path
+    """Relative to the export's folder."""
+    stem: str
+    """The name of the file without its suffix."""
+    names: Mapping[str, str]
+    """The exported name of each tensor of the run that belongs here."""
+    copied: Sequence[SavedTensor] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class Like:
-    """What ``export --like`` takes from a saved model's folder: names, tensors and other files.
+    """What ``export --like`` takes from a saved model's folder: names, tensors and other files."""
 
-    The defaults describe an export without such a folder.
-    """
-
-    stem: str = "model"
-    """The name of the weights' file without its suffix."""
-    names: Mapping[str, str] = field(default_factory=dict)
-    """The exported name of each tensor of the run."""
-    tensors: Sequence[SavedTensor] = ()
+    weights: Sequence[WeightFile]
     files: Mapping[Path, Path] = field(default_factory=dict)
     """Configuration, tokenizer and the like, by their paths relative to the folder."""
     warnings: Sequence[str] = ()
@@ -66,25 +72,29 @@ def read_like(folder: Path, manifest: Manifest) -> Like:
     if not folder.is_dir():
         advice = "save_pretrained writes one, or save the model as FOLDER/model.safetensors"
         raise NotADirectoryError(errno.ENOTDIR, f"not a folder: {advice}", str(folder))
-    is_adapter = (folder / ADAPTER_CONFIG).exists()
-    saved = [tensor for path in weight_files(folder) for tensor in tensors_in(path)]
-    saved_names = {old.tensor.name for old in saved}
-    names = _adapter_names(folder, manifest, saved_names) if is_adapter else None
-    found = match(manifest, saved, names)
-    # Loading rebuilds tables and masks, but no weights.
-    lacking = [name for name in found.absent if name.rpartition(".")[2] == "weight"]
-    _check(folder, found, lacking, is_adapter=is_adapter)
-    files = {
-        path.relative_to(folder): path
-        for pattern in COPIED
-        for path in folder.glob(pattern)
-        if path.is_file() and not path.name.endswith(NOT_COPIED) and path.name != layout.MANIFEST
-    }
-    copied = list(found.untrained)
-    if not found.new:  # otherwise the unknown tensors are the new ones under other names
-        copied += found.unknown
-    warnings = list(_warnings(folder, found, lacking))
-    return Like(_stem(folder), found.names, copied, files, warnings)
+    parts = find_parts(folder, manifest)
+    has_modules = len(parts) > 1 or any((folder / name).exists() for name in MODULE_LISTS)
+    weights: list[WeightFile] = []
+    warnings: list[str] = []
+    files: dict[Path, Path] = {}
+    for part in parts:
+        names = _adapter_names(part, manifest) if part.is_adapter else part.names
+        found = match(manifest, part.saved, names)
+        # Loading rebuilds tables and masks, but no weights.
+        lacking = [name for name in found.absent if name.rpartition(".")[2] == "weight"]
+        if has_modules:
+            _check_module(part, found)
+        _check(part.folder, found, lacking, is_adapter=part.is_adapter)
+        copied = list(found.untrained)
+        if not found.new:  # otherwise the unknown tensors are the new ones under other names
+            copied += found.unknown
+        if copied or found.new or found.replaced:
+            weights.append(
+                WeightFile(part.folder.relative_to(folder), part.stem, found.names, copied)
+            )
+        warnings += _warnings(part.folder, found, lacking)
+        files |= {path.relative_to(folder): path for path in _other_files(part.folder)}
+    return Like(weights, files, warnings)
 
 
 def has_lora(names: Iterable[str]) -> bool:
@@ -92,42 +102,27 @@ def has_lora(names: Iterable[str]) -> bool:
     return any(".lora_" in name for name in names)
 
 
-def _stem(folder: Path) -> str:
-    """The name that the folder's library gives to the file of weights."""
-    if any(folder.glob(f"{DIFFUSERS}*.safetensors")):
-        return DIFFUSERS
-    if not (folder / ADAPTER_CONFIG).exists():
-        return "model"
-    return "adapters" if (folder / "adapters.safetensors").exists() else "adapter_model"  # mlx-lm
+def _other_files(folder: Path) -> Iterator[Path]:
+    for pattern in COPIED:
+        for path in folder.glob(pattern):
+            is_ours = any(map(path.match, OUR_FILES))
+            if path.is_file() and not path.name.endswith(NOT_COPIED) and not is_ours:
+                yield path
 
 
-def weight_files(folder: Path) -> list[Path]:
-    """The file or shards that ``from_pretrained`` reads, or else the only safetensors file."""
-    stem = _stem(folder)
-    whole = folder / f"{stem}.safetensors"
-    if whole.exists():
-        return [whole]
-    if shards := sorted(shards_in(index_of(folder, stem))):
-        if missing := [path.name for path in shards if not path.exists()]:
-            raise ProtocolError(f"{folder} lacks {shown_names(missing)}: download or save it again")
-        return shards
-    paths = list(folder.glob("*.safetensors"))
-    if len(paths) > 1 or any("-of-" in path.name for path in paths):
-        raise ProtocolError(f"{folder} lacks the index of its shards: download or save it again")
-    return paths
-
-
-def _adapter_names(folder: Path, manifest: Manifest, saved: Collection[str]) -> dict[str, str]:
+def _adapter_names(part: Part, manifest: Manifest) -> dict[str, str]:
     """The names under which PEFT saves the trained adapter, with any frozen parts of it."""
-    trained = [spec.name for spec in manifest.model_schema]
+    saved = {old.tensor.name for old in part.saved}
+    trained = [spec.name for spec in manifest.model_schema if spec.name in part.names]
     matches = (re.search(r"\.lora_\w+\.([^.]+)\.weight$", name) for name in trained)
     adapters = {found[1] for found in matches if found}
-    for inner in (folder / adapter for adapter in sorted(adapters)):
+    for inner in (part.folder / adapter for adapter in sorted(adapters)):
         if (inner / ADAPTER_CONFIG).exists():
             raise ValueError(f"the run trains the adapter {inner.name!r}: pass {inner} as --like")
     halves = tuple(f".lora_{half}.{adapter}.weight" for adapter in adapters for half in "AB")
     frozen = [name for name in untrained_of(manifest) if name.endswith(halves) or name in saved]
-    names = {name: re.sub(ADAPTER_NAME, r"\1", name) for name in trained + frozen}
+    ours = (name for name in trained + frozen if name in part.names)
+    names = {name: re.sub(ADAPTER_NAME, r"\1", part.names[name]) for name in ours}
     for pattern, alias in ADAPTER_ALIASES.items():
         for name, exported in names.items():
             if exported not in saved:
@@ -147,6 +142,9 @@ def _check(folder: Path, found: Match, lacking: Sequence[str], *, is_adapter: bo
             f"the run trains an adapter, and {folder} lacks its {shown_names(new)}. "
             f"{ADAPTER_FOLDER}. {WAY_OUT}"
         )
+    if found.outside:
+        outside = shown_names(found.outside)
+        raise ValueError(f"the model in {folder} has no place for the run's {outside}. {SAVE_IT}")
     if new and lacking:
         raise ValueError(f"{folder} lacks the run's frozen {shown_names(lacking)}. {SAVE_IT}")
     if new and found.unknown and not found.is_renamed:
@@ -159,6 +157,19 @@ def _check(folder: Path, found: Match, lacking: Sequence[str], *, is_adapter: bo
         raise ValueError(
             f"PEFT saves {found.tied[0].tensor.name} as a copy of a trained tensor, which export "
             "cannot do: load the run with gm.align, and call save_pretrained"
+        )
+
+
+def _check_module(part: Part, found: Match) -> None:
+    """Raise ``ValueError`` unless this part of a model of several modules will be whole."""
+    pickled = next(part.folder.glob("*model*.bin"), None)
+    if pickled and not part.saved:
+        raise ValueError(f"export cannot read {pickled}, which is not safetensors. {SAVE_IT}")
+    if found.new and not found.is_renamed:
+        new = shown_names([spec.name for spec in found.new])
+        raise ValueError(
+            f"no module in {part.folder} holds the run's {new}. {SAVE_IT}. If the run trains "
+            "only the module of one subfolder, pass that subfolder"
         )
 
 

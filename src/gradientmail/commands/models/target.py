@@ -1,6 +1,6 @@
 """Moves an export into a folder that may already hold another model, or a user's files.
 
-Only the earlier model's weights are deleted. Any other file in the way gets a numbered name.
+Only the weights of an earlier export are deleted. Any other file in the way gets a numbered name.
 """
 
 import errno
@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
-from gradientmail.commands.models.like import ADAPTER_CONFIG, DIFFUSERS, WEIGHTS, Like
+from gradientmail.commands.models.like import WEIGHTS, Like
+from gradientmail.commands.models.parts import ADAPTER_CONFIG, DIFFUSERS, MODULE_LISTS
 from gradientmail.commands.models.tensor_match import match, untrained_of
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_names
@@ -25,6 +26,8 @@ from gradientmail.utils.safetensors_file import (
     tensors_in,
 )
 
+ROUND_KEY = "gradientmail.round"
+"""An export notes its round under this key of a file's metadata. No other writer does."""
 OWN = re.compile(r"(?i)(readme|licen[cs]e|notice|requirements)\b.*|.*\.(md|sh|ipynb|toml|log)")
 """Matches files that no loader reads. If the folder has its own, it keeps them."""
 TOKENIZER = re.compile(
@@ -58,7 +61,7 @@ def check_target(out: Path, folder: Path, like: Path | None) -> None:
         raise ValueError(f"export writes safetensors: name the file {out.stem}.safetensors")
     if like is not None and like.resolve() == folder.resolve():
         raise ValueError(f"the export would overwrite the model in {like}: choose another folder")
-    for pattern in (ADAPTER_CONFIG, f"{DIFFUSERS}*.safetensors"):
+    for pattern in (ADAPTER_CONFIG, *MODULE_LISTS, f"{DIFFUSERS}*.safetensors"):
         old = next(out.glob(pattern), None)
         is_replaced = like is not None and any(like.glob(pattern))
         if old and not is_replaced:
@@ -81,7 +84,7 @@ def check_nothing_is_lost(manifest: Manifest, replaced: Iterable[Path]) -> None:
         lost += found.unknown
     if lost and (found.replaced or untrained_of(manifest)):  # else the files hold another model
         raise ValueError(
-            "the export would delete tensors that the run does not hold: "
+            "the export would replace tensors that the run does not hold: "
             f"{shown_names(sorted(old.tensor.name for old in lost))}. Export into another folder, "
             "and pass this one as --like"
         )
@@ -125,23 +128,38 @@ def changes_to(folder: Path, like: Like) -> Changes:
     return Changes(copied, tuple(kept))
 
 
-def move_in(staging: Path, folder: Path, stem: str, changes: Changes) -> list[Path]:
-    """Move all files of ``staging`` into ``folder``; return the new names of those in the way."""
-    old_weights = weight_files(folder, stem)
-    backups: list[Path] = []
-    for source in sorted(path for path in staging.rglob("*") if path.is_file()):
-        name = source.relative_to(staging)
-        target = folder / name
+def move_in(staging: Path, folder: Path, old_weights: Iterable[Path]) -> list[Path]:
+    """Move all files of ``staging`` into ``folder``, and take the ``old_weights`` away.
+
+    Returns the new names of the files that were in the way, and that no export had written.
+    """
+    new = {
+        folder / path.relative_to(staging): path
+        for path in sorted(staging.rglob("*"))
+        if path.is_file()
+    }
+    old = sorted(path for path in {*new, *old_weights} if os.path.lexists(path))
+    exported = set(filter(_is_exported, old))
+    backups = [path.replace(_backup_of(path)) for path in old if path not in exported]
+    for target, source in new.items():
         target.parent.mkdir(parents=True, exist_ok=True)
-        if name in changes.copied and os.path.lexists(target):
-            backup = _backup_of(target)
-            target.replace(backup)
-            backups.append(backup)
         source.replace(target)
-        old_weights.discard(target)
-    for path in old_weights:
-        path.unlink(missing_ok=True)
+    for path in exported - new.keys():
+        path.unlink()
     return backups
+
+
+def _is_exported(path: Path) -> bool:
+    """Whether an export wrote this file of weights, or all the shards that this index names."""
+    files = shards_in(path) if path.name.endswith(".index.json") else {path}
+    return bool(files) and all(map(_has_round, files))
+
+
+def _has_round(path: Path) -> bool:
+    if path.suffix != ".safetensors" or not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return f'"{ROUND_KEY}"'.encode() in file.read(100)  # the metadata come first
 
 
 def _backup_of(path: Path) -> Path:

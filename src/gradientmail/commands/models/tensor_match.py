@@ -20,6 +20,8 @@ STATISTICS = (*MOMENTS, "num_batches_tracked")
 """The names of batch norm's buffers end like this. A manifest does not list them as untrained."""
 TIED = ("lm_head.weight", "decoder.weight", "embed_tokens.weight")
 """Under these names, a file may hold a second copy of a tied embedding."""
+PEFT_PREFIX = "base_model.model."
+"""PEFT saves an adapter under this prefix, also if the model in memory does not have it."""
 WAY_OUT = "Or load the run with gm.align, and save the model yourself"
 
 
@@ -41,6 +43,8 @@ class Match:
     """The saved tensors that the run's model has, and that the run does not exchange."""
     unknown: Sequence[SavedTensor]
     """All other saved tensors."""
+    outside: Sequence[str]
+    """The trained tensors of modules beside the saved model, under names that no loader reads."""
 
     @property
     def is_renamed(self) -> bool:
@@ -54,24 +58,30 @@ def untrained_of(manifest: Manifest) -> list[str]:
     return [name for name, _ in manifest.untrained if not name.endswith("]")]
 
 
+def tensors_of(manifest: Manifest) -> list[str]:
+    """The names of the model's trained and untrained tensors."""
+    return [*(spec.name for spec in manifest.model_schema), *untrained_of(manifest)]
+
+
 def match(
     manifest: Manifest, saved: Iterable[SavedTensor], names: Mapping[str, str] | None = None
 ) -> Match:
     """Match the run's tensors with the ``saved`` ones, whose names may differ by one prefix.
 
-    ``names`` translates the names of all trained tensors, and of the untrained ones that may be
-    saved. Raises ``ValueError`` if the prefix is ambiguous.
+    ``names`` translates the names of the tensors to match; by default, all keep theirs. Raises
+    ``ValueError`` if the prefix is ambiguous.
     """
-    own = (*(spec.name for spec in manifest.model_schema), *untrained_of(manifest))
-    names = names or {name: name for name in own}
+    if names is None:
+        names = {name: name for name in tensors_of(manifest)}
+    specs = [spec for spec in manifest.model_schema if spec.name in names]
     unmatched = {_modern(old.tensor.name): old for old in saved}
-    names = _with_prefix(names, [names[spec.name] for spec in manifest.model_schema], unmatched)
+    names, outside = _with_prefix(names, [spec.name for spec in specs], unmatched)
     expected = [name for name in untrained_of(manifest) if name in names]
     absent = [name for name in expected if names[name] not in unmatched]
 
     new: list[TensorSpec] = []
     replaced: list[tuple[TensorSpec, SavedTensor]] = []
-    for spec in manifest.model_schema:
+    for spec in specs:
         old = unmatched.pop(names[spec.name], None)
         if old is None:
             new.append(spec)
@@ -93,20 +103,25 @@ def match(
             tied.append(tensor)
         else:
             unknown.append(tensor)
-    return Match(names, absent, replaced, new, tied, untrained, unknown)
+    return Match(names, absent, replaced, new, tied, untrained, unknown, outside)
 
 
 def _with_prefix(
     names: Mapping[str, str], trained: Collection[str], saved: Collection[str]
-) -> dict[str, str]:
+) -> tuple[dict[str, str], list[str]]:
     """Add or remove the prefix with which most of the ``names`` are ``saved``.
 
-    A model may be trained inside another module, and may be saved with or without its head.
+    A model may be trained inside another module, and may be saved with or without its head. Also
+    returns the ``trained`` tensors that are neither in that model nor in such a head.
     """
     hits = _hits(names.values(), saved)
-    trained_hits = _hits(trained, saved)
+    trained_hits = _hits([names[key] for key in trained], saved)
     removed, added = max(hits, key=lambda prefixes: hits[prefixes])
-    renamed = {key: added + name.removeprefix(removed) for key, name in names.items()}
+    parent = re.sub(r"[^.]+\.$", "", removed)  # a head is a sibling of its base model
+    renamed = {
+        key: added + name.removeprefix(removed if name.startswith(removed) else parent)
+        for key, name in names.items()
+    }
     another_fits_better = trained_hits[removed, added] < max(trained_hits.values())
     has_collisions = len(set(renamed.values())) < len(renamed)
     if another_fits_better or has_collisions:
@@ -114,7 +129,7 @@ def _with_prefix(
             "several parts of the run's model match the saved model, for example a student and "
             f"its teacher. Export into a new folder without --like. {WAY_OUT}"
         )
-    return renamed
+    return renamed, [key for key in trained if not names[key].startswith(parent)]
 
 
 def _hits(names: Collection[str], saved: Collection[str]) -> Counter[tuple[str, str]]:
@@ -122,13 +137,16 @@ def _hits(names: Collection[str], saved: Collection[str]) -> Counter[tuple[str, 
     counts = Counter({("", ""): 0})  # first, so that no change wins a tie
     ours = set(names)
     for name in names:
-        counts.update((prefix, "") for prefix, rest in _splits(name) if rest in saved)
+        counts.update((prefix, "") for prefix, rest in splits(name) if rest in saved)
     for name in saved:
-        counts.update(("", prefix) for prefix, rest in _splits(name) if prefix and rest in ours)
+        counts.update(("", prefix) for prefix, rest in splits(name) if prefix and rest in ours)
+    for name in names:
+        counts.update((x, PEFT_PREFIX) for x, rest in splits(name) if PEFT_PREFIX + rest in saved)
     return counts
 
 
-def _splits(name: str) -> list[tuple[str, str]]:
+def splits(name: str) -> list[tuple[str, str]]:
+    """Each way to cut a tensor's name into a prefix of whole modules and the rest."""
     cuts = [0, *(dot.end() for dot in re.finditer(r"\.", name))]
     return [(name[:cut], name[cut:]) for cut in cuts]
 
