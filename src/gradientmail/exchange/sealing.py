@@ -3,8 +3,9 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from gradientmail.exchange.payload import PayloadLayout, Slot
+from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.exchange.records import Ref
+from gradientmail.utils.safetensors_file import Slot
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
