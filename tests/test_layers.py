@@ -12,7 +12,7 @@ import pytest
 
 PACKAGE = Path(__file__).parents[1] / "src" / "gradientmail"
 
-DEPENDENCIES = {"ml_dtypes", "numpy", "zstandard"}
+DEPENDENCIES = {"lazy_loader", "ml_dtypes", "numpy", "zstandard"}
 # Optional packages, and the only places that may name them.
 THIRD_PARTY = {
     "torch": {"backend/torch/chunks.py"},
@@ -182,12 +182,8 @@ def loaded_by(code: str) -> set[str]:
     return {name for name in shown.stdout.split() if name.startswith("gradientmail.")}
 
 
-def test_import_loads_no_store_adapter_or_sharding() -> None:
-    assert {name.rpartition(".")[2] for name in loaded_by("")} == {
-        "errors",
-        "utils",
-        "lazy_names",
-    }
+def test_import_loads_no_module_of_the_package() -> None:
+    assert loaded_by("") == set()
 
 
 def test_a_session_in_a_folder_loads_no_other_store(tmp_path) -> None:
@@ -201,6 +197,13 @@ def test_a_session_in_a_folder_loads_no_other_store(tmp_path) -> None:
 
 def test_subpackages_are_attributes_of_the_package() -> None:
     assert "gradientmail.backend.numpy" in loaded_by("gm.backend.NumpyBackend, gm.events.Closed")
+
+
+def test_every_name_of_a_stub_can_be_imported_without_a_framework() -> None:
+    stubs = [path.relative_to(PACKAGE.parent).parent.parts for path in PACKAGE.rglob("*.pyi")]
+    code = "sys.modules.update(torch=None, boto3=None, obstore=None, datasets=None)\n"
+    code += "\n".join(f"from {'.'.join(parts)} import *" for parts in stubs)
+    assert "gradientmail.mailbox.s3.store" in loaded_by(code)
 
 
 def messages(path: Path) -> list[str]:

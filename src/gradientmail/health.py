@@ -4,6 +4,6 @@ from gradientmail import events
 
 
 def __getattr__(name: str) -> object:
-    if name not in events.__all__:
+    if name not in dir(events):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(events, name)

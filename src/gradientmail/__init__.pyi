@@ -1,0 +1,45 @@
+# The public names. `__init__.py` imports each on first use.
+
+from . import (
+    backend as backend,
+    errors as errors,
+    events as events,
+    mailbox as mailbox,
+    patterns as patterns,
+    training_files as training_files,
+    verification as verification,
+)
+from .algorithm.diloco import DiLoCo as DiLoCo
+from .algorithm.merge_rules import (
+    Rda as Rda,
+    Spectral as Spectral,
+    Sum as Sum,
+    WeightedMean as WeightedMean,
+)
+from .algorithm.partition import ByBytes as ByBytes, Strided as Strided
+from .backend.tree import Tree as Tree
+from .errors import (
+    GradientMailError as GradientMailError,
+    LearnerReplaced as LearnerReplaced,
+    MailboxRefused as MailboxRefused,
+    MailboxUnavailable as MailboxUnavailable,
+    MissingExtra as MissingExtra,
+    PayloadCorrupt as PayloadCorrupt,
+    ProtocolError as ProtocolError,
+    RunConfigMismatch as RunConfigMismatch,
+    RunLost as RunLost,
+    SchemaMismatch as SchemaMismatch,
+    SessionClosed as SessionClosed,
+    TrainingIncomplete as TrainingIncomplete,
+)
+from .mailbox.base import Mailbox as Mailbox
+from .mailbox.cloud.store import CloudMailbox as CloudMailbox
+from .mailbox.filesystem.store import FilesystemMailbox as FilesystemMailbox
+from .mailbox.memory import MemoryMailbox as MemoryMailbox
+from .mailbox.s3.store import S3Mailbox as S3Mailbox
+from .mailbox.urls import open_mailbox as open_mailbox
+from .session.align import align as align
+from .session.session import Session as Session
+from .utils.child_processes import spawn_context as spawn_context
+
+__version__: str
