@@ -382,7 +382,7 @@ class Joiner:
         """Download the latest parameters into the shared state. Runs on the background thread."""
         arithmetic = self._backend.background()
         commit_reader = CommitReader(
-            run, self._exchange, self._payloads, lambda: arithmetic, self._executors.offload
+            run, self._exchange, self._payloads, arithmetic, self._executors.offload
         )
         anchors = await download_versions(
             commit_reader,

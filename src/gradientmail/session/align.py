@@ -17,7 +17,6 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.mailbox.description import description_of
 from gradientmail.node.arguments import (
-    arithmetic_for,
     bound,
     in_the_runs_names,
     reopened,
@@ -119,9 +118,8 @@ def _load(
         exchange.run_id = manifest.run_id
         progress = CommitLog(exchange, len(run.fragments))
         store.call(progress.find_end())
-        arithmetic = arithmetic_for(backend, run.schema, run.algorithm)
         payloads = PayloadCache(store.mailbox, offload=store.hash, take=backend.pool().take)
-        commit_reader = CommitReader(run, exchange, payloads, lambda: arithmetic, store.hash)
+        commit_reader = CommitReader(run, exchange, payloads, backend.background(), store.hash)
         if kept_round is not None:
             parameters = taking_slices(parameters, backend, run.specs)
             count = len(run.fragments)

@@ -29,7 +29,7 @@ class CommittedModel:
         self._wanted = wanted
         self._commit_log = CommitLog(exchange, len(run.fragments))
         self._commit_reader = CommitReader(
-            run, exchange, payloads_in(exchange.mailbox), backends.NumpyBackend, inline
+            run, exchange, payloads_in(exchange.mailbox), backends.NumpyBackend(), inline
         )
         self.round = -1
         """The last round that the model includes; −1 for the initial parameters."""

@@ -5,7 +5,6 @@ are rebuilt from the last full version (``RoundRecord.whole``) and the updates s
 computes the same bytes, and checks them against the record's digest.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from gradientmail.algorithm.outer import apply_update
@@ -39,8 +38,7 @@ class CommitReader:
     run: Run
     exchange: Exchange
     payloads: PayloadCache
-    backend: Callable[[], Backend]
-    """Returns the backend that adds updates. It is called only if there are any."""
+    backend: Backend
     offload: Offload
 
     async def read(
@@ -89,7 +87,7 @@ class CommitReader:
         return payload
 
     def _sum(self, fragment: Fragment, base: Payload, update: Payload) -> memoryview:
-        backend = self.backend()
+        backend = self.backend
         take = self.payloads.take
         buffer = fragment.theta.blank(take)
         apply_update(
