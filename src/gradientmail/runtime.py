@@ -1,4 +1,4 @@
-"""Pickles of version 0.8.0 name the result of ``spawn_context`` by this module."""
+"""An alias that pickles of ``spawn_context`` name: see ``gradientmail.upgrade``."""
 
 import sys
 

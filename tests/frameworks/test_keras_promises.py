@@ -1,9 +1,7 @@
-"""The callback offers what it offered in the releases."""
+"""The callback offers what the last release's manual offered."""
 
-import pytest
-from tests.promises.interface import RELEASES, broken_promises
+from tests.promises.interface import broken_promises
 
 
-@pytest.mark.parametrize("release", RELEASES[3:])
-def test_every_released_name_exists_and_takes_the_same_arguments(release):
-    assert broken_promises(release, "frameworks") == []
+def test_every_documented_name_works_as_before_or_has_an_upgrade_step():
+    assert broken_promises("frameworks") == []

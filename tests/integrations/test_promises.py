@@ -1,9 +1,11 @@
-"""The callbacks, ``gradientmail run`` and the training files do what they did in the releases."""
+"""Callbacks, commands' runs and checkpoints that a release has stored still load and go on."""
 
 import json
+import pickle
 import shutil
 
 import pytest
+from tests.integrations import kit, test_lightning, test_transformers
 from tests.promises.checkpoints import TRAINERS, resumed
 from tests.promises.commands import run_script, tokens_of_files
 from tests.promises.interface import RELEASES, broken_promises
@@ -12,9 +14,19 @@ from tests.recordings import GOLDEN
 SINCE_THE_COMMAND = RELEASES[RELEASES.index("0.6.0") :]
 
 
+def test_every_documented_name_works_as_before_or_has_an_upgrade_step():
+    assert broken_promises("trainers") == []
+
+
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_every_released_name_exists_and_takes_the_same_arguments(release):
-    assert broken_promises(release, "trainers") == []
+@pytest.mark.parametrize(
+    ("name", "train"),
+    [("transformers", test_transformers.trained), ("lightning", test_lightning.fitted)],
+)
+def test_a_callback_that_a_release_has_pickled_still_trains(release, name, train):
+    pickles = pickle.loads((GOLDEN / f"version-{release}" / "callbacks.pickle").read_bytes())
+    train(pickle.loads(pickles[name]))
+    assert kit.participants()
 
 
 @pytest.mark.parametrize("release", SINCE_THE_COMMAND)

@@ -2,7 +2,6 @@
 
 import json
 import logging
-import pickle
 import signal
 from argparse import Namespace
 from collections import defaultdict
@@ -16,7 +15,7 @@ from lightning.fabric.utilities import AttributeDict
 from lightning.pytorch import callbacks as pl
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from tests.integrations import kit, test_lightning, test_transformers
+from tests.integrations import kit, test_transformers
 from tests.integrations.kit import RUN
 from tests.integrations.test_plain_script import (
     EVERY_STEP,
@@ -376,14 +375,6 @@ def test_a_checkpoint_and_a_job_without_settings_are_compared_as_in_version_0_7(
     with pytest.raises(gm.RunConfigMismatch):
         transformers(WithAdam(), learning_rate=0.5)
     transformers(WithAdam(), learning_rate=0.02, size=4)
-
-
-@pytest.mark.parametrize(
-    ("index", "train"), [(0, test_transformers.trained), (1, test_lightning.fitted)]
-)
-def test_a_callback_that_version_0_7_has_pickled_still_trains(index, train):
-    train(pickle.loads((Path(__file__).parent / "callbacks-0.7.0.pickle").read_bytes())[index])
-    assert kit.participants()
 
 
 def test_a_private_name_that_lightning_lacks_is_an_error_before_joining():

@@ -9,7 +9,7 @@ from functools import cache, reduce
 from importlib import import_module
 from typing import Any
 
-from tests.recordings import GOLDEN
+from tests.recordings import GOLDEN, ROOT
 
 RELEASES = (
     "0.1.0",
@@ -24,27 +24,6 @@ RELEASES = (
     "0.9.0",
     "0.10.0",
 )
-
-OTHERWISE = {
-    # Still 2 with two fragments or more; with one, 2 was refused. The others had to be passed.
-    "gradientmail:DiLoCo": {
-        "in_flight=2": "in_flight=None",
-        "sync_every": "sync_every=None",
-        "sync_every=100": "sync_every=None",  # still 100, unless there are more fragments
-        "fragments": "fragments=None",
-    },
-    # Still 1 for a bucket. A folder or memory is polled more often while rounds are quick.
-    # Buffers still stay local, unless the new argument optimizer= is given.
-    "gradientmail:Session": {
-        "poll_interval=1.0": "poll_interval=None",
-        "buffers='local'": "buffers=None",
-    },
-    # It differs only for a run with averaged buffers, which was refused.
-    "gradientmail:align": {"buffers='local'": "buffers=None"},
-    # Still 8, unless --sync-every is less, which was refused.
-    "gradientmail.commands doctor --fragments": {"8": "None"},
-}
-"""Defaults that are written in another way, and why a program does not notice."""
 
 
 def described(member: object) -> dict[str, list[str]]:
@@ -136,28 +115,36 @@ def lacking(before: dict[str, list[str]], now: dict[str, list[str]]) -> str | No
     return None
 
 
-def _broken_name(path: str, before: dict[str, list[str]]) -> str | None:
+def _broken_name(path: str, before: dict[str, list[str]]) -> tuple[str, set[str]] | None:
+    """Why a program might fail now, and the words by which the changelog must name that."""
     module, _, names = path.partition(":")
+    own = {names.rpartition(".")[2]}
     try:
         member = reduce(getattr, names.split("."), import_module(module))
     except (ImportError, AttributeError):
-        return "it is gone"
-    other = OTHERWISE.get(path, {})
-    before = {kind: [other.get(entry, entry) for entry in found] for kind, found in before.items()}
-    return lacking(before, described(member))
+        return "it is gone", own
+    now = described(member)
+    why = lacking(before, now)
+    changed = {argument.partition("=")[0] for argument in _arguments(before) - _arguments(now)}
+    return why and (why, changed or own)
 
 
-def _broken_flag(place: str, before: dict[str, Any]) -> str | None:
+def _arguments(description: dict[str, list[str]]) -> set[str]:
+    return {*description.get("in order", ()), *description.get("by name", ())}
+
+
+def _broken_flag(place: str, before: dict[str, Any]) -> tuple[str, set[str]] | None:
     path, _, flag = place.partition(" ")
+    own = {flag.rpartition(" ")[2]}
     if (now := flags(path).get(flag)) is None:
-        return "it is gone"
+        return "it is gone", own
     is_alike = (
-        now["default"] == OTHERWISE.get(place, {}).get(before["default"], before["default"])
+        now["default"] == before["default"]
         and now["values"] in (before["values"], "?")
         and set(before["choices"]) <= set(now["choices"])
         and (before["required"] or not now["required"])
     )
-    return None if is_alike else f"it was {before}, and is {now}"
+    return None if is_alike else (f"it was {before}, and is {now}", own)
 
 
 def _group(place: str) -> str:
@@ -167,13 +154,21 @@ def _group(place: str) -> str:
     return "frameworks" if ".keras:" in place else "trainers"
 
 
-def broken_promises(release: str, group: str = "dev") -> list[str]:
-    """What ``release`` offered and today's code does not, of the names that need ``group``."""
-    lines = (GOLDEN / f"version-{release}" / "interface.jsonl").read_text("utf-8").splitlines()
-    rows = [row for row in map(json.loads, lines) if _group(row[0]) == group]
-    rows = [row for row in rows if ".testing.schedules" not in row[0]]
+def upgrade_steps() -> str:
+    """The newest section "Upgrading" of the changelog."""
+    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    return changelog.partition("### Upgrading")[2].partition("\n#")[0]
+
+
+def broken_promises(group: str = "dev", steps: str | None = None) -> list[str]:
+    """What the last release's manual offered, and is gone without being named in the ``steps``."""
+    recorded = GOLDEN / f"version-{RELEASES[-1]}" / "interface.jsonl"
+    rows = map(json.loads, recorded.read_text("utf-8").splitlines())
+    rows = [row for row in rows if _group(row[0]) == group]
     assert rows
+    code = " ".join(re.findall(r"`([^`]+)`", upgrade_steps() if steps is None else steps))
+    announced = {*re.findall(r"\w+", code), *re.findall(r"--[\w-]+", code)}
     found = (
         (place, (_broken_name if ":" in place else _broken_flag)(place, was)) for place, was in rows
     )
-    return [f"{place}: {why}" for place, why in found if why]
+    return [f"{place}: {why[0]}" for place, why in found if why and not why[1] <= announced]

@@ -57,8 +57,9 @@ def run_script(folder: Path, method: str, *, leaves_after: int = EPOCHS) -> dict
     ) as session:
         if method == "shard":
             loader = DataLoader(range(4 * BATCHES - 1), batch_size=4)
-            loader = session.shard(loader, epochs=range(done, EPOCHS))
-            batches = (rows for _ in range(done, leaves_after) for rows in loader)
+            loader = session.shard(loader)
+            epochs = session.epochs(range(done, EPOCHS))
+            batches = (rows for _ in epochs for rows in loader)
         else:
             numbers = session.steps(range(done * BATCHES, EPOCHS * BATCHES), samples=4)
             batches = (torch.arange(4) + number for number in numbers)

@@ -3,15 +3,10 @@
 They use only what version 0.4.0 offered, except for ``deal``, which came with 0.5.0.
 """
 
-import inspect
 import itertools
 import json
 import random
-import sys
-import tempfile
-from collections import Counter
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -36,16 +31,6 @@ class Rows(IterableDataset):
             yield row
 
 
-class AtRandom(Rows):
-    def order(self):
-        return (int(torch.randint(10**12, ())) for _ in self.rows)
-
-
-class ByGlobalSeed(Rows):
-    def order(self):
-        return random.sample(self.rows, len(self.rows))
-
-
 class ByEpoch(Rows):
     epoch = 0
 
@@ -53,14 +38,6 @@ class ByEpoch(Rows):
         self.epoch = epoch
 
     def order(self):
-        return random.Random(self.epoch).sample(self.rows, len(self.rows))
-
-
-class ByOwnCount(Rows):
-    epoch = -1
-
-    def order(self):
-        self.epoch += 1
         return random.Random(self.epoch).sample(self.rows, len(self.rows))
 
 
@@ -79,17 +56,8 @@ def streams(*sources, **options):
 
 
 PROGRAMS = {
-    "shuffled": Program(lambda: [DataLoader(range(ROWS), 4, shuffle=True)]),
-    "stream": Program(lambda: streams(Rows())),
-    "at random": Program(lambda: streams(AtRandom())),
-    "at random in persistent workers": Program(
-        lambda: streams(AtRandom(count=40), num_workers=1, persistent_workers=True)
-    ),
-    "named shuffle": Program(lambda: streams(ByGlobalSeed()), options={"deal": "name"}),
     "by epoch": Program(lambda: streams(ByEpoch()), lives=(90, 30)),
-    "by own count": Program(lambda: streams(ByOwnCount(count=40)), lives=(35, 5)),
     "mixture": Program(lambda: streams(Rows(10**6, 10**4), Rows(count=10**4)), (30, 30), (4, 1)),
-    "undealt list": Program(lambda: [torch.arange(ROWS).split(4)], options={"deal": False}),
 }
 BEGUN = ("by epoch", "mixture")
 """The programs whose first life is stored, so that today's code goes on with its cursors."""
@@ -116,39 +84,9 @@ def life(program, folder, steps):
     return {"rows": rows, "made": getattr(getattr(loaders[-1], "dataset", None), "made", 0)}
 
 
-def read(program):
-    with tempfile.TemporaryDirectory() as folder:
-        return [life(program, folder, steps) for steps in program.lives]
-
-
-def harm(name, lives):
-    """Each measure is 0 at best, and a share of the examples that were read."""
-    rows = [row for lived in lives for row in lived["rows"]]
-    source = getattr(PROGRAMS[name].loaders()[-1], "dataset", None)
-    passes = -(-len(rows) // len(getattr(source, "rows", range(ROWS))))
-    if isinstance(source, AtRandom):
-        passes = 1
-    found = {"repeats": sum(max(count - passes, 0) for count in Counter(rows).values())}
-    if name == "mixture":
-        found["skipped"] = max(rows) + 1 - len(set(rows))
-    if isinstance(source, AtRandom):
-        found["made in vain"] = max(sum(lived["made"] for lived in lives) - len(rows), 0)
-    return {measure: count / len(rows) for measure, count in found.items()}
-
-
 def record_reading(folder):
-    """Write what each program reads, and the runs that some have begun."""
-    can_deal = "deal" in inspect.signature(gm.Session.batches).parameters
-    folder.mkdir(parents=True)
-    found = {
-        name: read(program) for name, program in PROGRAMS.items() if can_deal or not program.options
-    }
-    (folder / "read.json").write_text(json.dumps(found) + "\n")
-    for name in BEGUN if can_deal else ():
+    """Write the runs that some programs have begun."""
+    for name in BEGUN:
         begun = folder / name.replace(" ", "-")
         first = life(PROGRAMS[name], begun / "run", PROGRAMS[name].lives[0])
         (begun / "first.json").write_text(json.dumps(first) + "\n")
-
-
-if __name__ == "__main__":
-    record_reading(Path(sys.argv[1]))

@@ -3,7 +3,6 @@
 import json
 import pickle
 import re
-import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -12,9 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from tests.promises.callbacks import record_callbacks
 from tests.promises.checkpoints import record_checkpoints
 from tests.promises.commands import record_command, tokens_of_files
 from tests.promises.dealing import record_dealing
+from tests.promises.exports import record_exports
 from tests.promises.finished import record_finished
 from tests.promises.interface import described, flags, to_implement
 from tests.promises.loops import record_loops, record_sealed
@@ -23,7 +24,6 @@ from tests.promises.programs import (
     Program,
     as_node,
     interrupted_learner,
-    one_learner,
     take_units,
     two_learners,
 )
@@ -52,11 +52,13 @@ MODULES: dict[str, tuple[str, ...]] = {
     "gradientmail.verification": (),
 }
 """The modules that the docs name, with the names to keep: by default all that are offered."""
+NOT_THE_MANUAL = ("changelog", "contributing", "code-tour", "design-notes")
 
 
 def documented() -> frozenset[str]:
     """Words in the code of the checkout's pages and examples."""
-    pages = [*Path().glob("*.md"), *Path("docs").glob("*.md")]
+    pages = [Path("README.md"), *Path("docs").glob("*.md")]
+    pages = [page for page in pages if page.stem not in NOT_THE_MANUAL]
     code = [part for page in pages for part in re.findall(r"`+([^`]+)`", page.read_text("utf-8"))]
     code += [example.read_text("utf-8") for example in Path("examples").glob("*.py")]
     return frozenset(re.findall(r"\w+", " ".join(code)))
@@ -70,7 +72,7 @@ def names(words: frozenset[str]) -> Iterator[tuple[str, Any]]:
     """Every name to keep by its path, members of classes too."""
     for path, chosen in MODULES.items():
         module = import_module(path)
-        public = getattr(module, "__all__", words & vars(module).keys())
+        public = words & set(getattr(module, "__all__", vars(module)))
         for name in chosen or sorted(public):
             value = getattr(module, name)
             if name.startswith("_") or not is_ours(value):
@@ -96,7 +98,7 @@ def record_interface(file: Path) -> None:
 
 
 def record_run(program: Program, folder: Path) -> None:
-    """Write a run, the state of a learner that was interrupted in it, and what both come to."""
+    """Write a run, the state of a learner that was interrupted in it, and its values."""
     run = folder / "run"
     if program.fork_of:
         assert main(["fork", str(folder.parent / program.fork_of / "run"), str(run)]) == 0
@@ -104,11 +106,6 @@ def record_run(program: Program, folder: Path) -> None:
     state = as_node(program, interrupted_learner, run)
     torch.save(state, folder / "state.pt")
     reached = {"newest": program.aligned(run)}
-    for name, given in (("went on", None), ("resumed", state)) if program.waits else ():
-        with tempfile.TemporaryDirectory() as copy:
-            shutil.copytree(run, copy, dirs_exist_ok=True)
-            as_node(program, one_learner, Path(copy), given)
-            reached[name] = program.aligned(Path(copy))
     (folder / "reached.json").write_text(json.dumps(reached) + "\n")
 
 
@@ -127,6 +124,10 @@ def record_release(target: Path) -> None:
     (target / "training_files.json").write_text(json.dumps(tokens_of_files()) + "\n")
     record_interface(target / "interface.jsonl")
     (target / "values.pickle").write_bytes(pickle.dumps(list(values()), protocol=0))
+    rows = [options.to_json() for options in values()]
+    (target / "options.json").write_text(json.dumps(rows) + "\n")
+    record_callbacks(target / "callbacks.pickle")
+    record_exports(target)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Names that a program chose under version 0.1.0 keep their meaning."""
+"""Names keep their meaning beside nodes that do not normalize them, as the published ones."""
 
 import asyncio
 

@@ -1,12 +1,20 @@
-"""What a release offered is still offered, and takes the same arguments."""
+"""What the last release's manual offered is still offered, or has an upgrade step."""
 
 import pytest
-from tests.promises.interface import RELEASES, broken_promises, described, lacking
+from tests.promises.interface import broken_promises, described, lacking
+
+import gradientmail as gm
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_every_released_name_and_flag_exists_and_takes_the_same_arguments(release):
-    assert broken_promises(release) == []
+def test_every_documented_name_and_flag_works_as_before_or_has_an_upgrade_step():
+    assert broken_promises() == []
+
+
+def test_a_break_needs_its_name_in_the_upgrade_steps(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.delattr(gm.Session, "end_run")
+    broken = "gradientmail:Session.end_run: it is gone"
+    assert broken in broken_promises(steps="Use `close`.")
+    assert broken not in broken_promises(steps="Replace `session.end_run()`.")
 
 
 def test_the_comparison_notices_a_changed_interface():

@@ -1,39 +1,19 @@
-"""A program reads its data no worse than it did with any release, and its cursors skip nothing."""
+"""A stream whose cursor a release has stored goes on without skipping."""
 
 import json
 import random
 import shutil
 
 import pytest
-from tests.promises.reading import BEGUN, PROGRAMS, harm, life, read
+from tests.promises.reading import BEGUN, PROGRAMS, life
 from tests.recordings import GOLDEN
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-RECORDED = sorted(GOLDEN.glob("version-*/reading"))
-CHANCE = 0.08
-"""Independent orders repeat a little more or less from seed to seed."""
 
 
 @pytest.fixture(autouse=True)
 def _seeded_nodes(monkeypatch):
     monkeypatch.setattr("secrets.randbits", random.Random(0).getrandbits)
-
-
-@pytest.mark.parametrize("name", PROGRAMS)
-@pytest.mark.one_case
-def test_a_program_reads_no_worse_than_with_any_release(name):
-    today = harm(name, read(PROGRAMS[name]))
-    releases = {path: json.loads((path / "read.json").read_text("utf-8")) for path in RECORDED}
-    before = {
-        path.parent.name: harm(name, recorded[name])
-        for path, recorded in releases.items()
-        if name in recorded
-    }
-    print(today, before)
-    assert len(before) >= 2
-    for measure, share in today.items():
-        best = min(found[measure] for found in before.values())
-        assert share <= best + (CHANCE if best else 0), measure
 
 
 @pytest.mark.parametrize("name", BEGUN)

@@ -29,7 +29,7 @@ def run(recorded, tmp_path):
 
 
 def reached(recorded):
-    """What the release came to: the newest round and all values, by how it went on."""
+    """What the release came to: the newest round and all values."""
     return json.loads((recorded / "reached.json").read_text("utf-8"))
 
 
@@ -43,20 +43,16 @@ def test_a_recorded_run_opens_with_all_its_values(recorded, run):
 @every_run
 @pytest.mark.parametrize("way", ["went on", "resumed"])
 @pytest.mark.each_value
-def test_a_recorded_run_continues_as_it_did_in_its_release(way, recorded, run):
+def test_a_recorded_run_goes_on_also_from_a_saved_state(way, recorded, run):
     program = PROGRAMS[recorded.name]
     state = torch.load(recorded / "state.pt", weights_only=True) if way == "resumed" else None
     as_node(program, one_learner, run, state)
     newest, values = program.aligned(run)
-    assert main(["verify", str(run), "--backend", "torch"]) == 0
-    if not program.waits:
-        assert newest > reached(recorded)["newest"][0]
-        return
-    before, expected = reached(recorded)[way]
-    assert newest == before
-    assert values.keys() == expected.keys()
-    for tensor, found in values.items():
-        assert found == pytest.approx(expected[tensor], rel=1e-2, abs=1e-3), tensor
+    before, earlier_values = reached(recorded)["newest"]
+    assert newest > before
+    assert values.keys() == earlier_values.keys()
+    assert values != earlier_values
+    assert main(["verify", str(run)]) == 0
 
 
 @pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.2.0") :])

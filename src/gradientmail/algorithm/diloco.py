@@ -4,28 +4,30 @@ They follow the published methods. Fragments are exchanged in turn (streaming Di
 Pseudo-gradients are merged by radial-directional averaging (decoupled DiLoCo, arXiv 2604.21428).
 An outer Nesterov step applies the result (DiLoCo, arXiv 2311.08105).
 
-When a run is created, ``auto.py`` fills in what was left open, and ``option_codec.py`` stores the
-result. Every node reads that back as the ``ResolvedOptions`` of ``resolved.py``.
+``given`` returns what the user has asked for. ``resolve`` in ``auto.py`` fills in the rest once,
+when a run is created, and ``option_codec.py`` stores the result.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
-from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from gradientmail.algorithm import option_checks as checks
 from gradientmail.algorithm import option_codec
 from gradientmail.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum, WeightedMean
-from gradientmail.algorithm.option_codec import DEFAULT_WARMUPS, USUAL_PERIOD
+from gradientmail.algorithm.option_codec import DEFAULT_WARMUPS
 from gradientmail.algorithm.partition import ByBytes, Strided
 from gradientmail.algorithm.rate_factor import MEASURED, SQRT
-from gradientmail.utils.pickles import set_fields
+from gradientmail.upgrade.options import pickled_options
 
 OUTER_LR = 0.7
 """The default ``outer_lr``."""
 
 SYNC_EVERY = 100
 """The default ``sync_every`` of a plain ``DiLoCo``."""
+
+USUAL_PERIOD = 16
+"""The ``sync_every`` of a run that chooses its period freely, unless it has more fragments."""
 
 LARGEST_SYNC_WARMUP = 1000
 """``sync_warmup`` may be at most this large, since every node keeps a list of warmup periods."""
@@ -116,9 +118,6 @@ class DiLoCo:
     best_metric: the name of the evaluation metric that selects the run's best state. Default: the
         validation loss. A node that joins follows the run.
     best_mode: "min", or "max" if a higher ``best_metric`` is better.
-    recipes: whether a new run of ``DiLoCo.auto`` follows the recipe for pretraining or fine-tuning.
-        False selects the update rule of version 0.9.0. Default: True, unless other options rule
-        that out. A node that joins follows the run.
     raises_rate: whether the nodes apply a "measured" factor to their own learning rate, instead of
         leaving it all to the outer step. Default: True in a recipe if the session has the
         optimizer, unless that is SGD. A node that joins follows the run.
@@ -152,10 +151,7 @@ class DiLoCo:
     fine_tuning: bool | None = None
     best_metric: str | None = None
     best_mode: str = "min"
-    recipes: bool | None = None
     raises_rate: bool | None = None
-
-    __setstate__ = set_fields
 
     @classmethod
     def auto(cls, **options: Any) -> Self:
@@ -169,16 +165,17 @@ class DiLoCo:
         defaults: dict[str, Any] = {"flush_on_close": True, "merge": Spectral()}
         if options.get("full_every"):
             defaults["commit_dtype"] = "F4"
-        automatic = tuple(name for name in _LISTED_AS_AUTOMATIC if name not in options)
+        stated = _without_open(options)
+        automatic = tuple(name for name in _DEFAULTS if name not in (*stated, "automatic"))
         given = cls(**(defaults | options | {"automatic": automatic}))
 
         fixes_period = any(
-            options.get(name) is not None for name in ("sync_every", "sync_warmup", "overlap_steps")
+            stated.get(name) is not None for name in ("sync_every", "sync_warmup", "overlap_steps")
         )
         if options.get("adaptive", not fixes_period):
             sync_every = options.get("sync_every") or USUAL_PERIOD
             return replace(given, sync_every=sync_every, adaptive=True)
-        return replace(given, sync_warmup=options.get("sync_warmup", 10))
+        return replace(given, sync_warmup=stated.get("sync_warmup", 10))
 
     def __post_init__(self) -> None:
         """Validate every option, and convert numbers such as NumPy's to Python's types."""
@@ -193,6 +190,13 @@ class DiLoCo:
 
     def __hash__(self) -> int:
         return hash(repr(self.to_json()))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return _values(self)
+
+    def __setstate__(self, state: Any) -> None:
+        for name, value in (_DEFAULTS | dict(pickled_options(state))).items():
+            object.__setattr__(self, name, value)
 
     def _fill_defaults(self) -> None:
         fragments = self.fragments or max(8, self.in_flight or 0)
@@ -242,63 +246,44 @@ class DiLoCo:
     def to_json(self, *, has_buffers: bool = False) -> dict[str, Any]:
         """Return the options as stored in a new run's manifest; ``from_json`` reads them back.
 
-        Pass ``has_buffers`` if the run averages buffers, whose updates then stay in F32. A version
-        of the library that does not support these options refuses to read them.
+        Pass ``has_buffers`` if the run averages buffers, whose updates then stay in F32.
         """
         options = _values(self) | _warmups_of_new_run(self)
-        if self.rate_factor == 1:
-            options["rate_factor"] = None  # an option that is off is not written
-        for name in ("recipes", "raises_rate"):
-            options[name] = options[name] or None
-        return option_codec.encode(options, _DEFAULTS, has_buffers=has_buffers)
+        if self.automatic is None:  # nothing is left open, so an option that is off can go
+            options["rate_factor"] = None if self.rate_factor == 1 else self.rate_factor
+            options["raises_rate"] = self.raises_rate or None
+        return option_codec.encode(options, has_buffers=has_buffers)
 
     @classmethod
-    def from_json(cls, row: Mapping[str, Any], *, strict: bool | None = None) -> "DiLoCo":
-        """Read the options that ``to_json`` has written, or those among a program's own settings.
+    def from_json(cls, row: Mapping[str, Any]) -> "DiLoCo":
+        """Read the options that ``to_json`` of this or an earlier version has written.
 
         Args:
             row: needs ``sync_every`` and ``fragments``. An absent warmup is off, and any other
                 absent option has its default.
-            strict: whether to refuse unknown keys, since a node that ignored an option would
-                train differently from the others. By default they are refused if ``row`` looks
-                like a result of ``to_json``: it has all of those keys, and lacks ``sync_warmup``
-                or ``momentum_warmup``.
 
         Raises:
-            ValueError: an option is missing or wrong, or an unknown key is refused.
+            ValueError: an option is missing, wrong or unknown.
 
         """
-        names = {option.name for option in fields(cls)}
-        return cls(**option_codec.decode(row, names, strict=strict))
+        return cls(**option_codec.decode(row, _DEFAULTS))
 
     def differences(self, other: "DiLoCo") -> list[str]:
-        """Return one line for each option whose value differs in ``other``, the run's options."""
-        ours = _values(self)
+        """Return one line for each given option that differs in ``other``, the run's options."""
+        ours = given(self)
         theirs = _values(with_warmups(other)) | {"rate_factor": other.rate_factor or 1.0}
-        left_open = self._left_to_run()
-        return [
-            f"{name}: {ours[name]!r} here, {theirs[name]!r} in the run"
-            for name in ours
-            if name not in left_open and ours[name] != theirs[name]
-        ]
-
-    def _left_to_run(self) -> set[str]:
-        """Return the options for which a node with these options accepts any run's value."""
-        names = {"automatic", "cut_tensors", "fine_tuning", "recipes", "raises_rate"}
-        names.update(self.automatic or ())
-        names.update(name for name in DEFAULT_WARMUPS if getattr(self, name) is None)
-        if self.automatic is not None:
-            unlisted = _DEFAULTS.keys() - _LISTED_AS_AUTOMATIC
-            names.update(name for name in unlisted if getattr(self, name) == _DEFAULTS[name])
+        if is_published(other):
+            theirs["keep_every"] = other.keep_every or 0
+        ignored = {"cut_tensors", "fine_tuning", "raises_rate"}  # they are for a new run
         if not self.outer_momentum:
-            names.add("momentum_warmup")
-        if not self.keep_every:
-            names.add("keep_every")
-        if self.rate_factor is None:
-            names.add("rate_factor")
+            ignored.add("momentum_warmup")
         if self.best_metric is None:
-            names.update(("best_metric", "best_mode"))
-        return names
+            ignored.add("best_mode")
+        return [
+            f"{name}: {value!r} here, {theirs[name]!r} in the run"
+            for name, value in ours.items()
+            if name not in ignored and value != theirs[name]
+        ]
 
 
 _CHECKS: dict[str, checks.OptionCheck] = {
@@ -330,22 +315,54 @@ _CHECKS: dict[str, checks.OptionCheck] = {
     "fine_tuning": checks.optional_flag,
     "best_metric": checks.optional_name,
     "best_mode": checks.one_of("min", "max"),
-    "recipes": checks.optional_flag,
     "raises_rate": checks.optional_flag,
 }
 
 _DEFAULTS = {option.name: option.default for option in fields(DiLoCo)}
 
-_LISTED_AS_AUTOMATIC = (*takewhile(lambda name: name != "automatic", _DEFAULTS), "automatic")
-"""The options that ``automatic`` can name. Users have stored that list, so it must not grow. In
-``DiLoCo.auto``, a later option is left to the run whenever it has its default."""
+_NONE_IS_A_VALUE = (
+    "overlap_steps",
+    "global_batch_size",
+    "delta_dtype",
+    "commit_dtype",
+    "full_every",
+    "total_samples",
+)
+"""For any other option, None leaves the value open."""
+
+
+def given(options: DiLoCo) -> dict[str, Any]:
+    """Return the options that the user has asked for, by name.
+
+    A plain ``DiLoCo`` asks for its defaults too. ``DiLoCo.auto`` asks only for what was passed to
+    it, or was changed afterwards with ``dataclasses.replace``.
+    """
+    values = _values(options)
+    automatic = values.pop("automatic")
+    if automatic is not None:
+        passed = {name: value for name, value in values.items() if name not in automatic}
+        usual = _values(DiLoCo.auto(**passed))
+        values = {name: value for name, value in values.items() if value != usual[name]} | passed
+    return _without_open(values)
+
+
+def _without_open(values: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        name: value
+        for name, value in values.items()
+        if value is not None or name in _NONE_IS_A_VALUE
+    }
+
+
+def is_published(options: DiLoCo) -> bool:
+    """Whether a run with these options follows the published design, without our additions."""
+    return options.automatic is None and options.momentum_warmup == 0
 
 
 def shortest_period(options: DiLoCo) -> int | None:
-    """The fewest steps of a period; None if the run may go below its ``sync_every``."""
-    automatic = options.automatic or ()
-    is_open = option_codec.is_period_open(automatic, options.sync_every, options.fragments)
-    return None if options.adaptive and is_open else options.sync_every
+    """The fewest steps of a run's period; None if the run may go below its ``sync_every``."""
+    is_open = options.adaptive and "sync_every" in (options.automatic or ())
+    return None if is_open else options.sync_every
 
 
 def with_warmups(options: DiLoCo) -> DiLoCo:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from gradientmail.algorithm.merge_rules import RoundRule, Sum, WeightedMean
+from gradientmail.algorithm.merge_rules import MergeRule, Sum, WeightedMean
 from gradientmail.algorithm.tensor_deltas import Delta, TensorDeltas
 from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.utils.buffers import Take
@@ -37,7 +37,7 @@ class Merge:
     It is deterministic: equal inputs in the same order give equal bytes.
     """
 
-    rule: RoundRule
+    rule: MergeRule
     deltas: Sequence[Delta]
     backend: Backend
     take: Take
@@ -48,7 +48,6 @@ class Merge:
     """The parameters that the deltas start from. The weighted mean needs none."""
     commits: int = 0
     """The number of commits that the fragment has had."""
-    rms: bool = False
     """Whether the length of a slice's deltas is their ``root_mean_square``."""
 
     def run(
@@ -71,7 +70,6 @@ class Merge:
                 theta=self.theta.get(spec.name),
                 commits=self.commits,
                 is_buffer=spec.name in self.averaged,
-                rms=self.rms,
                 spare=spare.get(spec.name) if spare else None,
             )
             rule = WeightedMean() if self._is_direct(spec) else self.rule

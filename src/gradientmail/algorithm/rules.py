@@ -2,11 +2,8 @@
 
 from dataclasses import dataclass
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.option_codec import Generation
+from gradientmail.algorithm.diloco import DiLoCo, is_published
 
-CARRY = 0.5
-"""The default of the argument ``carry``. With this value, the run's recipe decides."""
 STEPS_TO_FOLLOW = 48
 """A run of unknown length is expected to go on for this many steps."""
 
@@ -24,9 +21,9 @@ class Rules:
     """Whether rounds stay open longer for learners whose uploads are slow."""
 
 
-def rules_of(options: DiLoCo, generation: Generation) -> Rules:
+def rules_of(options: DiLoCo) -> Rules:
     """Return the switches of a run with these options."""
-    if generation is Generation.PUBLISHED:
+    if is_published(options):
         return Rules(keep_every=options.keep_every or 0)
     return Rules(
         keep_every=options.keep_every,

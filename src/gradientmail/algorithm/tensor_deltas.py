@@ -77,7 +77,6 @@ class TensorDeltas:
         theta: Array,
         commits: int,
         is_buffer: bool,
-        rms: bool = False,
         spare: memoryview | None = None,
     ) -> None:
         """The first ``sum`` is written into ``spare``, if it is given, instead of a new buffer."""
@@ -108,9 +107,9 @@ class TensorDeltas:
         ]
         """Each delta's share of the weight, times its factor from outlier clipping."""
         self.mean_norm = math.sumprod(self.guarded_shares, self.norms)
-        """The weighted mean of the deltas' norms, after clipping. With ``rms``, a slice has the
+        """The weighted mean of the deltas' norms, after clipping. A slice has the
         root of their mean square."""
-        if rms and isinstance(spec, SliceSpec):
+        if isinstance(spec, SliceSpec):
             pairs = zip(self._nonzero, self.norms, strict=True)
             self.mean_norm = root_mean_square(self.shares, [one.scale * n for one, n in pairs])
 

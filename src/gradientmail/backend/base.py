@@ -85,7 +85,7 @@ class Parameters(ABC):
         return 0
 
     def bind_as_before(self) -> bool:
-        """Switch to the tensors and names of version 0.1.0; return whether they differ."""
+        """Switch to the tensors and names of the oldest runs; return whether they differ."""
         return False
 
     def defer_buffers(self) -> None:  # noqa: B027

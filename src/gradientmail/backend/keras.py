@@ -74,7 +74,7 @@ class KerasParameters(AssignedParameters):
         super().__init__(self._weights, trained, buffers, averaged=averaged)
 
     def bind_as_before(self) -> bool:
-        """On PyTorch, use the module's names, as versions up to 0.2.0 do."""
+        """On PyTorch, use the module's names, as the oldest runs do."""
         if _ON_TORCH:
             names = {id(tensor): name for name, tensor in self._model.named_parameters()}
             self._weights = {

@@ -86,7 +86,7 @@ class MlxParameters(Parameters):
         self.schema = tuple(self._specs.values())
 
     def bind_as_before(self) -> bool:
-        """Exchange unfrozen statistics, as version 0.1.0 does; return whether there are any."""
+        """Exchange unfrozen statistics, as the oldest runs do; return whether there are any."""
         before = self.schema
         self._select(self._trainable)
         self.local_buffers = tuple(name for name in self.local_buffers if name not in self._specs)

@@ -5,8 +5,6 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, dataclass_transform
 
-from gradientmail.utils.pickles import set_fields
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
@@ -21,7 +19,6 @@ def event_class[E: Event](level: int) -> Callable[[type[E]], type[E]]:
 
     def decorate(cls: type[E]) -> type[E]:
         cls.level = level
-        cls.__setstate__ = set_fields  # type: ignore[missing-attribute]
         return dataclass(frozen=True, slots=True, kw_only=True)(cls)
 
     return decorate

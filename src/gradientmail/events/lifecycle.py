@@ -16,7 +16,6 @@ from gradientmail.events.base import (
 from gradientmail.events.speedup import Speedup
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.events.units import SAMPLES, shown_speed, speed_unit
-from gradientmail.utils.pickles import set_fields
 
 
 @event_class(INFO)
@@ -264,8 +263,6 @@ class Contribution:
     """The delta's weight, by the run's option ``weights``; only ratios within the round matter."""
     scale: float = 1.0
     """The outlier clipping factor: below 1 if the delta's norm was much larger than the others'."""
-
-    __setstate__ = set_fields
 
 
 @event_class(DEBUG)

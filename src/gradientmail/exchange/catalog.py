@@ -88,7 +88,7 @@ class CatalogEntry:
     data: Annotated[DataDescription, annotated(DataDescription)]
     cursor: Annotated[str, text(_is_cursor_name, "32 hexadecimal digits")]
     inherited: Annotated[bool, boolean] = False
-    """Whether the cursor is older than the catalog, and so has the order of version 0.5.0."""
+    """Whether the cursor is older than the catalog: see ``upgrade/cursors.py``."""
     difference: Annotated[Difference | None, annotated(Difference)] = None
     from_parent: Annotated[bool, boolean] = False
     """Whether a fork has copied the entry. It may well go on with other data."""

@@ -91,7 +91,7 @@ async def read_departures(
             name.learner, name.reason, name.round, name.token, found.detail, found.at
         )
         for name, found in zip(names, details, strict=True)
-        if found.run == exchange.run_id  # version 0.8.0 leaves them behind when it deletes a run
+        if found.run == exchange.run_id  # a deleted run may have left some behind
     }
 
 

@@ -17,6 +17,8 @@ from gradientmail.errors import ProtocolError
 
 type Reader = Callable[[object, str], Any]
 
+LAST_SECOND = 2**37
+"""No clock shows a later time, which is beyond the year 6000."""
 INT_LIMIT = 2**63
 """Bound on the magnitude of integers in a record, so that they fit into 64 bits."""
 
@@ -109,6 +111,9 @@ def integer(low: int = 0, high: int = INT_LIMIT - 1) -> Reader:
 signed_number = _such_that(_is_finite, "a finite number")
 number = _such_that(
     lambda value: _is_finite(value) and value >= 0, "a finite number that is not negative"
+)
+wall_time = _such_that(
+    lambda value: _is_finite(value) and 0 <= value < LAST_SECOND, "seconds since 1970"
 )
 boolean = _such_that(lambda value: type(value) is bool, "true or false")
 any_text = text(lambda _: True, "a string")

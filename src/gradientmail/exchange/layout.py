@@ -19,6 +19,7 @@ from typing import Literal, NamedTuple
 
 from gradientmail.exchange.node_ids import NODE_ID, check_learner_id
 from gradientmail.mailbox.base import check_key
+from gradientmail.upgrade import records as upgrade
 
 MANIFEST = "manifest.json"
 ROUNDS = "rounds/"
@@ -33,12 +34,11 @@ The prefix cannot clash with a node's, because ids cannot contain ``_``.
 STOPS = "leases/_stop/"
 """The prefix of stop requests. Every node sees them when it lists the leases."""
 OUT = "leases/_out/"
-"""The prefix of the names of nodes that are taken out of the run. Older versions ignore it."""
+"""The prefix of the names of nodes that are taken out of the run."""
 END = "leases/_end.json"
-"""The request to end the run before its length. Older versions ignore it."""
+"""The request to end the run before its length."""
 EARLY_STOPS = "leases/_early/"
 """The prefix of the marks that trainers leave when they stop early. Only commands read them."""
-GATES = "gates/"
 DEPARTURES = "departures/"
 JOURNAL = "journal/"
 EVALUATIONS_ALL = "evaluations/all/"
@@ -66,7 +66,7 @@ FOLDERS = (
     SNAPSHOTS,
     CLAIMS,
     LEASES,
-    GATES,
+    upgrade.GATES,
     DEPARTURES,
     JOURNAL,
     "evaluations/",
@@ -97,7 +97,7 @@ _LEARNER = rf"({NODE_ID.pattern})"
 _BLOB_NAME = rf"({_SHA256.pattern})(\.safetensors(?:\.zst)?)"
 
 _ROUND = re.compile(rf"rounds/{_TEN_DIGITS}\.json")
-_GATE = re.compile(rf"{GATES}{_TEN_DIGITS}\.json")
+
 _SNAPSHOT = re.compile(rf"snapshots/{_TEN_DIGITS}/{_LEARNER}\.json")
 _CLAIM = re.compile(rf"claims/(?:manifest|{_TEN_DIGITS})/{_THREE_DIGITS}\.json")
 _BEAT = re.compile(rf"leases/{_LEARNER}/{_TEN_DIGITS}\.json")
@@ -304,17 +304,6 @@ def parse_cursor_key(key: str) -> tuple[str, str, int] | None:
     return (match[1], match[2], int(match[3])) if match else None
 
 
-def gate_key(number: int) -> str:
-    """The key that says whether round ``number`` may be committed, once the run's end is due."""
-    return GATES + round_key(number).removeprefix(ROUNDS)
-
-
-def parse_gate_key(key: str) -> int | None:
-    """The round in a gate's key."""
-    match = _GATE.fullmatch(key)
-    return int(match[1]) if match else None
-
-
 def stop_key(after: Literal["round", "samples"], number: int) -> str:
     """The key of a request to stop after round ``number``, or after ``number`` samples in all."""
     if not 0 <= number < 10**18:
@@ -375,7 +364,7 @@ class JournalKey(NamedTuple):
 
 
 def journal_prefix(run_id: str) -> str:
-    """The prefix of a run's journal. Older versions leave that behind when they delete the run."""
+    """The prefix of a run's journal."""
     return f"{JOURNAL}{run_id}/"
 
 
@@ -486,7 +475,7 @@ class Marker:
     """
 
     holder: str
-    """A reader: a node id, ``_`` and random digits. Version 0.2.0 wrote just its node's id."""
+    """A reader: a node id, ``_`` and random digits."""
     generation: int
     unit: str
 
@@ -494,11 +483,6 @@ class Marker:
     def learner(self) -> str:
         """The id under which the holder claims."""
         return self.holder.partition("_")[0]
-
-    @property
-    def has_notes(self) -> bool:
-        """Whether the holder is of a version that writes notes and starts."""
-        return self.holder != self.learner
 
 
 def marker_key(marker: Marker, *, free: bool = False) -> str:
@@ -596,7 +580,6 @@ def is_run_key(key: str) -> bool:
         parse_beat_key,
         parse_swept_key,
         parse_stop_key,
-        parse_gate_key,
         parse_departure_key,
         parse_journal_key,
         parse_seed_key,
@@ -608,5 +591,5 @@ def is_run_key(key: str) -> bool:
         _EVALUATIONS.fullmatch,
         _UNPARSED.fullmatch,
     )
-    is_fixed = key in (MANIFEST, END, SCALE, WANTED)
+    is_fixed = key in (MANIFEST, END, SCALE, WANTED) or upgrade.is_gate(key)
     return is_fixed or any(parse(key) is not None for parse in parsers)

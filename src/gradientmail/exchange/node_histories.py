@@ -25,7 +25,7 @@ type Moment = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class NodeHistory:
-    """The records of a node's newest process. Older versions store none, or only departures."""
+    """The records of a node's newest process. The published implementation stores none."""
 
     joined: JournalKey | None = None
     departure: DepartureKey | None = None
@@ -72,7 +72,7 @@ def _without_lease(
     newest = max(began.values(), default=(0, 0))
 
     def start_of(departure: DepartureKey) -> Moment:
-        """A process has recorded no join if it is of an older version, or has failed at once."""
+        """A process has recorded no join if it has failed at once, or writes no journal."""
         return began.get(departure.token, (departure.round, 0))
 
     last = (each for each in departures if start_of(each) >= newest)

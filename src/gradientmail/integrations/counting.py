@@ -1,4 +1,4 @@
-"""Keeps old import paths working for callbacks that were pickled before version 0.8.0."""
+"""An alias that pickled callbacks name: see ``gradientmail.upgrade``."""
 
 from gradientmail.integrations.common.counting import samples_in, tokens_or_samples_in
 

@@ -32,7 +32,6 @@ from gradientmail.backend.keras import refuse_replicas
 from gradientmail.events import JobCaution
 from gradientmail.integrations.common import planned_session
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.session.data.contents import digest
 from gradientmail.session.job.checks import warn_if_short
 from gradientmail.session.job.description import Job
 from gradientmail.session.job.plan import JobPlan
@@ -264,7 +263,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         settings |= flattened("optimizer", config)
         accumulation = self._fit.accumulation
         batching = [plan.step_samples // accumulation, accumulation, 1]
-        return Job(digest(repr(settings)), settings, batching=batching)
+        return Job(settings, batching=batching)
 
     def _initial_config(self) -> dict[str, Any]:
         """Return the optimizer's configuration; empty if earlier training may have changed it."""

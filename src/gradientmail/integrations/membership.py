@@ -1,4 +1,4 @@
-"""Keeps old import paths working for callbacks that were pickled before version 0.8.0."""
+"""An alias that pickled callbacks name: see ``gradientmail.upgrade``."""
 
 from gradientmail.integrations.common.trainer_session import TrainerPlan as Plan
 
@@ -8,5 +8,5 @@ __all__ = ["Membership", "Plan"]
 class Membership:
     """The class that old pickles of a callback name for its session and its options.
 
-    It only holds the unpickled attributes until ``common.options.upgraded`` converts them.
+    It only holds the unpickled attributes until ``pickled_callback`` converts them.
     """

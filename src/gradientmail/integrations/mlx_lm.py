@@ -122,8 +122,7 @@ class _Training(TrainingCallback):
         batching = [self._args.batch_size, self._args.grad_accumulation_steps, 1]
         peak = max(float(rate) for _, rate in rates)
         compared = {"optimizer": type(self._given["optimizer"]).__name__, "peak_lr": f"{peak:g}"}
-        of_settings = digest([len(data), examples, repr(rates)])
-        return Job(of_settings, settings, batching=batching, compared=compared)
+        return Job(settings, batching=batching, compared=compared)
 
     def feed(self, **options: Any) -> Iterator[Any]:
         """Stand in for ``iterate_batches``. Only the training's batches ``loop``."""

@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from gradientmail.algorithm.auto import for_job
+from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.fine_tuning import is_fine_tuning
 from gradientmail.backend.base import Array, Backend, Parameters
@@ -50,7 +50,6 @@ from gradientmail.node.run import (
     costs_of,
     cut_into_fragments,
     matching_run,
-    read_run,
 )
 from gradientmail.node.running_node import Executors, RunningNode
 from gradientmail.node.syncer.commit_reader import CommitReader
@@ -146,12 +145,9 @@ class Joiner:
         """
 
         def matching(manifest: Manifest) -> Run:
-            passed = wanted
-            if passed is not None and counting is not None and counting.is_estimate:
-                passed = replace(passed, total_samples=read_run(manifest).algorithm.total_samples)
             return in_the_runs_names(
                 parameters,
-                lambda: matching_run(manifest, parameters.schema, passed, parameters.averaged),
+                lambda: matching_run(manifest, parameters.schema, wanted, parameters.averaged),
             )
 
         existing = await self._on_loop(self._exchange.manifest())
@@ -301,17 +297,19 @@ class Joiner:
         kind = wanted.fine_tuning
         if kind is None and wanted.automatic is not None:
             kind = is_fine_tuning(self._backend, arrays, parameters.frozen_weights())
-        fitted = for_job(
-            wanted,
-            is_fine_tuning=bool(kind),
-            shares_steps=counting.shares_steps,
-            optimizer=counting.optimizer,
-        )
-        algorithm = options_for(parameters, fitted)
+        job = JobKind(bool(kind), counting.shares_steps, counting.optimizer, counting.total)
+        algorithm = options_for(parameters, wanted, job)
         untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
         untrained |= parameters.fingerprints()
         return Draft(
-            parameters.schema, algorithm, buffers, parameters.averaged, untrained, counting, kind
+            parameters.schema,
+            algorithm,
+            buffers,
+            parameters.averaged,
+            untrained,
+            counting,
+            kind,
+            overriding(wanted, job),
         )
 
     async def _create(self, draft: Draft) -> Manifest:
@@ -336,7 +334,7 @@ class Joiner:
             if draft.is_fine_tuning is not None:
                 merge = type(draft.algorithm.merge).__name__
                 self._emit(JobClassified(fine_tuning=draft.is_fine_tuning, merge=merge))
-            if draft.algorithm.recipes and not draft.algorithm.outer_momentum:
+            if suits_recipe(draft.algorithm) and not draft.algorithm.outer_momentum:
                 self._emit(OuterMomentumOff())
         return stored
 

@@ -74,7 +74,7 @@ class Meeting:
             await self.clock.sleep(min(self.poll_interval, remaining))
 
     async def _arrivals(self) -> list[str]:
-        """List the arrivals. Also meet nodes of version 0.1.0, which do not normalize the name."""
+        """List the arrivals. Also meet published nodes, which do not normalize the name."""
         prefix = layout.arrivals_prefix(self.name)
         raw_prefix = f"{layout.BARRIERS}{self.name}/"
         keys = list(await self.mailbox.list(prefix))

@@ -30,7 +30,7 @@ async def claim_unit(
     """
     key = layout.unit_key(unit, generation)
     raw_key = layout.UNITS + unit
-    if generation == 0 and raw_key != key:  # version 0.1.0 does not normalize ids: claim both
+    if generation == 0 and raw_key != key:  # published nodes do not normalize ids: claim both
         is_ours = await is_held_by(mailbox, key, learner)
         if is_ours is not None:
             return is_ours

@@ -279,7 +279,7 @@ class Ledger:
         """Take a unit that no node works on. Start it at once, or others could take it back."""
         await self._renew_survey()
         seen = self._survey
-        prefetched = deque(marker for marker in reversed(seen.busy) if marker.has_notes)
+        prefetched = deque(reversed(seen.busy))
         while True:
             unit = await self._take_over(seen.orphans)
             if unit is None:

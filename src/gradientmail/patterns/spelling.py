@@ -1,4 +1,4 @@
-"""Lets barriers and queues also use a name without Unicode normalization, as version 0.1.0 does."""
+"""Lets barriers and queues also use a name without Unicode normalization, as published nodes do."""
 
 from contextlib import suppress
 

@@ -45,9 +45,6 @@ def survey(
     listed = list(filter(None, map(layout.parse_marker_key, keys)))
     notes = list(filter(None, map(layout.parse_note_key, keys)))
     live_nodes = {note.reader: note.node for note in notes if lives(note.node, note.token)}
-    for marker, _ in listed:
-        if not marker.has_notes and lives(marker.holder, ""):  # such a holder is a node itself
-            live_nodes[marker.holder] = marker.holder
 
     known_readers = {note.reader for note in notes}
     resting_readers = {note.reader for note in notes if note.state in ("idle", "left")}
@@ -66,7 +63,7 @@ def survey(
             result.busy[marker] = live_nodes[marker.holder]
         elif (marker.learner, marker.generation, marker.unit) in held_claims:
             continue  # the learner has restarted, and works on the unit again
-        elif marker.has_notes and marker.holder not in known_readers and marker not in free:
+        elif marker.holder not in known_readers and marker not in free:
             result.strays.append(marker)
         else:
             result.orphans.append(marker)

@@ -287,12 +287,11 @@ class Lifecycle:
 
 
 def _with_driver(arguments: SessionArguments, driver: Driver) -> SessionArguments:
-    algorithm = arguments.algorithm
     counting = arguments.counting
     if driver.plan is not None:
-        algorithm, counting = driver.plan.for_new_run(algorithm)
+        counting = driver.plan.counting(arguments.algorithm)
     counting = replace(counting, optimizer=driver.optimizer_kind)
-    arguments = replace(arguments, algorithm=algorithm, counting=counting, names=driver.names)
+    arguments = replace(arguments, counting=counting, names=driver.names)
     if driver.reset_state is None or not arguments.options["recover_from_nan"]:
         return arguments
     callbacks = (on_nan(driver.reset_state), *arguments.callbacks)

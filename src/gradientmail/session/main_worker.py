@@ -286,18 +286,15 @@ class MainWorker(Worker):
         def load() -> None:
             adopted = checkpoint.adopted(state)
             history = self.thread.call(self.syncer.history(checkpoint.replacing(adopted)))
-            seed = adopted.get("seed")
-            if seed is not None:  # states of 0.2.0 have none
-                is_free = self.thread.call(
-                    claim_seed(
-                        self.syncer.exchange,
-                        self.syncer.poller,
-                        self.learner.name,
-                        seed,
-                        adopted["learner"],
-                    )
-                )
-                adopted = {**adopted, "seed": seed if is_free else self.learner.seed}
+            claiming = claim_seed(
+                self.syncer.exchange,
+                self.syncer.poller,
+                self.learner.name,
+                adopted["seed"],
+                adopted["learner"],
+            )
+            if not self.thread.call(claiming):
+                adopted = {**adopted, "seed": self.learner.seed}
             self.shared_state.emit(checkpoint.restore(adopted, history))
             self._has_resumed = True
             self._speeds = MeanSpeeds(self.shared_state)  # the count of samples has jumped

@@ -102,7 +102,6 @@ class Arithmetic:
             memory,
             round_of(record),
             theta=old.arrays(self._backend).theta if old else {},
-            rms=record.rms,
         )
         if old is None:  # the cosine is the same under every rule
             merge = replace(merge, rule=WeightedMean())
@@ -115,7 +114,7 @@ class Arithmetic:
     ) -> Iterator[str]:
         """Recompute the outer step from ``old`` and ``merged``, and describe how ``new`` differs.
 
-        An earlier version's aggregator moves every buffer from its master. That result is accepted.
+        A published aggregator moves every buffer from its master. That result is accepted.
         """
         fragment = self._run.fragments[self._run.schedule.fragment(record.round)]
         before = old.arrays(self._backend)
@@ -134,7 +133,7 @@ class Arithmetic:
 
         for step, spec in self._steps(fragment, record):
             if spec.count == 1 and isinstance(self._run.algorithm.merge, Rda):
-                continue  # version 0.1.0 merged these differently; ``trace_faults`` checks them
+                continue  # published nodes merge these otherwise; ``trace_faults`` checks them
             mismatch = recompute(step, spec)
             if mismatch and step.is_mean:
                 from_master = replace(step, is_mean=False)
@@ -168,7 +167,7 @@ class Arithmetic:
         before = old.arrays(backend)
         after = new.arrays(backend)
         facts = round_of(record)
-        beta = run.momentum(backend, fragment, facts, before, record.participants, rms=record.rms)
+        beta = run.momentum(backend, fragment, facts, before, record.participants)
         if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGE_TOLERANCE):
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"
         if all(self._has_same_momentum(before, after, spec) for spec in fragment.specs):

@@ -4,8 +4,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 
-from gradientmail.utils.pickles import set_fields
-
 INVARIANTS: Mapping[str, str] = MappingProxyType(
     {
         "manifest": "there is exactly one manifest, it is readable, and its initial payloads exist",
@@ -20,7 +18,6 @@ INVARIANTS: Mapping[str, str] = MappingProxyType(
         "deltas",
         "theta": "the published parameters equal the master copy or the update's result, rounded "
         "once",
-        "end": "no round is committed once a node has left with the finished run's result",
         "leftovers": "objects that commits made obsolete are garbage-collected within 4·P rounds",
         "leases": "a node has no more heartbeats stored than a renewal needs",
     }
@@ -64,8 +61,8 @@ class Report:
     violations: tuple[Violation, ...]
     since: int = 0
     """The first round whose record was read."""
-
-    __setstate__ = set_fields
+    earlier: int = 0
+    """The number of commits that were not recomputed, since an earlier update rule made them."""
 
     @property
     def holds(self) -> bool:

@@ -58,7 +58,8 @@ def _participant_faults(run: Run, record: RoundRecord) -> Iterator[str]:
             yield f"{learner} has weight {participant.weight!r} for {counts}, expected {weight!r}"
         length = participant.length
         has_length = length is not None
-        if participant.scale > 1 or has_length != run.rules.records_norms:
+        is_current = record.format == run.format
+        if participant.scale > 1 or (is_current and has_length != run.rules.records_norms):
             yield f"{learner} has the length {length!r} and the scale {participant.scale!r}"
     names = [participant.learner for participant in record.participants]
     names += [learner for learner, _reason in record.rejected]

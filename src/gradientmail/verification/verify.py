@@ -155,6 +155,7 @@ class Verification:
             payloads=counts["payloads"],
             recomputed=counts["recomputed"],
             consistent=counts["consistent"],
+            earlier=counts["earlier"],
             strays=tuple(self._strays),
             violations=tuple(self._violations),
         )
@@ -250,7 +251,6 @@ class Verification:
                         self.suspects.add(record.key)
             await commits.check_kept(fragment, last)
         await self._check_snapshots(run, commits, keys, last)
-        await self._check_end(keys, last)
         last = await self._newest_from(last)  # nodes may have committed and deleted since
         # Going back after damage leaves the payloads of up to P rounds without a record.
         newest = layout.newest_commit(keys)
@@ -270,20 +270,6 @@ class Verification:
             doubtful += leftover_violations(stale, last, len(run.fragments))
         self._violations += doubtful
         return commits.counts
-
-    async def _check_end(self, keys: Sequence[str], last: int) -> None:
-        """Report the first round that was committed although its gate is shut."""
-        gates = [gate for gate in map(layout.parse_gate_key, keys) if gate is not None]
-        passed = (gate for gate in gates if gate <= last)
-        async with aclosing(read_concurrently(passed, self._exchange.is_shut)) as answers:
-            async for number, is_shut in answers:
-                if is_shut:
-                    text = (
-                        f"the run had ended with round {number - 1}, but it continues to round "
-                        f"{last}"
-                    )
-                    self._violations.append(Violation("end", layout.round_key(number), text))
-                    return
 
     async def _check_snapshots(
         self, run: Run, commits: CommitChecker, keys: Sequence[str], last: int

@@ -1,5 +1,5 @@
 """The update rules. A run's *recipe* gives everything that shapes its updates.
 
 ``base.py`` has the interface. A new run follows ``pretraining.py`` or ``fine_tuning.py``.
-``classic.py`` is for a plain ``DiLoCo``, for hand-tuned options, and for runs from before recipes.
+``classic.py`` is for a plain ``DiLoCo``, and for hand-tuned options.
 """

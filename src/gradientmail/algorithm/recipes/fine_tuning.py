@@ -16,7 +16,7 @@ from statistics import geometric_mean
 from typing import override
 
 from gradientmail.algorithm import gain, summing
-from gradientmail.algorithm.merge_rules import RoundRule, Spectral, Sum, WeightedMean
+from gradientmail.algorithm.merge_rules import MergeRule, Spectral, Sum, WeightedMean
 from gradientmail.algorithm.rate_factor import rounded_nodes
 from gradientmail.algorithm.recipes.base import (
     Choice,
@@ -28,7 +28,6 @@ from gradientmail.algorithm.recipes.base import (
     Round,
     Signal,
 )
-from gradientmail.algorithm.rules import CARRY
 from gradientmail.algorithm.summing import DeltaCounts
 
 SMALLEST_GAIN = 0.5
@@ -57,9 +56,9 @@ class FineTuning(Recipe):
         return whole if geometric_mean(gains) >= SUMS_FROM else max(BACKED_OFF_FACTOR * whole, 1.0)
 
     @override
-    def carry(self, wanted: float, round_: Round, late: LateSteps) -> float:
+    def carry(self, round_: Round, late: LateSteps) -> float:
         """Every step counts exactly once."""
-        return 1.0 if wanted == CARRY else wanted
+        return 1.0
 
     @override
     def choose(self, history: History, merged: Sequence[DeltaCounts]) -> Choice:
@@ -69,14 +68,14 @@ class FineTuning(Recipe):
         return Choice(mean=history.is_ending and shared < SUMS_FROM, gain=shared)
 
     @override
-    def merge(self, round_: Round) -> RoundRule:
+    def merge(self, round_: Round) -> MergeRule:
         if round_.choice.gain >= SUMS_FROM:
             return Sum()
         return WeightedMean() if round_.choice.mean else Spectral()
 
     @override
     def outer_lr(self, round_: Round) -> float:
-        return 1.0
+        return 1.0 if self.chooses_lr else self.options.outer_lr
 
     @override
     def momentum(self, round_: Round, norms: Callable[[], Norms]) -> float:

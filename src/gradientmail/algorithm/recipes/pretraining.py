@@ -14,7 +14,7 @@ from statistics import fmean, geometric_mean, median
 from typing import override
 
 from gradientmail.algorithm import gain
-from gradientmail.algorithm.merge_rules import RoundRule, WeightedMean
+from gradientmail.algorithm.merge_rules import MergeRule, WeightedMean
 from gradientmail.algorithm.rate_factor import MEASURED, NODE_COUNTS, SHORTFALL
 from gradientmail.algorithm.recipes.base import (
     Choice,
@@ -26,7 +26,6 @@ from gradientmail.algorithm.recipes.base import (
     Round,
     Signal,
 )
-from gradientmail.algorithm.rules import CARRY
 from gradientmail.algorithm.summing import DeltaCounts
 
 KEPT = 0.7
@@ -58,9 +57,7 @@ class Pretraining(Recipe):
         return math.sqrt(max(count for count in NODE_COUNTS if count <= most))
 
     @override
-    def carry(self, wanted: float, round_: Round, late: LateSteps) -> float:
-        if wanted != CARRY:
-            return wanted
+    def carry(self, round_: Round, late: LateSteps) -> float:
         return 1.0 if round_.choice.alone else KEPT
 
     @override
@@ -83,7 +80,7 @@ class Pretraining(Recipe):
         return Choice(mean=history.is_ending, gain=applied, damping=min(max(damping, 0.0), 1.0))
 
     @override
-    def merge(self, round_: Round) -> RoundRule:
+    def merge(self, round_: Round) -> MergeRule:
         return WeightedMean() if round_.choice.mean else self.options.merge
 
     @override
@@ -94,6 +91,8 @@ class Pretraining(Recipe):
 
     def _usual_lr(self, round_: Round) -> float:
         """η falls from 1 in the first third of the momentum's warmup. Damping returns it to 1."""
+        if not self.chooses_lr:
+            return self.options.outer_lr
         if round_.choice.alone:
             return 1.0
         warmed_up = min(3 * round_.commits / (self.options.momentum_warmup or 1), 1.0)

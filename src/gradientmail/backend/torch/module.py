@@ -83,7 +83,7 @@ class ModuleParameters(TorchParameters):
             self._select(self._parameters, {name: self._averageable[name] for name in names})
 
     def bind_as_before(self) -> bool:
-        """Use the old names and average all masks, as version 0.1.0; return whether it differs."""
+        """Use the old names and average all masks, as the oldest runs; return if it differs."""
         before = self.schema
         self._trained = {place.old_name: place for place in self._trained.values()}
         self._averageable = {place.old_name: place for place in self._averageable.values()}

@@ -5,7 +5,7 @@ checkpointing) while another does not. The names therefore leave out the attribu
 wrapper holds its module. Wrappers are recognized by class alone, so a user's own attribute called
 ``module`` stays in the names.
 
-In runs of version 0.1.0, the attribute of some wrappers is part of the names: the *old names*.
+In the oldest runs, the attribute of some wrappers is part of the names: the *old names*.
 """
 
 import sys

@@ -12,7 +12,7 @@ from functools import cached_property
 from statistics import fmean, harmonic_mean
 from typing import Any
 
-from gradientmail.algorithm.auto import for_schema, for_size
+from gradientmail.algorithm.auto import for_size, resolve
 from gradientmail.algorithm.diloco import DiLoCo, shortest_period
 from gradientmail.exchange.curves import period_steps
 from gradientmail.exchange.records import RoundRecord
@@ -98,7 +98,7 @@ class Workload:
     def with_options(self, options: DiLoCo) -> "Workload":
         """This workload with the options that a new run would make of ``options``."""
         if self.schema:
-            options = for_schema(options, self.schema)
+            options = resolve(options, self.schema)
         else:
             nbytes = self.parameters * BITS[self.dtype] / 8
             options = for_size(options, nbytes=nbytes, tensors=self.parameters)

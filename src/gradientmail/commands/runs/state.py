@@ -42,7 +42,7 @@ FIRST_ROUNDS = 3
 class Status:
     """The state of a run. The fields are the keys of ``status --json``.
 
-    Times are seconds since 1970 by the nodes' clocks. Version 0.1.0 recorded none.
+    Times are seconds since 1970 by the nodes' clocks. The published format has none.
     """
 
     parameters: int

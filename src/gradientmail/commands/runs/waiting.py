@@ -96,8 +96,9 @@ class _Watcher:
             return overview.phase in ("finished", "left")
         if overview.phase == "finished" and without_nodes >= 0:
             # The nodes delete their leases first, and then agree on the last round.
-            following = overview.newest + 1
-            if await exchange.is_shut(following) or await exchange.is_sealed(following):
+            last = overview.records[-1] if overview.records else None
+            is_sealed = await exchange.is_sealed(overview.newest + 1)
+            if is_sealed or await exchange.has_ended_unsealed(last):
                 return True
         return None
 

@@ -93,15 +93,3 @@ def as_fine_tuning(session: dict[str, Any]) -> dict[str, Any]:
     if algorithm.automatic is None or algorithm.fine_tuning is not None:
         return session
     return session | {"algorithm": replace(algorithm, fine_tuning=True)}
-
-
-def upgraded(state: dict[str, Any]) -> dict[str, Any]:
-    """Convert the attributes of a callback that was pickled before version 0.8.0."""
-    if "_arguments" in state:
-        return state
-    old = vars(state["_member"])
-    is_planned = old.get("_is_planned", False)
-    count = old.get("_count", old["_counter"])
-    deal = state.get("_deal", True)
-    options = CallbackOptions(old["_mailbox"], count, is_planned, old["_options"], deal)
-    return state | {"_arguments": options, "_member": None}

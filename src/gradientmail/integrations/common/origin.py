@@ -18,8 +18,6 @@ class CheckpointOrigin:
     """The run's id. A fork has a different one."""
     folder: str
     """The ``inner_name`` of the node's folder."""
-    optimizer: str
-    """The result of ``state_digest``. Version 0.7.0 compares it instead of ``settings``."""
     ranks: int
     step_samples: int
     """The number of examples in one step, summed over all ranks."""
@@ -33,10 +31,7 @@ class CheckpointOrigin:
     settings: Settings = field(default_factory=dict)
     """The script's settings when training began."""
     trained: list[str] | None = None
-    """The entries of the model's state to restore, because training has changed them.
-
-    It is None in version 0.7.0, which restored all.
-    """
+    """The entries of the model's state to restore, because training has changed them."""
 
     @classmethod
     def read(cls, stored: object) -> Self | None:

@@ -32,17 +32,14 @@ class ResumeReport:
     line. It is the base class of each trainer's restorer.
     """
 
-    def __init__(self, settings: Settings, optimizer_digest: str) -> None:
+    def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.optimizer_digest = optimizer_digest
         self.restored: list[str] = []
         self._skipped: dict[str, list[str]] = {}
         """The parts that were skipped, by reason."""
 
     def change(self, origin: CheckpointOrigin, *topics: str) -> str:
         """Describe a setting under ``topics`` that differs from the checkpoint's, if any."""
-        if not origin.settings and "optimizer" in topics:
-            return "" if origin.optimizer == self.optimizer_digest else "its settings have changed"
         relevant = {name: value for name, value in self.settings.items() if name.startswith(topics)}
         return next(iter(changes(relevant, origin.settings)), "")
 

@@ -96,15 +96,13 @@ def with_total(options: Mapping[str, Any], total_samples: TotalSamples) -> dict[
         return dict(options)
     check_algorithm(options.get("algorithm"))
     algorithm = options.get("algorithm") or DiLoCo.auto()
-    automatic = algorithm.automatic
     if algorithm.total_samples is not None:
         raise ValueError("total_samples is given twice: leave it out of algorithm=")
     if not isinstance(total_samples, str):
-        automatic = automatic and tuple(name for name in automatic if name != "total_samples")
-        algorithm = replace(algorithm, total_samples=total_samples, automatic=automatic)
+        algorithm = replace(algorithm, total_samples=total_samples)
     elif total_samples != "trainer":
         raise ValueError(f'total_samples must be "trainer" or a number, not {total_samples!r}')
-    elif "total_samples" not in (automatic or ()):
+    elif algorithm.automatic is None:
         raise ValueError(
             'total_samples="trainer" leaves the length to the run, so the run\'s other options '
             "must go into algorithm=gm.DiLoCo.auto(...), not into a plain DiLoCo"

@@ -243,7 +243,6 @@ class TrainerSession:
                 lambda: session.rate_factor,
                 undo,
                 lambda: session.momentum_power,
-                lambda: bool(session.algorithm.recipes),
             )
 
     def _end_predecessor(self) -> None:

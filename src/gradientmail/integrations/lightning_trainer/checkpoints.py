@@ -36,6 +36,7 @@ from gradientmail.integrations.lightning_trainer.restorer import (
     callback_settings,
 )
 from gradientmail.session.job.description import Job
+from gradientmail.upgrade import checkpoints as upgrade
 
 ORIGIN = "gradientmail"
 """The entry of a checkpoint that holds its ``CheckpointOrigin``."""
@@ -141,8 +142,7 @@ class LightningCheckpoints:
     def _read_notes(self, resuming: LightningRestorer) -> Checkpoint:
         for path in filter(Path.exists, map(self._folders.notes_in, self._own)):
             try:
-                notes = read_safely(path)
-                return notes if ORIGIN in notes else {"callbacks": notes}  # as in version 0.7.0
+                return upgrade.lightning_notes(read_safely(path), ORIGIN)
             except Exception as error:  # a damaged file may raise anything
                 resuming.skip(path.name, error)
         return {}
@@ -237,7 +237,6 @@ class LightningCheckpoints:
         origin = CheckpointOrigin(
             run=self._folders.run_of(trainer_session),
             folder="",
-            optimizer=resuming.optimizer_digest,
             ranks=trainer.world_size,
             step_samples=plan.batch_size * plan.accumulation * trainer.world_size,
             planned_steps=plan.steps,

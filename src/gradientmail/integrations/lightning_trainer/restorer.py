@@ -31,11 +31,10 @@ from gradientmail.session.job.description import Job, Settings
 from gradientmail.session.job.settings import flattened
 from gradientmail.session.loop.settings import (
     model_settings,
-    optimizer_digest,
     optimizer_layout,
     optimizer_settings,
-    state_digest,
 )
+from gradientmail.upgrade import checkpoints as upgrade
 
 type Checkpoint = dict[str, Any]
 
@@ -73,11 +72,9 @@ class LightningRestorer(ResumeReport):
             local |= flattened(f"scheduler.{number}", scheduler.state_dict())
         weights = base_weights(model, is_fresh=is_fresh)
         stopping = early_stopping_settings(trainer)
-        self.job = Job(
-            optimizer_digest(trainer.optimizers), shared, weights, early_stopping=stopping
-        )
+        self.job = Job(shared, weights, early_stopping=stopping)
         settings = trainer.strategy.broadcast(shared | local)
-        super().__init__(settings, state_digest(trainer.optimizers))
+        super().__init__(settings)
         self.script_weights = WeightSample(model)
         """The weights that ``job`` describes, before a checkpoint replaces them."""
         self.tensors = StateChanges(module.state_dict)
@@ -130,12 +127,10 @@ class LightningRestorer(ResumeReport):
 
     def _find_edit(self, checkpoint: Checkpoint, origin: CheckpointOrigin) -> str:
         """Name a tensor that differs from the checkpoint's although training has not changed it."""
-        if origin.trained is None:
-            return ""
         module = self._trainer.lightning_module
         frozen = [(name, own) for name, own in module.named_parameters() if not own.requires_grad]
         saved = checkpoint.get("state_dict", {})
-        untrained = saved.keys() - origin.trained
+        untrained = saved.keys() - upgrade.trained_entries(origin.trained, saved)
         for name, own in (*frozen, *module.named_buffers()):
             if name in untrained and not seem_equal(saved[name], own):
                 return f"{name} has changed"
@@ -150,7 +145,7 @@ class LightningRestorer(ResumeReport):
         see those of the checkpoint, and may copy them into a moving average.
         """
         saved = checkpoint.get("state_dict", {})
-        names = saved.keys() if origin.trained is None else saved.keys() & origin.trained
+        names = saved.keys() & upgrade.trained_entries(origin.trained, saved)
         entries = {name: saved[name] for name in names if is_intact(saved[name])}
         for name in names - entries.keys():
             self.skip(name, NOT_INTACT)

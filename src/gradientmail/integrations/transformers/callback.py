@@ -15,7 +15,7 @@ from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCall
 
 from gradientmail.backend.torch.zero import check_config
 from gradientmail.integrations.common.counting import Count
-from gradientmail.integrations.common.options import CallbackOptions, upgraded
+from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.planned_session import TotalSamples
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.common.wrapping import Method
@@ -28,6 +28,7 @@ from gradientmail.integrations.transformers.saved import Saved
 from gradientmail.integrations.transformers.train_call import TrainCall
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
+from gradientmail.upgrade import checkpoints as upgrade
 
 PRINTERS = (PrinterCallback, ProgressCallback)
 
@@ -80,7 +81,7 @@ class GradientMailCallback(TrainerCallback):
         return vars(self) | {"_trainer_session": None, "_training": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(upgraded(state))
+        vars(self).update(upgrade.pickled_callback(state, CallbackOptions))
 
     @property
     def session(self) -> Session | None:

@@ -154,7 +154,6 @@ class TransformersCheckpoints:
             self._origin = CheckpointOrigin(
                 run=self._folders.run_of(trainer_session),
                 folder="",
-                optimizer=self._resuming.optimizer_digest,
                 ranks=trainer.args.world_size,
                 step_samples=_step_samples(trainer.args),
                 planned_steps=int(trainer.state.max_steps),

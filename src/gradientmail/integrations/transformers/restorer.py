@@ -29,16 +29,14 @@ from gradientmail.integrations.common.partial_restore import (
 from gradientmail.integrations.common.weights import base_weights
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.saved import BEST, Saved, ask, has_best
-from gradientmail.session.data.contents import digest
 from gradientmail.session.job.description import Job, Settings, changes
 from gradientmail.session.job.settings import flattened
 from gradientmail.session.loop.settings import (
     model_settings,
-    optimizer_digest,
     optimizer_layout,
     optimizer_settings,
-    state_digest,
 )
+from gradientmail.upgrade import checkpoints as upgrade
 
 COUNTS = ("global_step", "epoch", "log_history", "total_flos", "num_input_tokens_seen")
 """The fields of ``TrainerState`` that a checkpoint restores. The others describe the plan."""
@@ -56,7 +54,7 @@ class TransformersRestorer(ResumeReport):
         self._trainer = trainer
         self.job: Job = ask(partial(_job_of, trainer, is_fresh=is_fresh))
         settings = self.job.settings | ask(partial(_local_settings, trainer, is_fresh=is_fresh))
-        super().__init__(settings, state_digest([trainer.optimizer]))
+        super().__init__(settings)
         self.tensors = StateChanges(partial(_local_tensors, trainer.model))
         self._rates: list[Any] = []
         """The learning rates in the checkpoint's optimizer."""
@@ -85,8 +83,8 @@ class TransformersRestorer(ResumeReport):
 
     def _restore_tensors(self, saved: Saved) -> None:
         tensors = _local_tensors(self._trainer.model)
-        if saved.origin.trained is not None:
-            tensors = {name: tensors[name] for name in saved.origin.trained if name in tensors}
+        trained = upgrade.trained_entries(saved.origin.trained, tensors)
+        tensors = {name: tensors[name] for name in trained if name in tensors}
         if tensors:
             self.attempt("buffers", partial(_load_tensors, saved.path, tensors))
 
@@ -148,14 +146,12 @@ def _job_of(trainer: Any, *, is_fresh: bool) -> Job:
     settings |= flattened("schedule", {name: vars(args).get(name) for name in SCHEDULE})
     settings["schedule.options"] = str(sorted(args.lr_scheduler_kwargs or {}))
     settings |= model_settings(trainer.model)
-    schedule = [str(args.lr_scheduler_type), args.warmup_steps, vars(args).get("warmup_ratio")]
-    summary = digest([optimizer_digest([trainer.optimizer]), schedule])
     weights = base_weights(trainer.model, is_fresh=is_fresh)
     stopping = {
         "metric": str((args.metric_for_best_model, args.greater_is_better)),
         "arguments": str([stopper.state()["args"] for stopper in stoppers_of(trainer)]),
     }
-    return Job(summary, settings, weights, early_stopping=stopping if stoppers_of(trainer) else {})
+    return Job(settings, weights, early_stopping=stopping if stoppers_of(trainer) else {})
 
 
 def stoppers_of(trainer: Any) -> list[EarlyStoppingCallback]:

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-from gradientmail.algorithm.rules import CARRY
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite
 from gradientmail.events.reporting import logger
@@ -27,7 +26,7 @@ class Aligner:
         snapshots: Snapshots,
         *,
         name: str,
-        carry: float,
+        carry: float | None,
     ) -> None:
         self._parameters = parameters
         self._run = run
@@ -99,12 +98,14 @@ class Aligner:
         """Return the fraction to keep of the steps after the ``merged`` ones; 1 during a flush."""
         if self._snapshots.is_flushing:
             return 1.0
+        if self._carry is not None:
+            return self._carry
         made, _ = self._counts.unmerged(record.fragment)
-        share = self._run.carry_at(self._carry, record, made=made, merged=merged)
+        share = self._run.carry_at(record, made=made, merged=merged)
         if share < 1 and self._was_held_up(record):
             logger.info(
                 "an outage has delayed round %d, so this node keeps all of its later steps. "
-                "To keep only a share of them, pass another carry= than the default",
+                "To keep only a share of them, pass carry=",
                 record.round,
             )
             return 1.0
@@ -116,13 +117,13 @@ class Aligner:
         Those steps may be much of the job, so the default ``carry`` keeps them all.
         """
         part = record.part_of(self._name)
-        if part is None or self._carry != CARRY:
+        if part is None:
             return False
         return self._shared_state.outage_step - part.local_step > part.steps
 
     def keeps_steps(self) -> bool:
         """Whether applying a commit may leave some local steps in a fragment."""
-        return bool(self._run.algorithm.mixing or (self._carry and self._counts.step))
+        return bool(self._run.algorithm.mixing or (self._carry != 0 and self._counts.step))
 
     def repair(self, repair: Repair) -> None:
         """Restore every fragment that is not finite from its anchor, and publish the round again.

@@ -18,6 +18,7 @@ from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import Version
 from gradientmail.node.run import Fragment, Run, arrays_over
+from gradientmail.upgrade import checkpoints as upgrade
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate, whole_of
 
@@ -112,11 +113,12 @@ class Checkpoint:
     # Restoring
 
     def adopted(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Convert a state of a run that this one was forked from; return any other unchanged.
+        """Convert a state of a run that this one was forked from; return any other in today's form.
 
         A fragment keeps its local steps if they began from this run's parameters.
         """
         _check("state", state, _STATE)
+        state = upgrade.session_state(state, self.learner.seed)
         manifest = self.run.manifest
         if manifest.parent is None or state["run"] not in manifest.parent.lineage:
             return state
@@ -184,7 +186,7 @@ class Checkpoint:
                 self.parameters.apply(self.parameters.stage(saved[index]), mixing=1.0 - share)
         step = state["local_step"]
         self.learner.step_time.seconds = state["step_seconds"]
-        self.learner.seed = state.get("seed", self.learner.seed)
+        self.learner.seed = state["seed"]
         self.learner.resume(step, step - state["since_published"], counts)
         if state["learner"] != self.learner.name and is_learner_id(state["learner"]):
             self.learner.counts.resumed_from = state["learner"]
@@ -198,7 +200,7 @@ class Checkpoint:
     def _checked(self, state: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Check that ``save`` wrote the state in this run; return its entry for each fragment."""
         _check("state", state, _STATE)
-        _check("state", {"seed": 0, **state}, {"seed": int})  # states of 0.2.0 have none
+        _check("state", state, {"seed": int})
         if state["format"] != FORMAT:
             raise ValueError(f"the state has format {state['format']}; this version reads {FORMAT}")
         if not all(type(round_number) is int for round_number in state["in_flight"]):

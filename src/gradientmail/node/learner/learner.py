@@ -90,7 +90,7 @@ class Learner:
         *,
         name: str,
         make_buffer: Callable[[Fragment], SnapshotBuffer],
-        carry: float = 0.0,
+        carry: float | None = 0.0,
         poll_interval: float = 0.0,
         now: Callable[[], float] = perf_counter,
         cpu_time: Callable[[], float] = thread_time,
@@ -111,7 +111,7 @@ class Learner:
         self._keeps_seeds = False
         self.counts = shared_state.counts
         self.step_time = StepTime()
-        carry = run.carry(carry)
+        carries = run.carries(carry)
         self.snapshots = Snapshots(
             parameters,
             run,
@@ -120,10 +120,15 @@ class Learner:
             timer=SnapshotTimer(run.timing, poll_interval, now),
             step_time=self.step_time,
             measure_load=self._measure_load,
-            carries=carry > 0,
+            carries=carries,
         )
         self.aligner = Aligner(
-            parameters, run, shared_state, self.snapshots, name=name, carry=carry
+            parameters,
+            run,
+            shared_state,
+            self.snapshots,
+            name=name,
+            carry=carry if carries else 0.0,
         )
         self._overrun = Overrun(shared_state)
         self._began = now()

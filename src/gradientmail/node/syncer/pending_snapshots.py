@@ -19,13 +19,18 @@ class PendingSnapshots:
     """
 
     def __init__(
-        self, run: Run, shared_state: SharedState, commit_log: CommitLog, learner: str, carry: float
+        self,
+        run: Run,
+        shared_state: SharedState,
+        commit_log: CommitLog,
+        learner: str,
+        carry: float | None,
     ) -> None:
         self._fragments = len(run.fragments)
         self._shared_state = shared_state
         self._commit_log = commit_log
         self._learner = learner
-        self.holds_snapshots = run.carry(carry) > 0
+        self.holds_snapshots = run.carries(carry)
         self._sent: dict[int, Outgoing] = {}
         """By fragment, this learner's newest snapshot."""
 

@@ -113,6 +113,8 @@ class Relay:
             context.measurements.slowest(), poller.roster.book.longest_timeout
         )
         shared_state.records = tuple(poller.commit_log.history.values())
+        if error := poller.commit_log.newer_format():
+            shared_state.fail(error)
         shared_state.loops = self._loop_reports()
         if shared_state.stop_round != poller.stops.round:
             shared_state.stop_round = poller.stops.round

@@ -12,9 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from gradientmail.algorithm.auto import OptimizerKind, for_job, overriding
+from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.merge_rules import Spectral
 from gradientmail.backend.fingerprints import fitting
 from gradientmail.events import Callback, Event, RecipeOff, WaitingForCreator
 from gradientmail.events.reporting import is_due
@@ -61,8 +60,8 @@ class Counting:
     """The samples that the model was already trained on. The run's count starts there."""
     shares_steps: bool = True
     """Whether ``total_samples`` is one machine's job, whose steps the nodes share."""
-    is_estimate: bool = False
-    """Whether ``total_samples`` is only this node's estimate, which an existing run overrides."""
+    total: int | None = None
+    """The job's length, which a new run gets unless its options have one."""
     optimizer: OptimizerKind | None = None
     """The kind of the optimizer, if the session can adjust it."""
 
@@ -82,6 +81,8 @@ class Draft:
     counting: Counting = field(default_factory=Counting)
     is_fine_tuning: bool | None = None
     """The kind of job for which the options were chosen; None if the user has chosen them all."""
+    overriding: tuple[str, ...] = ()
+    """The options that keep the run from the recipe that it would otherwise follow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,8 +221,8 @@ async def create_run(
                 await upload.upload(await seal(index))
         manifest = _manifest(draft, fragments, refs, settings.learner, clock.wall())
         stored = await exchange.create_manifest(manifest)
-        if stored.run_id == manifest.run_id and (names := _overriding(draft)):
-            emit(RecipeOff(options=names))
+        if stored.run_id == manifest.run_id and draft.overriding:
+            emit(RecipeOff(options=draft.overriding))
     if is_shared:
         await upload.clear()
     used = {ref.key for ref in stored.init}
@@ -229,19 +230,6 @@ async def create_run(
     await exchange.delete(key for key in initial_keys if key not in used)
     layouts = [fragment.theta for fragment in fragments]
     return stored, list(map(payloads.hold, refs, draft.buffers, layouts))
-
-
-def _overriding(draft: Draft) -> tuple[str, ...]:
-    """Name the options that keep a new run from the recipe that it would otherwise follow."""
-    if draft.is_fine_tuning is None:
-        return ()
-    usual = for_job(
-        DiLoCo.auto(total_samples=draft.algorithm.total_samples),
-        is_fine_tuning=draft.is_fine_tuning,
-        shares_steps=draft.counting.shares_steps,
-        optimizer=draft.counting.optimizer,
-    )
-    return overriding(draft.algorithm, usual)
 
 
 async def seal_initial(payloads: PayloadCache, fragment: int, unsealed: PayloadBuffer) -> Sealed:
@@ -268,5 +256,4 @@ def _manifest(
         created_at=now,
         parent=Parent(round=-1, samples=samples_done, lineage=()) if samples_done else None,
         unit=draft.counting.unit,
-        bounded=isinstance(draft.algorithm.merge, Spectral),
     )

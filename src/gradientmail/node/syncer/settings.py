@@ -9,7 +9,6 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, Self, get_args, get_origin
 
-from gradientmail.algorithm.rules import CARRY
 from gradientmail.backend.base import Backend
 from gradientmail.exchange.node_ids import check_learner_id, default_learner_id
 from gradientmail.node.syncer.memory.scratch.budget import Where
@@ -105,7 +104,7 @@ class Settings:
     lease_every: Annotated[float, Argument(seconds_of)] = 60.0
     lease_timeout: Annotated[float, Argument(seconds_of)] = 120.0
     compressed: Annotated[bool, Argument(_is_compressed, "compression")] = False
-    carry: Annotated[float, Argument(share_of)] = CARRY
+    carry: Annotated[float | None, Argument(_optional(share_of))] = None
     scratch: Annotated[Where, Argument(scratch_of)] = None
     quick_poll: Annotated[float | None, Argument(_quick_poll, "poll_interval")] = None
     """The shorter poll interval for fast rounds; None if the user has set ``poll_interval``.

@@ -33,7 +33,7 @@ class FixedPolicy(TimingPolicy):
 
     weighs_costs = False
     stretch = waits.STRETCH
-    # older versions do not report missed rounds in a run with a fixed period
+    # the published implementation reports no missed rounds in a run with a fixed period
     drops_silent_learners = False
 
     @override

@@ -24,6 +24,7 @@ from gradientmail.session.data.grant_queue import GrantQueue, Source
 from gradientmail.session.data.order import POSITIONS, random_epoch
 from gradientmail.session.data.recognizer import CursorQuery, FoundCursor, Recognizer
 from gradientmail.session.data.spans import claim, with_returned
+from gradientmail.upgrade import cursors as upgrade
 from gradientmail.utils.clock import Signal, wait_or_sleep
 
 IDLE_SECONDS = 5.0
@@ -69,8 +70,9 @@ class ShardCoordinator:
 
     def find_cursor(self, query: CursorQuery) -> FoundCursor:
         """Look the data up in the run's catalog. Call it on the training thread; it blocks."""
-        found = self._ask(partial(self._recognizer.find, query, self._chain))
-        return found or FoundCursor(query.new_name(), query.data.batch_size)
+        former = query.former_name() if upgrade.may_have_cursors(self._context.run.manifest) else ""
+        found = self._ask(partial(self._recognizer.find, query, former, self._chain))
+        return found or FoundCursor(query.new_name, query.data.batch_size)
 
     def data_of_parent(self) -> list[DataDescription]:
         """Return the data that this fork's ancestors have read. Blocks like ``find_cursor``."""

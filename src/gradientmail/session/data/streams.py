@@ -26,8 +26,6 @@ from gradientmail.session.data.stream_start import StreamShape, describe_batch
 
 COMPARED = (8, 64, 512)
 """Nodes also compare these batches, since a model-generated stream starts the same everywhere."""
-FAR_AHEAD = 64
-"""Nodes that start together skip fewer batches than this before their first steps."""
 SLOW_SECONDS = 30.0
 """A node warns if skipping takes this long, and again each time the duration doubles."""
 
@@ -135,7 +133,7 @@ class StreamShard(LoaderShard):
         assignments = bookmark.assignments
         cursor = assignments.cursor
         if cursor.is_inherited and cursor.last_pass is None and self._reshuffle is None:
-            self._reshuffle = False  # version 0.5.0 has begun the present pass without an epoch
+            self._reshuffle = False  # the present pass has begun without an epoch
         for wanted in bookmark.upcoming():
             batch = END
             while batch is END:
@@ -149,22 +147,7 @@ class StreamShard(LoaderShard):
                     self._arrive(bookmark)
                 yield batch
             if self._has_drifted():
-                self._go_back(bookmark)
                 return
-
-    def _go_back(self, former: Bookmark) -> None:
-        """Restart the stream if it skipped far ahead to follow a loader that was not its pair.
-
-        That happens in runs of version 0.6.0, which did not record unpaired loaders. A loader that
-        was unpaired along with others keeps its position, because they may be unable to restart.
-        """
-        groups = former.assignments.apart
-        is_single = list(groups.values()).count(groups[former.number]) == 1
-        is_far = self._passes.position - former.used > FAR_AHEAD
-        if is_single and is_far and not isinstance(self.loader, Iterator):
-            self._passes.close()
-            self._passes = Passes(self._begin_pass)
-            self._undo.callback(self._passes.release)
 
     def _arrive(self, bookmark: Bookmark) -> None:
         """Start publishing what is known of the passes, now that the node is at its own batch."""

@@ -74,7 +74,7 @@ def _refuse_other_job(progress: JobProgress, job: Job) -> None:
             return job.steps in plans or _has_the_runs_length(progress)
         if any(job.differs_only_in_accumulation(other) for other in recorded):
             return has_about_the_runs_length(progress)
-        is_unknown = plan.count == "loop" and not recorded  # version 0.8.0 scaled any loop
+        is_unknown = plan.count == "loop" and not recorded  # then nothing can be compared
         return is_unknown or _has_the_runs_length(progress) or has_about_the_runs_length(progress)
 
     is_compared = _has_plan(progress) and plan.is_comparable

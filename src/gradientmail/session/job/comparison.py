@@ -103,7 +103,7 @@ async def find_differences(
         if digest not in cache:
             cache[digest] = await _read(mailbox, digest)
         if (found := cache[digest]) is not None:
-            jobs[name] = Job("", dict(found.values), batching=[*found.batching, accumulation])
+            jobs[name] = Job(dict(found.values), batching=[*found.batching, accumulation])
     differences: dict[object, SettingsDiffer] = {}
     for name, other in itertools.combinations(jobs, 2):
         if settings := _differing(jobs[name], jobs[other]):

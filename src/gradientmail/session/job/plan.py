@@ -1,7 +1,7 @@
 """``JobPlan``: how long a script or a trainer plans to train, and how it counts its samples."""
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.exchange.records import Unit
@@ -49,26 +49,17 @@ class JobPlan:
         """The examples in all steps."""
         return int(self.steps) * self.step_samples
 
-    def for_new_run(self, algorithm: DiLoCo | None) -> tuple[DiLoCo | None, Counting]:
-        """Return the options and the counting of a run that this node creates.
-
-        With ``DiLoCo.auto`` the length stays an automatic option, so an existing run keeps its own.
-        """
+    def counting(self, algorithm: DiLoCo | None) -> Counting:
+        """Return the length and the counting of a run that this node creates."""
         if not self.sets_length:
-            return algorithm, Counting(Unit(self.count) if self.count else None, shares_steps=False)
+            return Counting(Unit(self.count) if self.count else None, shares_steps=False)
         if not 0 < self.steps < math.inf:
             raise ValueError(
                 'total_samples="trainer" needs a trainer that knows its number of steps: limit its '
                 "steps, or its epochs over data that has a length"
             )
-        algorithm = algorithm or DiLoCo.auto()
-        total = algorithm.total_samples or self.samples
+        total = (algorithm.total_samples if algorithm else None) or self.samples
         unit = Unit(self.count, self.step_samples) if self.count == "trainer" else None
         if self.stands_in:
             unit = Unit(self.stands_in)
-        counting = Counting(
-            unit,
-            done=total * self.done // int(self.steps),
-            is_estimate=not (self.is_comparable or algorithm.total_samples),
-        )
-        return replace(algorithm, total_samples=total), counting
+        return Counting(unit, done=total * self.done // int(self.steps), total=total)

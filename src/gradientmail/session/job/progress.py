@@ -15,6 +15,7 @@ from gradientmail.exchange.scale import propose_scale, read_scale
 from gradientmail.node.learner.learner import RunState
 from gradientmail.session.job.job_worker import JobWorker, JoinResult, ask_store
 from gradientmail.session.job.plan import UNITS, JobPlan
+from gradientmail.upgrade import records as upgrade
 
 DIGITS = 6
 """Positions are rounded to this many digits, so that a float's error cannot delay a step."""
@@ -62,7 +63,7 @@ class JobProgress:
             run_state.samples_seen > self.plan.done * creator_step or run_state.rounds_seen >= 0
         )
         stored = Fraction(ask_store(self.worker, read_scale) or 0)
-        return stored or (Fraction(1) if has_steps else None)  # version 0.5.0 stores none
+        return upgrade.scale(stored, has_steps=has_steps)
 
     def _own_scale(self) -> Fraction:
         """Return the scale at which this plan equals the run's length."""

@@ -71,7 +71,7 @@ class CatchUp:
     def apply(self, timeline: Timeline, *, counts_epochs: bool) -> None:
         """Move the schedulers and the average. Without schedulers, a guessed accumulation will do.
 
-        ``counts_epochs`` is False if the script goes through all epochs itself.
+        ``counts_epochs`` is False in a loop over steps.
         """
         script = self._script
         usual = self._pattern.usual

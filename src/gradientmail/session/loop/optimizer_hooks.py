@@ -30,10 +30,6 @@ class StepListener(Protocol):
         """Return the power for this step's momentum."""
         ...
 
-    def has_recipe(self) -> bool:
-        """Return whether the run follows a recipe."""
-        ...
-
     def after_step(self, optimizer: object) -> None:
         """The optimizer has updated the weights."""
         ...
@@ -73,7 +69,6 @@ class OptimizerHooks:
         self._listener = listener
         self._factor = torch.compiler.disable(listener.rate_factor)
         self._power = torch.compiler.disable(listener.momentum_power)
-        self._has_recipe = torch.compiler.disable(listener.has_recipe)
         with ExitStack() as undo:
             for optimizer in map(innermost, optimizers):
                 self._register(optimizer, undo)
@@ -88,7 +83,7 @@ class OptimizerHooks:
             earlier.remove()
         try:  # in this order, both of these hooks see the script's own settings
             undo.callback(optimizer.register_step_pre_hook(self._before).remove)
-            scale_rates(optimizer, self._factor, undo, self._power, self._has_recipe)
+            scale_rates(optimizer, self._factor, undo, self._power)
             undo.callback(optimizer.register_step_post_hook(self._after).remove)
         except AttributeError:
             raise TypeError(

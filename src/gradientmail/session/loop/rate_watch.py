@@ -21,16 +21,14 @@ class RateWatch:
     def __init__(self, schedulers: Schedulers, warn: Callable[[LoopCaution], None]) -> None:
         self._schedulers = schedulers
         self._warn = warn
-        self._skips_epochs = False
         self._last: dict[int, tuple[object, list[int]]] = {}
         """By the optimizer's ``id``, its rate and the schedulers' positions at its last step."""
         self._stepped_in_pass = set[int]()
         self._changed_by_hand = set[int]()
         """The optimizers whose rate the script has set before their last step."""
 
-    def begin_pass(self, *, skips_epochs: bool) -> None:
-        """Note that a new epoch begins. With ``skips_epochs``, the script may miss some."""
-        self._skips_epochs = skips_epochs
+    def begin_pass(self) -> None:
+        """Note that a new epoch begins."""
         self._stepped_in_pass.clear()
 
     def before_step(self, optimizer: Any, *, is_idle: bool) -> None:
@@ -47,8 +45,7 @@ class RateWatch:
         if rate == last_rate or is_idle:
             return
         if not self._schedulers.steers(optimizer) and _has_scheduler(optimizer):
-            if is_within_pass or self._skips_epochs:
-                self._warn(cautions.UNKNOWN_SCHEDULER)
+            self._warn(cautions.UNKNOWN_SCHEDULER)
         elif is_within_pass and positions == last_positions:
             self._changed_by_hand.add(key)
             if was_changed:  # once may be a plateau

@@ -61,16 +61,14 @@ def scale_rates(
     factor: Callable[[], float],
     undo: ExitStack,
     power: Callable[[], float] | None = None,
-    has_recipe: Callable[[], bool] = lambda: True,
 ) -> None:
     """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes.
 
-    The momentum is raised to the present ``power``, which by default is the factor's square. Only
-    a run that ``has_recipe`` spares the momentum of a normalized update.
+    The momentum is raised to the present ``power``, which by default is the factor's square.
     """
     optimizer = innermost(optimizer)  # the wrappers call no hooks
     power = power or (lambda: max(factor(), 1.0) ** 2)
-    scaling = _Scaling(optimizer, factor, power, has_recipe)
+    scaling = _Scaling(optimizer, factor, power)
     undo.callback(scaling.restore)  # a step may have raised
     if _has_hooks(optimizer):
         undo.callback(optimizer.register_step_post_hook(scaling.after_step).remove)
@@ -167,12 +165,10 @@ class _Scaling:
         optimizer: Optimizer,
         factor: Callable[[], float],
         power: Callable[[], float],
-        has_recipe: Callable[[], bool],
     ) -> None:
         self._optimizer = optimizer
         self._factor = factor
         self._power = power
-        self._has_recipe = has_recipe
         self._replaced: list[_Replaced] = []
 
     def before_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
@@ -214,7 +210,7 @@ class _Scaling:
             changes: Group = {}
             length = 1.0
             if power != 1:
-                is_spared = _normalizes(group) and self._has_recipe()
+                is_spared = _normalizes(group)
                 own_power = _spared(power, factor) if is_spared else power
                 changes, length = _shortened(group, factor, own_power)
             if group.get("lr") is not None and factor != length:

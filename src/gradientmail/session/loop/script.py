@@ -11,7 +11,6 @@ from gradientmail.backend.torch.not_finite import reset_not_finite
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local
 from gradientmail.events import Callback, LoopCaution
-from gradientmail.session.data.contents import digest
 from gradientmail.session.job.description import Job
 from gradientmail.session.loop.ema import MovingAverage, statistics_of
 from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, StepListener, trained_by
@@ -92,7 +91,7 @@ class Script:
         elif length.max_steps:
             del settings["loop.epochs"]  # scripts derive it from the limit and their batch size
             compared["schedule.steps"] = str(length.max_steps)
-        return Job(digest(repr(settings)), settings, batching=[batch_size], compared=compared)
+        return Job(settings, batching=[batch_size], compared=compared)
 
     @contextmanager
     def joining(self) -> Generator[None]:

@@ -86,24 +86,3 @@ def model_settings(model: nn.Module) -> Settings:
                 # The run's schema covers the targets, whose order differs between processes.
                 found |= flattened(f"adapter.{name}", vars(config) | {"target_modules": None})
     return found
-
-
-def optimizer_digest(optimizers: list[Any]) -> str:
-    """Return the digest by which version 0.7.0 identified the optimizers' settings."""
-    settings: list[object] = []
-    for optimizer in map(innermost, optimizers):
-        settings.append(type(optimizer).__name__)
-        defaults = getattr(optimizer, "defaults", {})
-        settings.append(
-            sorted(item for item in defaults.items() if type(item[1]) in (float, tuple))
-        )
-        for group in optimizer.param_groups:
-            rate = group.get("initial_lr", group.get("lr"))
-            settings.append([float(rate or 0), float(group.get("weight_decay") or 0)])
-    return digest(settings)
-
-
-def state_digest(optimizers: list[Any]) -> str:
-    """Like ``optimizer_digest``, but also covers the number of parameters in each group."""
-    sizes = [len(group["params"]) for optimizer in optimizers for group in optimizer.param_groups]
-    return digest([optimizer_digest(optimizers), sizes])

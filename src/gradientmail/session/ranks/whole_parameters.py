@@ -65,7 +65,7 @@ class WholeParameters(Parameters):
         self.local_buffers = own.local_buffers
 
     def bind_as_before(self) -> bool:
-        """Switch all ranks to the tensors and names of version 0.1.0."""
+        """Switch all ranks to the tensors and names of the oldest runs."""
         changed = any(self._order(Part.call, ModuleParameters.bind_as_before))
         self._describe()
         return changed

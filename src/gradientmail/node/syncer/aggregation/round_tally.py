@@ -6,7 +6,7 @@ from gradientmail.node.syncer.context import Context
 
 
 def tally_after(context: Context, collector: Collector) -> Tally | None:
-    """Return the tally that includes this round; None once an older version has taken part."""
+    """Return the tally that includes this round; None once a round or a snapshot lacks its part."""
     snapshots = collector.accepted
     previous = context.poller.commit_log.history.get(collector.round - 1)
     before = Tally() if previous is None else previous.tally

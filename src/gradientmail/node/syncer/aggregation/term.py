@@ -119,6 +119,5 @@ class AggregatorTerm:
         """After the term, claim the next round for the successor, if there is one."""
         if self._handover is not None:
             successor, collected = self._handover
-            await self._parts.commits.end_term()
             await self._parts.election.claim_next(self.claim.round + 1, successor)
             await self._parts.sweeper.begin(collected)

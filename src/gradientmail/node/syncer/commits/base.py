@@ -81,7 +81,3 @@ class Commits(Protocol):
     def yield_uplink(self) -> None:
         """Cancel the uploads of ``after_commit``, since something more urgent needs the link."""
         ...
-
-    async def end_term(self) -> None:
-        """Upload what a successor needs for the open rounds."""
-        ...

@@ -48,9 +48,6 @@ class WholeCommits:
     def yield_uplink(self) -> None:
         """Do nothing."""
 
-    async def end_term(self) -> None:
-        """Do nothing."""
-
 
 async def upload_delta(context: Context, outgoing: Outgoing, sealed: Sealed) -> SentDelta:
     """Upload a snapshot's delta, and note how long that takes."""

@@ -6,9 +6,10 @@ from collections.abc import Awaitable, Callable
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.records import RoundRecord, expect_place
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
+from gradientmail.utils.formats import FORMAT
 
 AT_ONCE = 8
 """A node that catches up reads at most this many records concurrently."""
@@ -50,7 +51,7 @@ class CommitLog:
 
     def advance(self, record: RoundRecord) -> None:
         """Add the next record, read from the mailbox or committed here."""
-        self._check(record, self.next_round)
+        expect_place(record, self.next_round, self._fragments)
         self._take_in(record)
 
     def merges(self, learner: str) -> bool:
@@ -92,6 +93,17 @@ class CommitLog:
         It costs one more LIST. Raises ``ProtocolError`` if a fragment's newest record is gone.
         """
         await self.catch_up(listing=True)
+        if error := self.newer_format():
+            raise error
+
+    def newer_format(self) -> ProtocolError | None:
+        """Return the error for a run that a newer version has continued; None for any other."""
+        if self.latest is None or self.latest.format <= FORMAT:
+            return None
+        return ProtocolError(
+            f"a newer version of gradientmail has committed {self.latest.key}, in format "
+            f"{self.latest.format}; upgrade"
+        )
 
     async def catch_up(self, *, listing: bool = False) -> None:
         """Find the newest record, and read the latest record of each fragment.
@@ -170,7 +182,7 @@ class CommitLog:
     async def _read(self, round_number: int) -> RoundRecord | None:
         record = await self._exchange.round(round_number)
         if record is not None:
-            self._check(record, round_number)
+            expect_place(record, round_number, self._fragments)
         return record
 
     async def _read_one(self) -> bool:
@@ -181,18 +193,6 @@ class CommitLog:
         if round_number == self.next_round:  # else this node committed it meanwhile
             self._take_in(record)
         return True
-
-    def _check(self, record: RoundRecord, round_number: int) -> None:
-        expected = (
-            round_number,
-            round_number % self._fragments,
-            round_number // self._fragments + 1,
-        )
-        if (record.round, record.fragment, record.version) != expected:
-            raise ProtocolError(
-                f"{layout.round_key(round_number)} holds round {record.round}, fragment "
-                f"{record.fragment}, version {record.version}; expected {expected}"
-            )
 
     def _take_in(self, record: RoundRecord) -> None:
         self.history[record.round] = record

@@ -1,7 +1,8 @@
-"""Cursor names and data orders of version 0.5.0, for compatibility with its runs and nodes.
+"""Finds the data positions of a run of 0.5.0, and of its forks.
 
-That version had no catalog, and named a cursor by a digest of its data. It also reimplemented two
-samplers that later versions run directly. All this is part of the wire format, so it never changes.
+That release had no catalog, and named a cursor by a digest of its data. It also reimplemented two
+samplers that later ones run directly. The first node that brings such data enters its cursor in the
+catalog, as *inherited*.
 """
 
 import itertools
@@ -9,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any
 
+from gradientmail.exchange.records import Manifest
 from gradientmail.session.data.contents import VALUES, digest, fields_of
 from gradientmail.session.data.order import shuffled
 from gradientmail.session.data.samplers import Sampling, class_of, plain_sampling
@@ -19,15 +21,30 @@ LENGTH_GROUP = 1024
 """For a sampler that groups by length, this many consecutive examples are sorted together."""
 
 
-def digests_of(example: object) -> list[str]:
-    """A digest for each field of an example, such as the image and the label."""
-    return [digest(field) for field in fields_of(example)[:VALUES]]
+def may_have_cursors(manifest: Manifest) -> bool:
+    """Whether the run may have cursors that its catalog lacks."""
+    return "format" not in manifest.algorithm or manifest.parent is not None
 
 
-def name_of_indexed(first: Sequence[Sequence[str]], second: Sequence[Sequence[str]]) -> str:
-    """Name data by the fields on which two readings of its probed examples agree."""
-    half = len(first)
-    columns = itertools.zip_longest(*first, *second)
+def name_of_stream(name: str, examples: Sequence[str], turns: object) -> str:
+    """Return the cursor's name for a stream, given the digests of its first ``examples``."""
+    return digest([name or list(examples[:STREAM_EXAMPLES]), "stream", turns])
+
+
+def name_of_indexed(name: str, contents: Callable[[], str | None], order: str, length: int) -> str:
+    """Return the cursor's name for map-style data. ``contents`` calls ``digest_of_examples``."""
+    return digest([name or contents() or "", order, length])
+
+
+def digest_of_examples(read: Callable[[object, bool], object], keys: Sequence[object]) -> str:
+    """Name data by the fields on which a seeded and an unseeded ``read`` of its examples agree."""
+    readings = [
+        [digest(field) for field in fields_of(read(key, is_seeded))[:VALUES]]
+        for is_seeded in (True, False)
+        for key in keys
+    ]
+    half = len(keys)
+    columns = itertools.zip_longest(*readings)
     return digest([column for column in columns if column[:half] == column[half:]])
 
 

@@ -1,0 +1,47 @@
+"""Reads the objects that earlier releases have left in a mailbox."""
+
+import json
+import re
+from fractions import Fraction
+from typing import Any
+
+from gradientmail.mailbox.base import Mailbox, get_at_most
+
+GATES = "gates/"
+"""Releases 0.7.0 to 0.10.0 ended a run by shutting the *gate* of its next round."""
+SHUT_GATE = b'{"shut":true}'
+
+
+def is_gate(key: str) -> bool:
+    """Whether ``key`` is that of a round's gate."""
+    return re.fullmatch(rf"{GATES}[0-9]{{10}}\.json", key) is not None
+
+
+async def has_ended_before(mailbox: Mailbox, round_number: int) -> bool:
+    """Whether an earlier release has ended the run before this round, without sealing it."""
+    data = await get_at_most(mailbox, f"{GATES}{round_number:010d}.json", len(SHUT_GATE))
+    return data is not None and bytes(data) == SHUT_GATE
+
+
+def round_record(members: Any) -> Any:
+    """Translate the JSON of a round. In 0.4.0, its time to a quorum could be negative."""
+    if isinstance(members, dict) and "format" not in members:
+        for holder, name in ((members, "quorum_seconds"), (members.get("estimates"), "quorum")):
+            if isinstance(holder, dict) and type(holder.get(name)) is float:
+                holder[name] = max(holder[name], 0.0)
+    return members
+
+
+def job(data: bytes) -> dict[str, Any]:
+    """Return the members of a job's description. That of 0.7.0 is empty."""
+    return dict(json.loads(data or b"{}"))
+
+
+def scale(stored: Fraction, *, has_steps: bool) -> Fraction | None:
+    """Return the scale of a trainer's run. One of 0.5.0 has stored none, and counts one to one."""
+    return stored or (Fraction(1) if has_steps else None)
+
+
+def finishing_round(data: bytes, newest: int) -> int:
+    """Return the round that holds a finished unit of a queue. 0.2.0 has noted none."""
+    return int(data) if data.removeprefix(b"-").isdigit() else newest
