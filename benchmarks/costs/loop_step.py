@@ -6,6 +6,7 @@ The loop gives ``shard`` its length, so that the same script runs with earlier r
 """
 
 import argparse
+import itertools
 import time
 
 import torch
@@ -33,8 +34,9 @@ def step_microseconds(*, has_session: bool, has_scheduler: bool) -> float:
             algorithm=gm.DiLoCo(sync_every=10**9, sync_warmup=0),
             callbacks=(),
         )
-        loader = session.shard(loader, epochs=3)
-    for _ in range(2):  # the first epoch includes joining and the comparison of batches
+        loader = session.shard(loader)
+    epochs = range(3) if session is None else session.epochs(3)
+    for _ in itertools.islice(epochs, 2):  # the first includes joining and comparing batches
         began = time.thread_time()
         for _ in loader:
             optimizer.step()

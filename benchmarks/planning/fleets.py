@@ -38,7 +38,7 @@ from itertools import product
 from statistics import fmean
 
 import gradientmail as gm
-from gradientmail.algorithm.auto import for_job, for_size
+from gradientmail.algorithm.auto import JobKind, for_size
 from planning.alone import TASKS
 from planning.simulation import Fleet, Simulation
 
@@ -66,10 +66,10 @@ FLEETS = {
 def options_of(text: str, fleet: Fleet) -> gm.DiLoCo:
     """The options that a run of the fleet's size gets, if its creator passes these."""
     given = eval(text if text.startswith("DiLoCo") else f"DiLoCo.auto({text})", dict(vars(gm)))
+    job = None
     if given.automatic is not None:  # as for a loop whose session has the optimizer and the length
-        given = replace(given, total_samples=given.total_samples or fleet.total_samples)
-        given = for_job(given, is_fine_tuning=False, shares_steps=True, optimizer="ordinary")
-    return for_size(given, nbytes=4 * fleet.parameters, tensors=200)
+        job = JobKind(optimizer="ordinary", total_samples=fleet.total_samples)
+    return for_size(given, job, nbytes=4 * fleet.parameters, tensors=200)
 
 
 def show_event(pattern: str | None, event: gm.events.Event) -> None:

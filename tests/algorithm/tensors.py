@@ -11,7 +11,6 @@ from tests.backend.arrays import blank as blank_array
 from tests.recordings import GOLDEN
 
 from gradientmail.algorithm.merge import Merge
-from gradientmail.algorithm.merge_rules import Spectral, UnboundedSpectral
 from gradientmail.algorithm.precision import Encoded
 from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend.base import Array, Backend
@@ -37,16 +36,13 @@ def encoded(payload: Mapping[str, Placed], dtype: str | None = None) -> Encoded:
     return Encoded(lambda name: payload[name].memory, dtype)
 
 
-def merge_of(
-    backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=(), bounded=True
-):
+def merge_of(backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=()):
     """The merged tensors by name, and the cosine."""
     measured = [Delta(delta, delta.squares(backend, specs), weight) for delta, weight in deltas]
     zeros = {
         x.name: backend.array(memoryview(bytearray(4 * x.count)), "F32", x.shape) for x in specs
     }
-    rule = UnboundedSpectral() if method == Spectral() and not bounded else method
-    merge = Merge(rule, measured, backend, take, averaged, zeros)
+    merge = Merge(method, measured, backend, take, averaged, zeros)
     tensors = {}
     cosines = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
     return tensors, None if cosines is None else cosines.whole

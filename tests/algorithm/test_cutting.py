@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import gradientmail as gm
-from gradientmail.algorithm.auto import for_schema
+from gradientmail.algorithm.auto import resolve
 from gradientmail.algorithm.cutting import fragment_specs
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import SliceSpec, read_slices, stored_schema, whole_schema
@@ -26,7 +26,7 @@ GPT2 = transformer(50257, 768, 12)
 
 
 def new_run(schema, options=None, buffers=()):
-    options = for_schema(options or gm.DiLoCo.auto(), schema, buffers)
+    options = resolve(options or gm.DiLoCo.auto(), schema, buffers)
     return options, fragment_specs(schema, options, buffers)
 
 

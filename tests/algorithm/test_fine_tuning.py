@@ -155,11 +155,10 @@ def test_options_override_the_choice():
 
 @pytest.mark.parametrize(("given", "stored"), [(None, "sqrt"), (2, 2.0), (1, None)])
 @pytest.mark.one_case
-def test_older_nodes_refuse_only_a_run_that_has_a_factor(given, stored, tmp_path):
-    run_of(adapted(), tmp_path, rate_factor=given, recipes=False)
+def test_a_run_stores_its_factor_and_refuses_another(given, stored, tmp_path):
+    run_of(adapted(), tmp_path, rate_factor=given)
     algorithm = json.loads((tmp_path / "manifest.json").read_bytes())["algorithm"]
     assert algorithm.get("rate_factor") == stored
-    assert ("0.7.0" in algorithm["outer_momentum"]["needs"]) == (stored is not None)
     for joining in (None, given):
         assert run_of(adapted(), tmp_path, rate_factor=joining).rate_factor == stored
     with pytest.raises(gm.RunConfigMismatch, match="rate_factor"):

@@ -14,7 +14,7 @@ import gradientmail as gm
 from gradientmail.algorithm.node_rates import RateFactor
 from gradientmail.algorithm.rate_factor import MEASURED, SQRT, effective_nodes
 from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
-from gradientmail.algorithm.resolved import resolve
+from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.verification import verify
@@ -38,7 +38,9 @@ def test_the_gain_follows_the_agreement_within_its_limits(agreement, cosine, exp
     """A stored run of version 0.9.0 expects an agreement of up to a half."""
     merged = [SimpleNamespace(steps=10**9, tokens=8, rate_factor=1.0)] * 4
     signal = Signal(agreement, 0.0, cosine, momentum=0.5, repeats=False)
-    found = resolve(RUN.to_json()).recipe.measure(Round(9, merged, Choice()), Measured(1.5), signal)
+    found = read_options(RUN.to_json()).recipe.measure(
+        Round(9, merged, Choice()), Measured(1.5), signal
+    )
     assert found.next_gain == pytest.approx(expected)
 
 
@@ -128,12 +130,12 @@ def test_verify_recomputes_the_commits_with_the_recorded_gain(gain, fault):
     [
         ({"rate_factor": SQRT, "merge": gm.Sum()}, {1, 2, 3, 4, 6, 9}),
         ({"rate_factor": MEASURED}, {1}),
-        ({"rate_factor": MEASURED, "recipes": True, "raises_rate": True}, {1, 2, 3, 4, 6, 9}),
+        ({"rate_factor": MEASURED, "raises_rate": True}, {1, 2, 3, 4, 6, 9}),
         ({"rate_factor": SQRT}, None),
     ],
 )
 def test_the_optimizer_gets_few_values_however_the_nodes_vary(options, squares):
-    factor = RateFactor(resolve(gm.DiLoCo.auto(**options).to_json()).recipe, fragments=2)
+    factor = RateFactor(read_options(gm.DiLoCo.auto(**options).to_json()).recipe, fragments=2)
     draw = np.random.default_rng(0)
     seen = []
     for step in range(600):

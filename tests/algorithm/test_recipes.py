@@ -13,12 +13,12 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
-from gradientmail.algorithm.auto import for_job
+from gradientmail.algorithm.auto import JobKind, for_size
 from gradientmail.algorithm.recipes.base import Choice, Measured, Norms, Round, Signal
 from gradientmail.algorithm.recipes.classic import Classic
 from gradientmail.algorithm.recipes.fine_tuning import FineTuning
 from gradientmail.algorithm.recipes.pretraining import Pretraining
-from gradientmail.algorithm.resolved import resolve
+from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange.records import Manifest, RoundRecord
@@ -34,7 +34,9 @@ class Job:
 
     def __init__(self, move, *, nodes=4, steps=48, noise=0.0, passes=0, scales=True, **options):
         self._optimizer = options.pop("optimizer", "ordinary")
-        self.world = World(gm.DiLoCo.auto(total_samples=8 * nodes * steps, **TIMING | options))
+        algorithm = options.pop("algorithm", None)
+        total = 8 * nodes * steps
+        self.world = World(algorithm or gm.DiLoCo.auto(total_samples=total, **TIMING | options))
         self.factors = []
         """The factors of the first node's steps."""
         self._draw = np.random.default_rng(0)
@@ -117,7 +119,7 @@ def test_steps_that_reach_the_minimum_keep_the_learning_rate():
 
 def test_an_oscillating_run_backs_off_and_converges():
     job = Job(around_a_saddle, nodes=2, steps=160, noise=0.0001)
-    without = Job(around_a_saddle, nodes=2, steps=160, noise=0.0001, recipes=False)
+    without = Job(around_a_saddle, nodes=2, steps=160, noise=0.0001, outer_momentum=0.89)
     assert max(record.damping for record in job.records) == 1
     assert {record.momentum for record in job.records if record.damping == 1} == {0}
     assert abs(job.result - 1).max() < 0.25
@@ -141,8 +143,8 @@ def test_adversaries_get_plain_outer_steps():
 
 
 @pytest.mark.parametrize("is_fine_tuning", [False, True])
-@pytest.mark.parametrize("options", [{"outer_momentum": 0.9}, {"recipes": False}])
-def test_adversaries_can_have_the_usual_outer_step(options, is_fine_tuning):
+def test_adversaries_can_have_the_usual_outer_step(is_fine_tuning):
+    options = {"outer_momentum": 0.9}
     run = created(options, is_fine_tuning=is_fine_tuning, optimizer="adversarial").options
     assert (run.outer_lr, run.outer_momentum) == (0.7, 0.9)
 
@@ -216,14 +218,16 @@ def test_fine_tuning_applies_less_than_the_sum_as_the_gain_falls(factor, gain, s
 @pytest.mark.parametrize(("commits", "gain"), [(1, 1.0), (2, 0.5)])
 def test_an_overshoot_of_the_first_commit_does_not_back_fine_tuning_off(commits, gain):
     merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=2.0)] * 4
-    signal = Signal(-0.5, 0.8, 0.8, momentum=0.5, repeats=False)
+    signal = Signal(-0.5, 0.8, momentum=0.5, repeats=False)
     recipe = created({}, is_fine_tuning=True).recipe
     assert recipe.measure(Round(commits, merged, Choice()), Measured(), signal).next_gain == gain
 
 
 def test_fine_tuning_backs_off_once_its_steps_are_long_enough():
     job = Job(to_a_minimum, nodes=9, noise=0.1, fine_tuning=True)
-    without = Job(to_a_minimum, nodes=9, noise=0.1, fine_tuning=True, recipes=False)
+    without = Job(
+        to_a_minimum, nodes=9, noise=0.1, fine_tuning=True, merge=gm.Sum(), outer_momentum=0.89
+    )
     assert set(job.factors[24:]) == {1.5}
     assert max(record.momentum for record in job.records[12:]) == 0.58
     assert job.records[-1].mean
@@ -258,8 +262,8 @@ def test_a_fragment_of_a_few_elements_does_not_outvote_a_large_one(fine_tuning):
 
 def created(options, *, is_fine_tuning=False, optimizer="ordinary"):
     wanted = gm.DiLoCo.auto(total_samples=1000, **options)
-    run = for_job(wanted, is_fine_tuning=is_fine_tuning, shares_steps=True, optimizer=optimizer)
-    return resolve(replace(run, automatic=()).to_json())
+    run = for_size(wanted, JobKind(is_fine_tuning, optimizer=optimizer), nbytes=2**20, tensors=8)
+    return read_options(run.to_json())
 
 
 @pytest.mark.parametrize(
@@ -283,8 +287,8 @@ def test_stating_what_the_run_would_choose_changes_nothing(
     job = {"is_fine_tuning": is_fine_tuning, "optimizer": optimizer}
     usual = created({}, **job)
     assert (type(usual.recipe), usual.options.raises_rate) == (recipe, raises_rate)
-    names = ("outer_lr", "outer_momentum", "momentum_warmup", "mixing", "weights", "merge")
-    chosen = {name: getattr(usual.options, name) for name in (*names, "rate_factor", "recipes")}
+    names = ("outer_momentum", "momentum_warmup", "mixing", "weights", "merge")
+    chosen = {name: getattr(usual.options, name) for name in (*names, "rate_factor")}
     for stated in (chosen, *({name: value} for name, value in chosen.items())):
         assert created(stated, **job).options == usual.options, stated
 
@@ -300,7 +304,8 @@ def test_stating_what_the_run_would_choose_changes_nothing(
         ({"merge": gm.Rda()}, True),
         ({"rate_factor": 1}, True),
         ({"rate_factor": 2}, True),
-        ({"recipes": False}, True),
+        ({"outer_lr": 0.7}, False),
+        ({"raises_rate": False}, False),
     ],
 )
 def test_the_log_names_an_option_that_switches_a_recipe_off(options, is_named, is_fine_tuning):
@@ -309,18 +314,40 @@ def test_the_log_names_an_option_that_switches_a_recipe_off(options, is_named, i
     assert [event.options for event in told] == [tuple(options)] * is_named
 
 
+@pytest.mark.parametrize("optimizer", ["ordinary", "high_rate_sgd", "adversarial"])
 @pytest.mark.parametrize("is_fine_tuning", [False, True])
-def test_a_run_without_recipes_is_stored_as_before_and_keeps_its_rules(is_fine_tuning):
-    old = created({"recipes": False}, is_fine_tuning=is_fine_tuning)
-    assert type(old.recipe) is Classic
-    assert old.options.to_json().keys().isdisjoint(("recipes", "raises_rate"))
-    assert old.options.to_json()["outer_momentum"]["needs"] == "version 0.7.0 or newer"
-    assert gm.DiLoCo.auto(outer_momentum=0.9, recipes=True).differences(old.options) == []
+def test_the_log_names_only_what_was_passed_and_differs(optimizer, is_fine_tuning):
+    options = {"outer_lr": 0.5, "mixing": 0.0, "keep_every": 5, "optimizer": optimizer}
+    job = Job(down_a_slope, nodes=1, steps=1, fine_tuning=is_fine_tuning, **options)
+    told = [event for event in job.world.nodes[0].events if type(event) is gm.events.RecipeOff]
+    assert [event.options for event in told] == [("outer_lr",)]
 
 
-def test_a_fork_with_hand_tuned_options_has_no_recipe():
-    forked = replace(created({}).options, outer_lr=0.5)
-    assert type(resolve(forked.to_json()).recipe) is Classic
+def test_hand_tuned_options_have_no_recipe():
+    assert type(created({"outer_lr": 0.5}).recipe) is Classic
+
+
+@pytest.mark.parametrize(("is_fine_tuning", "recipe"), [(False, Pretraining), (True, FineTuning)])
+def test_a_given_outer_lr_holds_even_if_it_is_the_default(is_fine_tuning, recipe):
+    first = Round(0, [SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)] * 4, Choice())
+    usual = created({}, is_fine_tuning=is_fine_tuning).recipe
+    given = created({"outer_lr": 0.7}, is_fine_tuning=is_fine_tuning).recipe
+    assert (type(usual), usual.outer_lr(first)) == (recipe, 1.0)
+    assert (type(given), given.outer_lr(first)) == (recipe, 0.7)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        gm.DiLoCo(rate_factor="measured", **TIMING),
+        gm.DiLoCo.auto(rate_factor="measured", outer_lr=0.5, outer_momentum=0.8, **TIMING),
+    ],
+    ids=["plain", "hand-tuned"],
+)
+def test_a_measured_factor_is_measured_whatever_the_other_options(options):
+    job = Job(down_a_slope, noise=0.001, algorithm=options)
+    assert (job.records[0].gain, job.records[12].gain) == (1, 2)
+    assert job.violations() == ()
 
 
 @pytest.mark.parametrize("newer", [{"merge": {"kind": "median"}}, {"rate_factor": "x"}, {"x": 1}])

@@ -9,17 +9,16 @@ from gradientmail import DiLoCo
 from gradientmail.algorithm import guard
 from gradientmail.algorithm.guard import Move
 from gradientmail.algorithm.recipes.base import Choice, History, LateSteps, Measured, Norms, Round
-from gradientmail.algorithm.resolved import resolve
+from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
 
 NEW = DiLoCo(momentum_warmup=60)
 MEASURED = DiLoCo.auto(rate_factor="measured")
-"""As version 0.9.0 stores a new model's options: without ``recipes``."""
 DELTA = SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)
 
 
 def stored(options):
-    return resolve(options.to_json()).recipe
+    return read_options(options.to_json()).recipe
 
 
 def after(commits, learners=4):
@@ -37,18 +36,17 @@ def test_the_default_rate_falls_from_one_and_any_other_holds():
 
 
 @pytest.mark.parametrize(
-    ("wanted", "commits", "learners", "is_short", "share"),
+    ("commits", "learners", "is_short", "share"),
     [
-        (0.5, 0, 2, True, 1.0),
-        (0.5, 10, 2, False, 0.75),
-        (0.5, 20, 2, False, 0.5),
-        (0.5, 20, 2, True, 0.0),
-        (0.5, 0, 8, False, 0.5),
-        (0.25, 0, 2, True, 0.25),
+        (0, 2, True, 1.0),
+        (10, 2, False, 0.75),
+        (20, 2, False, 0.5),
+        (20, 2, True, 0.0),
+        (0, 8, False, 0.5),
     ],
 )
-def test_the_carried_share_follows_its_formula(wanted, commits, learners, is_short, share):
-    assert stored(NEW).carry(wanted, after(commits), LateSteps(0.15, learners, is_short)) == share
+def test_the_carried_share_follows_its_formula(commits, learners, is_short, share):
+    assert stored(NEW).carry(after(commits), LateSteps(0.15, learners, is_short)) == share
 
 
 @pytest.mark.parametrize(
@@ -65,24 +63,12 @@ def test_the_momentum_counts_with_a_length_that_follows_the_deltas():
 
 
 @pytest.mark.parametrize(
-    ("options", "caps"), [(MEASURED, [0.8, 0.6, 0.5]), (DiLoCo.auto(), [0.8, 0.8, 0.8])]
-)
-def test_only_a_stored_measured_run_lowers_the_cap_of_its_momentum(options, caps):
-    """The cap counts twice for four learners, so 18 times their norm gives a tenth of it as β."""
-    found = [momentum(options, commits, old=18.0) for commits in (60, 80, 1000)]
-    assert found == pytest.approx([cap / 10 for cap in caps])
-
-
-@pytest.mark.parametrize("options", [MEASURED, DiLoCo.auto(rate_factor="measured", recipes=True)])
-@pytest.mark.parametrize(
     ("own", "other", "learners", "gain"), [(1, 2, 4, 1), (2, 1, 4, 2**0.5), (2, 2, 1, 1)]
 )
-def test_a_fragments_gain_may_fall_behind_the_others_but_not_run_ahead(
-    options, own, other, learners, gain
-):
+def test_a_fragments_gain_may_fall_behind_the_others_but_not_run_ahead(own, other, learners, gain):
     fragments = [Measured(own), Measured(other)]
     history = History(is_alone=False, is_ending=False, own=fragments[0], fragments=fragments)
-    assert stored(options).choose(history, [DELTA] * learners).gain == pytest.approx(gain)
+    assert stored(MEASURED).choose(history, [DELTA] * learners).gain == pytest.approx(gain)
 
 
 def move(length, local_step=1000, steps=100, batch=8):

@@ -15,14 +15,12 @@ from gradientmail.verification.reading import memory
 norm = np.linalg.norm
 
 
-def merged(deltas, merge=Spectral, backend=NumpyBackend, averaged=(), bounded=True):
+def merged(deltas, merge=Spectral, backend=NumpyBackend, averaged=()):
     backend = backend()
     shape = deltas[0].shape
     buffers = [memoryview(np.float32(delta).tobytes()) for delta in deltas]
     given = [(Encoded({"w": buffer}.get, None), 1.0) for buffer in buffers]
-    tensors, _ = merge_of(
-        backend, merge(), [TensorSpec("w", "F32", shape)], given, averaged, bounded
-    )
+    tensors, _ = merge_of(backend, merge(), [TensorSpec("w", "F32", shape)], given, averaged)
     out = memory(4 * deltas[0].size)
     backend.combine(tensors["w"], backend.array(out, "F32", shape))
     return np.frombuffer(out, np.float32).reshape(shape)
@@ -102,7 +100,6 @@ def test_it_does_not_matter_whether_a_sum_cancels_exactly_or_nearly():
 def test_the_rounding_noise_of_a_low_rank_stays_small():
     draw = np.random.default_rng(0)
     exact = np.outer(draw.normal(size=64), draw.normal(size=200))
-    assert norm(merged([np.float16(exact)] * 2, bounded=False) - exact) < 3e-3 * norm(exact)
     assert norm(merged([np.float16(exact)] * 2) - merged([exact] * 2)) < 1e-3 * norm(exact)
 
 

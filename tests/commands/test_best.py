@@ -183,13 +183,3 @@ def test_a_run_can_be_ended_before_its_first_round_and_from_a_callback(cli):
     assert "the run is finished" in cli("status run").out
     for command in ("verify run", "export run model.safetensors", "delete run --yes"):
         assert cli(command).status == 0
-
-
-def test_verify_finds_a_commit_after_the_end(cli):
-    train({}, steps=12, total_samples=10)
-    assert cli("verify run").status == 0
-    Path("run/gates/0000000011.json").unlink()
-    Path("run/gates/0000000011.json").write_text('{"shut":true}')
-    ended = cli("verify run")
-    assert ended.status == 1
-    assert "the run had ended with round 10" in ended.out

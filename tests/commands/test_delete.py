@@ -63,7 +63,7 @@ def test_nothing_is_left_of_any_kind_of_object(cli):
     keys = [
         *(layout.END, layout.SCALE, layout.WANTED, f"{layout.UPLOADS}001", layout.JOBS + "a" * 32),
         *(layout.start_key(0), layout.sample_key("a" * 32), layout.seed_key(SEED, "a")),
-        *(layout.catalog_key(0), layout.cursor_key("a" * 32, 3, "past"), layout.gate_key(2)),
+        *(layout.catalog_key(0), layout.cursor_key("a" * 32, 3, "past"), "gates/0000000002.json"),
         *(layout.stop_key("round", 5), layout.out_key("a"), layout.swept_key(1)),
         *(layout.unit_key("u", 1), layout.done_key("u")),
         *(layout.marker_key(marker), layout.unit_start_key(marker), layout.arrival_key("go", "a")),

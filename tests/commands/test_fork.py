@@ -13,6 +13,8 @@ from safetensors.numpy import load_file
 from tests.patterns.waiting import until
 
 import gradientmail as gm
+from gradientmail.algorithm.recipes.classic import Classic
+from gradientmail.algorithm.resolved import read_options
 from gradientmail.exchange.exchange import Exchange
 
 PLAIN = {"sync_every": 2, "fragments": 2, "overlap_steps": 0, "outer_lr": 1.0, "outer_momentum": 0}
@@ -114,21 +116,13 @@ def test_a_fork_takes_other_options(cli):
     assert start_of("new") == [69, 70, 70]
 
 
-@pytest.mark.parametrize(("change", "recipes"), [("outer_lr=0.5", None), ("keep_every=5", True)])
-def test_a_fork_says_when_its_options_switch_the_recipe_off(change, recipes, cli):
+@pytest.mark.parametrize(("change", "is_off"), [("outer_lr=0.5", True), ("keep_every=5", False)])
+def test_a_fork_says_when_its_options_switch_the_recipe_off(change, is_off, cli):
     gm.Session(model(), "run").close()
     forked = cli(f"fork run new --set {change}")
-    assert ("recipe off" in forked.err) is not bool(recipes)
+    assert ("recipe off" in forked.err) is is_off
     stored = json.loads(Path("new/manifest.json").read_text())["algorithm"]
-    assert gm.DiLoCo.from_json(stored).recipes is recipes
-
-
-def test_a_fork_without_recipes_stores_no_option_that_came_with_them(cli):
-    options = gm.DiLoCo.auto(total_samples=1000, rate_factor="measured", raises_rate=True)
-    gm.Session(model(), "run", algorithm=options).close()
-    assert cli("fork run new --set recipes=false").status == 0
-    parent, fork = (json.loads(Path(f"{run}/manifest.json").read_text()) for run in ("run", "new"))
-    assert parent["algorithm"].keys() - fork["algorithm"].keys() == {"recipes", "raises_rate"}
+    assert isinstance(read_options(stored).recipe, Classic) is is_off
 
 
 @pytest.mark.full_size

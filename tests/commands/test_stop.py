@@ -101,7 +101,7 @@ def test_by_default_nodes_get_four_rounds_and_three_seconds(ago, step_seconds, r
     ("first", "second", "request_left", "is_late"),
     [
         ("--cancel", "--at-round 11", ("round", 11), True),
-        ("--cancel", "--at-tokens 1700", ("samples", 1700), True),
+        ("--cancel", "--at-samples 1700", ("samples", 1700), True),
         ("--at-round 11", "", ("round", 11), False),
         ("--at-round 11", "--cancel", None, True),
         ("--at-round 11", "--at-round 500", ("round", 500), True),
@@ -119,14 +119,14 @@ def test_a_request_replaces_the_one_before(first, second, request_left, is_late,
     assert requests() == ([request_left] if request_left else [])
 
 
-@pytest.mark.parametrize("flag", ["--at-round 9", "--at-samples 1600", "--at-tokens 1e40"])
+@pytest.mark.parametrize("flag", ["--at-round 9", "--at-samples 1600", "--at-samples 1e40"])
 def test_a_stop_that_the_run_cannot_reach_is_refused(flag, cli):
     history(10)
     assert (cli(f"stop run {flag}").status, requests()) == (2, [])
 
 
 def test_a_run_without_counts_of_samples_stops_only_by_round(recorded, cli):
-    assert [cli(f"stop run {x}").status for x in ("--at-tokens 1M", "--at-round 99")] == [2, 0]
+    assert [cli(f"stop run {x}").status for x in ("--at-samples 1M", "--at-round 99")] == [2, 0]
 
 
 def test_a_request_that_cannot_be_written_leaves_the_older_one(cli, monkeypatch):

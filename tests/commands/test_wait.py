@@ -12,7 +12,7 @@ from tests.session.models import QUICK
 
 import gradientmail as gm
 from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import SHUT_GATE
+from gradientmail.exchange.exchange import SEAL
 from gradientmail.exchange.records import Beat
 
 
@@ -43,7 +43,7 @@ def wait(cli, monkeypatch):
 
 def finish():
     plant(layout.END, b"{}")
-    plant(layout.gate_key(40), SHUT_GATE)
+    plant(layout.round_key(40), SEAL)
     for name in "ab":
         shutil.rmtree(f"run/leases/{name}", ignore_errors=True)
 

@@ -26,8 +26,8 @@ def rank_trains(folder):
         ticks.append(inner.last_epoch if stepped.param_groups[0]["lr"] else IDLE)
 
     with script.session(folder, optimizer=optimizer, scheduler=scheduler) as session:
-        loader = session.shard(loader, steps=21, accumulation=2)
-        for _ in range(4):
+        loader = session.shard(loader, accumulation=2)
+        for _ in session.epochs(4, max_steps=21):
             for rows in loader:
                 with accelerator.accumulate(script.model):
                     accelerator.backward(script.loss(rows))

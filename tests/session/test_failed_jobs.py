@@ -261,24 +261,22 @@ def leaving_program(folder, ending):
     store = Unreliable(gm.FilesystemMailbox(folder))
     is_stranded = ending.startswith("stranded")
     session = script.session(store, **IMPATIENT if is_stranded else {})
-    counts_epochs = ending == "stranded in its own epochs"
-    loader = session.shard(script.loader, epochs=4 if counts_epochs else None)
-    for epoch in range(4) if counts_epochs else session.epochs(4):
+    loader = session.shard(script.loader)
+    for epoch in session.epochs(4):
         if ending == "inside an epoch" and epoch == 2:
             script.step(next(iter(loader)))
             break
         script.epoch(loader)
         if is_stranded:
             store.strike("full")
-        if epoch == 2 and not counts_epochs:
+        if epoch == 2:
             break
     if ending == "other weights":
         script.model[0].weight.data.fill_(1000)
 
 
-@pytest.mark.parametrize("ending", ["stranded after break", "stranded in its own epochs"])
-def test_a_failure_that_no_call_can_raise_sets_the_exit_status(ending, tmp_path):
-    with Forked(leaving_program, tmp_path / "run", ending) as process:
+def test_a_failure_that_no_call_can_raise_sets_the_exit_status(tmp_path):
+    with Forked(leaving_program, tmp_path / "run", "stranded after break") as process:
         assert process.wait() == 1
         (path,) = tmp_path.glob("*.safetensors")
         assert str(path) in process.stderr.splitlines()[-1]

@@ -31,7 +31,7 @@ from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import Outgoing
 from gradientmail.node.run import Run
 from gradientmail.node.running_node import RunningNode
-from gradientmail.node.syncer import best, deltas, last_round
+from gradientmail.node.syncer import best, deltas
 from gradientmail.node.syncer import round as round_module
 from gradientmail.node.syncer.aggregation import collector as collecting
 from gradientmail.node.syncer.aggregation import election, sweeper
@@ -437,22 +437,13 @@ def leaves_before_the_last_round(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RunningNode, "_await_last_round", _nothing)
 
 
-def trusts_the_gate_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def leaves_without_a_seal(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leaving node seals nothing, although a closer may not know that the end is due."""
 
     async def seal(ending: RunEnd) -> None:
         ending._note_barred(ending._commit_log.next_round)
 
     monkeypatch.setattr(RunEnd, "seal", seal)
-
-
-def never_waits_for_an_open_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    decide = last_round.decide
-    monkeypatch.setattr(
-        last_round,
-        "decide",
-        lambda facts: last_round.State.OVER if facts.is_gate_open else decide(facts),
-    )
 
 
 def names_a_swept_state(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -510,7 +501,6 @@ LONG = Scenario(
 GONE = scenario(
     replace(TWO, quorum_size=3), 3, at(12.0, "crash", 2, 1.0, again=False), seconds=200.0
 )
-KILLED_AT_THE_GATE = replace(BY_LENGTH, strikes=(Strike(0, 3, "crash after", "gates"),))
 UNAWARE_CLOSER = replace(ON_REQUEST, faults=(*ON_REQUEST.faults, at(8.0, "pause", 0, 40.0)))
 LONG_EVALUATIONS = Scenario(
     replace(FAST, keep_every=1000),
@@ -521,8 +511,7 @@ LONG_EVALUATIONS = Scenario(
 
 BREAKAGES = [
     Breakage("leaves before the end", leaves_before_the_last_round, "end", BY_LENGTH),
-    Breakage("trusts the gate alone", trusts_the_gate_alone, "end", UNAWARE_CLOSER),
-    Breakage("ignores an open gate", never_waits_for_an_open_round, "end", KILLED_AT_THE_GATE),
+    Breakage("leaves without a seal", leaves_without_a_seal, "end", UNAWARE_CLOSER),
     Breakage("names a swept state", names_a_swept_state, "deletes", LONG_EVALUATIONS),
     Breakage("sweeps the best state", sweeps_the_best_state, "deletes", scenario(evaluate_every=1)),
     Breakage("commits without put-if-absent", commits_over_a_record, "told", RACE),

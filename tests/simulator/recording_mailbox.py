@@ -23,7 +23,7 @@ from gradientmail.backend.base import Backend
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import compression, layout
 from gradientmail.exchange.cursors import Cursor, read_cursor
-from gradientmail.exchange.exchange import SEAL, SHUT_GATE, Exchange
+from gradientmail.exchange.exchange import SEAL, Exchange
 from gradientmail.exchange.layout import BlobKey
 from gradientmail.exchange.payload import sha256_hex
 from gradientmail.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
@@ -48,6 +48,7 @@ from gradientmail.verification.structure import (
 SIMULATED_INVARIANTS: Mapping[str, str] = MappingProxyType(
     dict(INVARIANTS)
     | {
+        "end": "a run is sealed only when its end is due, and nodes leave with its last round",
         "readable": "a reader gets every member of every object that a node stores",
         "order": "a record is written after its payloads, and a claim after the previous commit",
         "deletes": "nothing is deleted that a node may still need",
@@ -168,9 +169,7 @@ class RecordingMailbox(MemoryMailbox):
 
     def _has_ended(self) -> bool:
         """Whether no further round can be committed."""
-        number = len(self.records)
-        is_shut = self._objects.get(layout.gate_key(number)) == SHUT_GATE
-        return is_shut or self._objects.get(layout.round_key(number)) == SEAL
+        return self._objects.get(layout.round_key(len(self.records))) == SEAL
 
     # Every operation that changes something
 
@@ -360,8 +359,6 @@ class RecordingMailbox(MemoryMailbox):
                 self.report("end", key, "it is sealed, but the run's end is not due")
             return
         record = RoundRecord.from_bytes(data)
-        if self._objects.get(layout.gate_key(number)) == SHUT_GATE:
-            self.report("end", key, "its gate is shut")
         for violation in record_violations(self.run, number, record):
             self._report_violation(violation)
         fragment = self.run.schedule.fragment(number)

@@ -60,8 +60,9 @@ type CallStrike = Literal["lost before", "lost after", "crash before", "crash af
 type WorkStrike = Literal["work before", "work after"]
 """Whether a background job raises ``MemoryError`` before or after it has done its work."""
 type StrikeKind = CallStrike | WorkStrike
-type Counted = Literal["all", "ending", "gates"]
-"""Which store calls a strike counts: all, those once the run's end is due, or writes of gates."""
+type Counted = Literal["all", "ending", "seals"]
+"""Which store calls a strike counts: all, those once the run's end is due, or of these only the
+seals and the commits that race with them."""
 
 CALL_STRIKES = get_args(CallStrike.__value__)
 WORK_STRIKES = get_args(WorkStrike.__value__)
@@ -227,8 +228,8 @@ def ending_scenario(seed: int) -> Scenario:
         faults.append(fault("end_run"))
     how = random.choice(CALL_STRIKES)
     strike = Strike(0, random.randrange(1, 45), how, "ending")
-    if total is not None and random.random() < 0.4:
-        strike = Strike(0, random.choice((1, 2)), how, "gates")
+    if random.random() < 0.4:
+        strike = Strike(0, random.choice((1, 2)), how, "seals")
     return Scenario(
         algorithm=replace(random.choice(ENDING_ALGORITHMS), total_samples=total),
         nodes=nodes,

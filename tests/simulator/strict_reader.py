@@ -8,7 +8,7 @@ from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.cursors import read_cursor
 from gradientmail.exchange.evaluations import EvaluationLog
-from gradientmail.exchange.exchange import OPEN_GATE, SEAL, SHUT_GATE, Exchange
+from gradientmail.exchange.exchange import SEAL
 from gradientmail.exchange.fields import canonical
 from gradientmail.exchange.records import (
     Beat,
@@ -39,8 +39,6 @@ def _as_understood(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> 
         return Claim.from_bytes(data).to_bytes()
     if layout.parse_beat_key(key) is not None:
         return Beat.from_bytes(data).to_bytes()
-    if (gate := layout.parse_gate_key(key)) is not None:
-        return SHUT_GATE if at_once(Exchange(store).is_shut(gate)) else OPEN_GATE
     if layout.parse_swept_key(key) is not None or key == layout.END:
         return b"{}"
     if layout.parse_cursor_key(key) is not None:

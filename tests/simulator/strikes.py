@@ -53,10 +53,11 @@ class StrikingMailbox(WrappedMailbox):
 
     def _kinds_of(self, call: Call) -> Iterator[Counted]:
         yield "all"
-        if self._is_ending():
-            yield "ending"
-        if call.operation == "put_if_absent" and call.key.startswith(layout.GATES):
-            yield "gates"
+        if not self._is_ending():
+            return
+        yield "ending"
+        if call.operation == "put_if_absent" and call.key.startswith(layout.ROUNDS):
+            yield "seals"
 
     @override
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:

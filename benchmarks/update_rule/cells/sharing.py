@@ -52,7 +52,6 @@ def train_together(
                 lambda: node.learner.run_state().rate_factor,
                 ExitStack(),
                 lambda: node.learner.run_state().momentum_power,
-                lambda: options.get("recipes", True),
             )
         await node.join()
         for step in steps:

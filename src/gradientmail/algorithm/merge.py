@@ -48,7 +48,6 @@ class Merge:
     """The parameters that the deltas start from. The weighted mean needs none."""
     commits: int = 0
     """The number of commits that the fragment has had."""
-    """Whether the length of a slice's deltas is their ``root_mean_square``."""
 
     def run(
         self,

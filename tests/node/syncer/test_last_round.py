@@ -14,7 +14,6 @@ from tests.simulator.virtual_time import run_virtual
 import gradientmail as gm
 from gradientmail.events import EndNotStored, StopIgnored
 from gradientmail.exchange import layout
-from gradientmail.node.syncer.last_round import Facts, State, decide
 
 
 def is_stopping(node):
@@ -178,25 +177,6 @@ def test_a_loop_is_warned_at_once_when_its_steps_can_no_longer_be_committed():
         await second.close()
 
     run_virtual(main)
-
-
-@pytest.mark.parametrize(
-    ("true", "state"),
-    [
-        ("is_over others_train others_close", State.OVER),
-        ("has_its_length others_train others_close", State.AWAIT_STEPS),
-        ("has_its_length others_train others_close is_overdue", State.SHUT_GATE),
-        ("has_its_length others_close", State.SHUT_GATE),
-        ("has_its_length is_gate_open others_close", State.AWAIT_COMMIT),
-        ("has_its_length is_gate_open others_close is_overdue", State.SEAL),
-        ("has_its_length is_gate_open", State.SEAL),
-        ("others_train others_close", State.AWAIT_STEPS),
-        ("others_train others_close is_overdue", State.SEAL),
-        ("", State.SEAL),
-    ],
-)
-def test_what_a_leaving_node_does(true, state):
-    assert decide(Facts(*(name in true.split() for name in Facts._fields))) is state
 
 
 @pytest.mark.parametrize("how", ["crash before", "crash after", "pause after", "lost after"])

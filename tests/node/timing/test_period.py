@@ -433,8 +433,8 @@ def test_the_closer_keeps_up_with_many_distant_nodes(monkeypatch):
 @pytest.mark.parametrize(
     ("options", "kept"),
     [
-        (replace(OPEN, recipes=False), 1),
-        (replace(THIN, sync_every=4, recipes=False), 0.5),
+        (replace(OPEN, outer_momentum=0.8), 1),
+        (replace(THIN, sync_every=4, outer_momentum=0.8), 0.5),
         (OPEN, 0.7),
     ],
 )

@@ -61,15 +61,6 @@ class TestEpochs(LoopContract):
             yield from loader
 
 
-class TestEpochsThatTheScriptCounts(LoopContract):
-    stored_samples = 180
-
-    def batches(self, script, session, loader):
-        loader = session.shard(loader, epochs=script.epochs)
-        for _ in range(script.epochs):
-            yield from loader
-
-
 class TestSteps(LoopContract):
     def batches(self, script, session, loader):
         for _ in session.steps(script.steps, samples=script.batch_size):

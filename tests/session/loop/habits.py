@@ -27,7 +27,7 @@ def one_of(*values):
 class Habits:
     """What a script does. Every combination is valid: a habit that does not apply is ignored."""
 
-    loop: str = one_of("epochs", "steps", "shard(epochs)", "shard(steps)", "epochs")
+    loop: str = one_of("epochs", "steps", "epochs")
     first: int = one_of(0, 1)
     """The number of the first epoch or step."""
     epochs: int = one_of(4, 1, 2, 3, 6)
@@ -82,14 +82,9 @@ class Habits:
         return self.loop != "steps"
 
     @property
-    def counts_epochs(self):
-        """Whether the script has the older form, which gives ``shard`` the length."""
-        return self.loop.startswith("shard")
-
-    @property
     def resumes_range(self):
         """Whether a script that resumes begins its range after the checkpoint."""
-        return self.resumes == "model and range" or self.counts_epochs
+        return self.resumes == "model and range"
 
     @property
     def is_capped(self):
@@ -99,7 +94,7 @@ class Habits:
         """
         steps = 4 if self.schedule in ("per epoch", "both") else 3
         has_room = self.batches >= steps * self.accumulation
-        return self.cap != "none" and self.loop in ("epochs", "shard(epochs)") and has_room
+        return self.cap != "none" and self.has_epochs and has_room
 
     @property
     def examples(self):
@@ -108,7 +103,7 @@ class Habits:
 
     @property
     def steps_on_rest(self):
-        if self.loop == "shard(steps)" or self.accumulation > self.batches:
+        if self.accumulation > self.batches:
             return self.has_epochs
         return self.has_epochs and self.rest in ("last batch", "after the pass")
 
@@ -120,18 +115,6 @@ class Habits:
     def updates(self):
         """The calls of ``optimizer.step`` in a step. Outside a pass, each is a step of its own."""
         return 2 if self.updates_twice and not self.steps_after_pass else 1
-
-    @property
-    def leaves_run_open(self):
-        """In the older form, a ``break`` before the length that ``shard`` got is an early stop."""
-        is_short = self.spared_steps > 0 or self.is_capped
-        return self.stop == "break" or (self.loop == "shard(epochs)" and is_short)
-
-    @property
-    def skipped(self):
-        """The ``overflows``. In the older form, a pass without any step is an evaluation."""
-        is_short = self.batches < 4 * self.accumulation
-        return () if self.counts_epochs and is_short else self.overflows
 
     @property
     def has_global_counter(self):
@@ -214,7 +197,7 @@ class Process:
         self.model.train(not habits.in_eval_mode)
         kind = torch.optim.AdamW if habits.has_defaults else torch.optim.SGD
         self.optimizer = kind(self.model.parameters(), lr=RATE)
-        self.scaler = torch.amp.GradScaler("cpu", enabled=bool(habits.skipped))
+        self.scaler = torch.amp.GradScaler("cpu", enabled=bool(habits.overflows))
         self.by_step = self._step_schedulers()
         self.by_epoch = []
         if habits.schedule in ("per epoch", "both"):
@@ -270,7 +253,6 @@ class Process:
         has_state = self.habits.resumes == "session too" and hasattr(self.session, "state_dict")
         self.checkpoint = {
             "next": number + 1,
-            "step": self.session.global_step,
             "epochs": self.epoch + 1 if self.habits.has_epochs else 0,
             "schedule": self.by_step[0].last_epoch // self.habits.updates if self.by_step else 0,
             "skips": self.skips,
@@ -303,8 +285,7 @@ class Process:
                 if self.habits.crashes:
                     session.__exit__(Handover, Handover(), None)
                 session.close()
-        has_stopped = self.habits.stop == "break" or self.habits.counts_epochs
-        if session and has_stopped:  # otherwise the loop has closed it
+        if session and self.habits.stop == "break":  # otherwise the loop has closed it
             session.close()
         return self
 
@@ -314,18 +295,12 @@ class Process:
         if not habits.has_epochs:
             return self.session.batches(loader)
         options = {"accumulation": habits.accumulation} if habits.steps_on_rest else {}
-        if habits.loop == "shard(epochs)":
-            options["epochs"] = range(self.start, habits.first + habits.epochs)
-        elif habits.loop == "shard(steps)":
-            options["steps"] = range(self.restored["step"] if self.restored else 0, habits.steps)
         return self.session.shard(loader, **options)
 
     def _over_epochs(self):
         habits = self.habits
-        loader = None if habits.makes_loaders and not habits.counts_epochs else self._loader()
-        numbers = range(self.start, habits.first + habits.epochs)
-        if not habits.counts_epochs:
-            numbers = self.session.epochs(numbers)
+        loader = None if habits.makes_loaders else self._loader()
+        numbers = self.session.epochs(range(self.start, habits.first + habits.epochs))
         self._restore_session()
         if habits.looks == "peek first" and loader is not None:
             next(iter(loader))
@@ -367,7 +342,7 @@ class Process:
         has_rest = is_open and habits.steps_on_rest
         if has_rest:
             self._step()
-        is_skipped = self.tries - 1 in habits.skipped
+        is_skipped = self.tries - 1 in habits.overflows
         seems_open = has_rest or (is_skipped and habits.steps_on_rest)  # a step may yet follow
         self.has_read_last_pass = not (seems_open or habits.is_capped or habits.spared_steps)
         self.last_skips += is_skipped
@@ -398,14 +373,13 @@ class Process:
         if self.habits.stop == "end_run":
             self.session.end_run()
             if not self.has_ended_run:
-                self.has_ended_in_skip = self.tries - 1 in self.habits.skipped
+                self.has_ended_in_skip = self.tries - 1 in self.habits.overflows
             self.has_ended_run = True
         is_plain = isinstance(self.session, NoSession)
-        return self.habits.stop == "break" or self.habits.counts_epochs or is_plain
+        return self.habits.stop == "break" or is_plain
 
     def _look(self, loader, *now):
         looks = self.habits.looks
-        counts_epochs = self.habits.counts_epochs
         if looks == "peek" and looks in now:
             next(iter(loader))
         elif looks in now:
@@ -413,7 +387,7 @@ class Process:
             is_known = looks == "eval first" and not self.habits.in_eval_mode
             # If a scaler has skipped all of its steps, the first pass looks like the evaluation.
             has_stepped = bool(self.updates) and self.updates[-1].epoch == self.epoch
-            is_known |= looks == "afterwards" and not counts_epochs and has_stepped
+            is_known |= looks == "afterwards" and has_stepped
             with torch.set_grad_enabled(is_known):
                 self.evaluations.append(sorted(torch.cat(list(loader)).tolist()))
             self.model.train(not self.habits.in_eval_mode)
@@ -432,7 +406,7 @@ class Process:
         habits = self.habits
         step = self.session.global_step
         skips = self.skips, self.last_skips
-        overflows = self.tries in habits.skipped
+        overflows = self.tries in habits.overflows
         has_rate = isinstance(self.session, NoSession) or not self.session._loop.is_idle
         if overflows:
             self.model.bias.grad.fill_(math.inf)

@@ -111,3 +111,9 @@ def together(train, *scripts, store=None, **options):
 
     with ThreadPoolExecutor(len(scripts)) as threads:
         return list(threads.map(node, "abcd", scripts))
+
+
+def one_epoch(session, loader):
+    """The batches of a job that has one epoch."""
+    loader = session.shard(loader)
+    return (batch for _ in session.epochs(1) for batch in loader)

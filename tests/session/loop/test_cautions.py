@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from tests.session.loop.scripts import Script, run_at, together
+from tests.session.loop.scripts import Script, together
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR, LinearLR, ReduceLROnPlateau
 
 import gradientmail as gm
@@ -23,8 +23,8 @@ def cautions_of(make, *, epochs=2, loop="epochs", **options):
                 script.step()
                 after_step(session, step)
             return script.cautions()
-        loader = session.shard(script.loader, epochs=None if loop == "epochs" else epochs)
-        for epoch in session.epochs(epochs) if loop == "epochs" else range(epochs):
+        loader = session.shard(script.loader)
+        for epoch in session.epochs(epochs):
             for index, rows in enumerate(loader):
                 script.step(rows)
                 after_step(session, 12 * epoch + index)
@@ -80,7 +80,6 @@ def warmup_by_hand_beside_a_scheduler(optimizer):
     ("make", "loop", "epochs", "subjects"),
     [
         (by_hand(lambda _, count: count), "epochs", 1, ["counter"]),
-        (by_hand(lambda _, count: count), "shard", 1, ["counter"]),
         (warmup_by_hand_beside_a_scheduler, "epochs", 1, ["counter"]),
         (scheduler(is_given=False, per="step"), "epochs", 1, ["scheduler"]),
         (scheduler(is_given=False, per="step"), "steps", 1, ["scheduler"]),
@@ -93,7 +92,6 @@ def warmup_by_hand_beside_a_scheduler(optimizer):
         (plateau_within_epochs, "epochs", 2, []),
         (scheduler(is_given=True, per="step"), "epochs", 3, []),
         (scheduler(is_given=True, per="epoch"), "epochs", 3, []),
-        (scheduler(is_given=False, per="epoch"), "shard", 3, []),
     ],
 )
 def test_a_rate_that_the_session_cannot_follow_is_reported(make, loop, epochs, subjects):
@@ -136,24 +134,6 @@ def test_a_second_training_pass_is_kept_and_reported():
             script.step(rows)
     assert script.cautions() == ["second pass"]
     assert script.events[-1].steps == 48
-
-
-def test_a_script_that_counts_its_epochs_is_told_before_it_acts_out_missed_ones():
-    script = Script()
-    with script.session(run_at(30, 48)) as session:
-        next(iter(session.shard(script.loader, epochs=4)))
-    caution = next(each for each in script.events if isinstance(each, gm.events.LoopCaution))
-    assert (caution.subject, script.rates) == ("missed epochs", [])
-    assert "session.epochs" in caution.advice
-
-
-def test_a_script_that_counts_epochs_of_one_step_is_told():
-    script = Script(batch_size=96)
-    with script.session(gm.MemoryMailbox(), scheduler=script.scheduler) as session:
-        loader = session.shard(script.loader, steps=4, accumulation=1)
-        for _ in range(4):
-            script.epoch(loader)
-    assert script.cautions() == ["short epochs"]
 
 
 def test_a_script_that_relies_on_the_length_of_a_pass_is_told():

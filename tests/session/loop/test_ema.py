@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from tests.session.loop.scripts import ROWS, Script, run_at
+from tests.session.loop.scripts import ROWS, Script, one_epoch, run_at
 from tests.session.ranks.launch import on_ranks
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -30,8 +30,8 @@ def test_a_late_node_adds_one_update_for_each_optimizer_step(accumulation):
     script = Script()
     average = marked(script.model)
     with script.session(run_at(30, 48), ema=lambda: average, ema_decay=0.95) as session:
-        loader = session.shard(script.loader, epochs=4)
-        for _ in range(4):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(4):
             for count, rows in enumerate(loader, 1):
                 script.loss(rows).backward()
                 if count % accumulation == 0:
@@ -48,7 +48,7 @@ def test_an_average_whose_tensors_are_dead_is_reported(is_updated):
     events = []
     options = {"ema": average, "ema_decay": 0.9, "callbacks": [events.append]}
     with script.session(gm.MemoryMailbox(), **options) as session:
-        for rows in session.shard(script.loader, epochs=1):
+        for rows in one_epoch(session, script.loader):
             script.step(rows)
             if is_updated:
                 average[:] = updated(average, script.model, 0.9)
@@ -91,8 +91,8 @@ def rank_evaluates_between_steps(folder):
     average = marked(script.model)
     loader = DataLoader(ROWS, 4, sampler=DistributedSampler(ROWS))
     with script.session(folder, ema=average, ema_decay=0.95) as session:
-        loader = session.shard(loader, epochs=4)
-        for _ in range(4):
+        loader = session.shard(loader)
+        for _ in session.epochs(4):
             for rows in loader:
                 script.step(rows)
                 average[:] = updated(average, script.model, 0.95)

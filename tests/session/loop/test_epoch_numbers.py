@@ -531,13 +531,12 @@ def test_the_ranks_of_ddp_get_the_same_epochs_and_steps(tmp_path):
     assert first == second == ({2: 36, 3: 48}, rates, commit(tmp_path).tolist())
 
 
-@pytest.mark.parametrize("mistake", ["no epochs", "no shard", "twice"])
+@pytest.mark.parametrize("mistake", ["no epochs", "no shard"])
 def test_a_loop_that_lacks_a_part_is_refused(mistake):
     script = Script()
     mistakes = {
         "no epochs": lambda: script.epoch(session.shard(script.loader)),
         "no shard": lambda: [script.epoch(script.loader) for _ in session.epochs(2)],
-        "twice": lambda: (session.shard(script.loader, epochs=2), session.epochs(2)),
     }
     refusal = pytest.raises((RuntimeError, TypeError), match=r"session\.(epochs|shard)")
     with refusal, script.session(gm.MemoryMailbox()) as session:

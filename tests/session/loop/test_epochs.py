@@ -6,10 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from tests.session.loop.scripts import PROBES, ROWS, Script, commit, run_at, values
-from tests.session.ranks.launch import on_ranks
-from torch.optim.lr_scheduler import ExponentialLR, ReduceLROnPlateau
-from torch.utils.data import DataLoader, DistributedSampler
+from tests.session.loop.scripts import PROBES, Script, commit, run_at, values
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 import gradientmail as gm
 from gradientmail.commands import main
@@ -29,9 +27,9 @@ def test_a_lone_node_does_what_the_plain_script_does(accumulation):
     # With this outer step, a lone node's commits are exactly its own weights.
     run = gm.DiLoCo(8, 2, overlap_steps=0, flush_on_close=True, outer_lr=1, outer_momentum=0)
     with script.session(store, scheduler=script.scheduler, algorithm=run) as session:
-        loader = session.shard(script.loader, epochs=4)
+        loader = session.shard(script.loader)
         assert (len(loader), loader.batch_size) == (12, 8)
-        assert [script.epoch(loader) for _ in range(4)] == [12] * 4
+        assert [script.epoch(loader) for _ in session.epochs(4)] == [12] * 4
         saved = values(script.model)
         assert session.state_dict() == {}
     alone = plain(accumulation=accumulation)
@@ -48,26 +46,12 @@ def test_a_late_node_makes_the_remaining_steps_at_their_rates(batch_size, accumu
     store = run_at(30, 48)
     script = Script(**options)
     with script.session(store, scheduler=script.scheduler) as session:
-        loader = session.shard(script.loader, epochs=4)
-        for _ in range(4):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(4):
             script.epoch(loader)
     rates = plain(**options).rates
-    assert script.rates == [0, 0, *PROBES, *rates[len(rates) * 30 // 48 :]]
+    assert script.rates == [*PROBES, *rates[len(rates) * 30 // 48 :]]
     assert session.samples_seen == 4 * 96
-
-
-def test_a_scheduler_by_epochs_is_left_to_the_script():
-    store = run_at(30, 48)
-    script = Script()
-    script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.08)
-    scheduler = ExponentialLR(script.optimizer, 0.5)
-    with script.session(store, scheduler=scheduler) as session:
-        loader = session.shard(script.loader, epochs=4)
-        for _ in range(4):
-            for rows in loader:
-                script.step(rows)
-            scheduler.step()
-    assert script.rates == [0, 0, *PROBES] + [0.02] * 6 + [0.01] * 12
 
 
 def test_missed_epochs_are_no_plateau():
@@ -75,12 +59,12 @@ def test_missed_epochs_are_no_plateau():
     script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.08)
     scheduler = ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0)
     with script.session(run_at(48, 72), scheduler=scheduler) as session:
-        loader = session.shard(script.loader, epochs=6)
-        for _ in range(6):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(6):
             for rows in loader:
                 script.step(rows)
             scheduler.step(1.0)
-    assert script.rates == [0] * 4 + [0.08] * 12 + [0.04] * 12
+    assert script.rates == [0.08] * 12 + [0.04] * 12
 
 
 @pytest.mark.parametrize(("first_epoch", "run_step"), [(2, 30), (2, 28), (0, 30)])
@@ -91,12 +75,11 @@ def test_a_schedule_that_is_ahead_of_the_run_waits_for_it(first_epoch, run_step)
         script.scheduler.step()
     script.rates.clear()
     with script.session(run_at(run_step, 48), scheduler=script.scheduler) as session:
-        loader = session.shard(script.loader, epochs=range(first_epoch, 4))
-        for _ in range(first_epoch, 4):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(range(first_epoch, 4)):
             script.epoch(loader)
     rates = plain().rates
-    idle = [0] * (2 - first_epoch) + PROBES
-    assert script.rates == idle + [rates[30]] * (30 - run_step) + rates[30:]
+    assert script.rates == PROBES + [rates[30]] * (30 - run_step) + rates[30:]
 
 
 @pytest.mark.parametrize("run_step", [None, 23, 24])
@@ -106,8 +89,8 @@ def test_a_checkpoint_goes_on_in_a_new_run_and_in_one_that_is_a_little_behind(ru
     for _ in range(2):
         script.epoch(script.loader)
     with script.session(store, scheduler=script.scheduler) as session:
-        loader = session.shard(script.loader, epochs=range(2, 4))
-        for _ in range(2, 4):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(range(2, 4)):
             script.epoch(loader)
     assert script.rates == plain().rates
     assert session.progress == 1
@@ -116,31 +99,22 @@ def test_a_checkpoint_goes_on_in_a_new_run_and_in_one_that_is_a_little_behind(ru
 def test_the_last_checkpoint_of_another_run_does_not_finish_this_one():
     script = Script()
     with script.session(run_at(12, 48)) as session:
-        session.shard(script.loader, epochs=range(4, 4))
+        loader = session.shard(script.loader)
+        for _ in session.epochs(range(4, 4)):
+            script.epoch(loader)
     assert session.progress == 0.25
 
 
-def test_a_script_that_comes_to_a_finished_run_saves_its_result():
-    store = run_at(48, 48)
-    result = commit(store)
-    script = Script()
-    with script.session(store) as session:
-        loader = session.shard(script.loader, epochs=4)
-        assert [script.epoch(loader) for _ in range(4)] == [1] * 4
-        assert torch.equal(values(script.model), result)
-
-
-@pytest.mark.parametrize("counts_epochs", [True, False])
-def test_an_evaluation_in_training_mode_does_not_let_a_finished_run_train_on(counts_epochs):
+def test_an_evaluation_in_training_mode_does_not_let_a_finished_run_train_on():
     store = run_at(48, 48)
     script = Script()
     with script.session(store) as session:
-        loader = session.shard(script.loader, epochs=4 if counts_epochs else None)
-        for _ in range(4) if counts_epochs else session.epochs(4):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(4):
             assert len(list(loader)) == 12
             script.epoch(loader)
         saved = values(script.model)
-    assert script.rates == [0] * (4 if counts_epochs else 1)
+    assert script.rates == [0]
     assert torch.equal(saved, commit(store))
 
 
@@ -150,8 +124,8 @@ def test_a_cell_that_is_run_again_shards_the_original_loader():
     loader = script.loader
     for _ in range(2):
         session = script.session(store)
-        loader = session.shard(loader, epochs=1)
-    assert script.epoch(loader) == 12
+        loader = session.shard(loader)
+    assert [script.epoch(loader) for _ in session.epochs(1)] == [12]
     session.close()
     assert session.samples_seen == 96
 
@@ -159,9 +133,9 @@ def test_a_cell_that_is_run_again_shards_the_original_loader():
 def test_a_peek_or_an_evaluation_is_not_an_epoch():
     script = Script()
     with script.session(gm.MemoryMailbox()) as session:
-        loader = session.shard(script.loader, epochs=2)
+        loader = session.shard(script.loader)
         next(iter(loader))
-        for _ in range(2):
+        for _ in session.epochs(2):
             for index, rows in enumerate(loader):
                 script.step(rows)
                 if index in (0, 5):
@@ -177,8 +151,8 @@ def test_a_stop_skips_the_remaining_epochs_and_keeps_the_steps(by_signal, tmp_pa
     status = None
     try:
         with script.session(tmp_path, stop_on=[signal.SIGTERM]) as session:
-            loader = session.shard(script.loader, epochs=10**6)
-            for epoch in range(10**6):
+            loader = session.shard(script.loader)
+            for epoch in session.epochs(10**6):
                 for rows in loader:
                     script.step(rows)
                 if epoch == 0 and by_signal:
@@ -201,10 +175,11 @@ def test_two_nodes_split_the_epochs_and_save_one_model():
         with script.session(
             store, scheduler=script.scheduler, algorithm=run, learner_id=name
         ) as session:
-            loader = session.shard(script.loader, epochs=8)
+            loader = session.shard(script.loader)
+            epochs = session.epochs(8)
             assert session.progress == 0
             meeting.wait()
-            for _ in range(8):
+            for _ in epochs:
                 script.epoch(loader)
             return values(script.model)
 
@@ -216,50 +191,13 @@ def test_two_nodes_split_the_epochs_and_save_one_model():
     assert [script.scheduler.last_epoch for script in scripts] == [96, 192]
 
 
-def rank_trains(folder):
-    script = Script()
-    script.model = torch.nn.parallel.DistributedDataParallel(script.model)
-    loader = DataLoader(ROWS, 4, sampler=DistributedSampler(ROWS))
-    with script.session(folder, scheduler=script.scheduler) as session:
-        loader = session.shard(loader, epochs=4)
-        for epoch in range(4):
-            loader.sampler.set_epoch(epoch)
-            script.epoch(loader)
-        return script.rates, session.samples_seen, values(script.model).tolist()
-
-
-def test_the_ranks_of_ddp_are_one_late_node(tmp_path):
-    run_at(30, 48, store=tmp_path)
-    first, second = on_ranks(2, rank_trains, tmp_path)
-    assert first == second == ([0, 0, *PROBES, *plain().rates[30:]], 384, commit(tmp_path).tolist())
-
-
 def test_a_run_without_a_length_still_ends_with_the_epochs():
     script = Script()
     with script.session(gm.MemoryMailbox(), scheduler=script.scheduler) as session:
         assert session.progress is None
-        loader = session.shard(script.loader, epochs=2)
-        assert [script.epoch(loader) for _ in range(2)] == [12, 12]
+        loader = session.shard(script.loader)
+        assert [script.epoch(loader) for _ in session.epochs(2)] == [12, 12]
     assert script.cautions() == ["length"]
-
-
-@pytest.mark.parametrize(("epochs", "kind"), [(1, "StoppedEarly"), (3, "LoopCaution")])
-def test_another_number_of_epochs_is_reported(epochs, kind):
-    script = Script()
-    with script.session(gm.MemoryMailbox(), scheduler=script.scheduler) as session:
-        loader = session.shard(script.loader, epochs=2)
-        for _ in range(epochs):
-            script.epoch(loader)
-    assert [type(event).__name__ for event in script.events].count(kind) == 1
-    assert script.cautions() == ["after the end"] * (epochs > 2)
-
-
-def test_a_loop_over_the_original_loader_is_refused():
-    script = Script()
-    with script.session(gm.MemoryMailbox()) as session:
-        session.shard(script.loader, epochs=2)
-        with pytest.raises(RuntimeError, match="does not iterate"):
-            script.epoch(script.loader)
 
 
 def test_batches_in_a_loop_over_epochs_is_reported():

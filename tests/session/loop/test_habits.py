@@ -94,8 +94,6 @@ def check_node(habits, process):
 def check_cautions(habits, process):
     expected = {
         "left epoch": habits.is_capped or habits.spared_steps or process.has_left,
-        "missed epochs": habits.counts_epochs,
-        "short epochs": habits.counts_epochs,
         "position": habits.crashes,
         "untrained": not trained(process),
     }
@@ -158,7 +156,7 @@ def check_run(habits, store, processes, *, fewer, more):
     if is_cap_known_too_late(habits, processes):  # the first to know leaves before the others count
         processes = [max(processes, key=lambda each: each.session.progress)]
     for process in processes:
-        if process.updates and not (habits.leaves_run_open or process.has_left):
+        if process.updates and not (habits.stop == "break" or process.has_left):
             check_result(habits, store, process)
 
 
@@ -200,7 +198,7 @@ def check_alone(habits):
     # If a script leaves a pass after a batch without a step, that batch looks unused.
     hides_batch = habits.is_capped and bool(habits.batches % habits.accumulation or node.last_skips)
     # A skipped step shows only with the next batch, which is too late for a limit on the step.
-    misses_limit = bool(habits.spared_steps) and habits.steps - 1 in habits.skipped
+    misses_limit = bool(habits.spared_steps) and habits.steps - 1 in habits.overflows
     check_run(habits, store, [node], fewer=hides_batch, more=misses_limit)
     if misses_limit:
         return
@@ -225,7 +223,7 @@ def has_reached_handover(process):
 
 def can_resume(habits, checkpoint):
     """No epoch count may be far ahead of the run, as it is if that has not heard of the cap."""
-    if checkpoint is None or (habits.crashes and habits.counts_epochs):
+    if checkpoint is None:
         return False
     if not habits.is_capped or checkpoint["epochs"] >= 3:
         return True
@@ -306,9 +304,7 @@ def check_together(habits, *, is_late=False):
     processes = run_together(habits, store, is_late=is_late)
 
     lag = habits.nodes * (SYNC_EVERY + 1)
-    more = lag + habits.nodes * len(habits.skipped)
-    if habits.counts_epochs:  # each node makes a step in each epoch
-        more += habits.nodes * habits.epochs
+    more = lag + habits.nodes * len(habits.overflows)
     if habits.is_capped:  # each has to reach the cap twice
         more += 2 * (habits.nodes - 1) * habits.epoch_steps
     # Nodes make only whole steps of an epoch's batches. Of step numbers, the last is idle.

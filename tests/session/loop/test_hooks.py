@@ -6,7 +6,7 @@ import math
 import pytest
 import torch
 from safetensors.torch import load_file
-from tests.session.loop.scripts import ROWS, Script, run_at, values
+from tests.session.loop.scripts import ROWS, Script, one_epoch, run_at, values
 from tests.session.ranks.launch import until
 
 import gradientmail as gm
@@ -31,7 +31,7 @@ def test_two_optimizers_with_accumulation_make_one_step(loop, tokens, samples):
     with script.session(store, optimizer=optimizers, callbacks=[events.append]) as session:
         loader = script.loader
         if loop != "own":
-            loader = session.shard(loader, epochs=1) if loop == "shard" else session.batches(loader)
+            loader = one_epoch(session, loader) if loop == "shard" else session.batches(loader)
         for index, rows in enumerate(itertools.islice(loader, 12)):
             (loss := script.loss(rows)).backward()
             for optimizer in optimizers * (index % 2):
@@ -46,8 +46,8 @@ def test_another_optimizer_counts_if_it_trains_the_model(is_replaced):
     script = Script()
     unrelated = Script()
     with script.session(gm.MemoryMailbox()) as session:
-        loader = session.shard(script.loader, epochs=3)
-        for _ in range(3):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(3):
             for index, rows in enumerate(loader):
                 unrelated.step()
                 if index % 2:
@@ -77,7 +77,7 @@ def test_a_step_that_the_scaler_skips_is_not_counted():
     scaler = torch.amp.GradScaler("cpu")
     events = []
     with script.session(gm.MemoryMailbox(), callbacks=[events.append]) as session:
-        for index, rows in enumerate(session.shard(script.loader, epochs=1)):
+        for index, rows in enumerate(one_epoch(session, script.loader)):
             scaler.scale(script.loss(rows) * (math.inf if index in (0, 5) else 1)).backward()
             scaler.step(script.optimizer)
             scaler.update()
@@ -193,7 +193,7 @@ def test_steps_that_fire_no_hook_count_and_are_kept(loop, accumulation):
     bias = script.model[2].bias.detach()
     expected = bias.item() + 12 // accumulation
     with script.session(store, algorithm=run, callbacks=[events.append]) as session:
-        loader = session.shard(script.loader, epochs=1) if "shard" in loop else script.loader
+        loader = one_epoch(session, script.loader) if "shard" in loop else script.loader
         if "batches" in loop:
             loader = session.batches(loader)
         assert session.rounds_seen == -1
@@ -229,7 +229,7 @@ def test_a_forward_pass_that_changes_weights_is_no_step(changes):
     weights = list(weights)
     events = []
     with script.session(gm.MemoryMailbox(), callbacks=[events.append]) as session:
-        for count, rows in enumerate(session.shard(script.loader, epochs=1), 1):
+        for count, rows in enumerate(one_epoch(session, script.loader), 1):
             for weight in weights:
                 weight.data += 1e-3
             script.loss(rows).backward()

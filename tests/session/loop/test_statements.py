@@ -7,7 +7,7 @@ from itertools import islice
 
 import pytest
 import torch
-from tests.session.loop.scripts import ROWS, Script, commit, run_at, together, values
+from tests.session.loop.scripts import ROWS, Script, commit, one_epoch, run_at, together, values
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -230,7 +230,7 @@ def test_a_model_that_begins_in_eval_mode_trains_on_each_example_once():
     script.model.eval()
     seen = []
     with script.session(gm.MemoryMailbox()) as session:
-        loader = session.shard(DataLoader(range(96), 4, shuffle=True), epochs=1)
+        loader = one_epoch(session, DataLoader(range(96), 4, shuffle=True))
         for count, numbers in enumerate(loader, 1):
             script.loss(ROWS[numbers]).backward()
             seen += numbers.tolist()

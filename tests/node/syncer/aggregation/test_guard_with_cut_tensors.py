@@ -116,8 +116,7 @@ def test_a_sick_node_is_left_out_and_no_other(nodes, own_rows, dense, sick_from)
     assert cut.loss == pytest.approx(uncut.loss, rel=0.1)
 
 
-@pytest.mark.parametrize("rms", [False, True])
-def test_a_clipped_slice_counts_like_a_delta_of_the_clipped_length(rms):
+def test_a_clipped_slice_counts_like_a_delta_of_the_clipped_length():
     backend = NumpyBackend()
     spec = slice_of(TensorSpec("table", "F32", (8, 4)), 0, 2)
 
@@ -129,7 +128,7 @@ def test_a_clipped_slice_counts_like_a_delta_of_the_clipped_length(rms):
             tensors = Encoded(lambda _, values=values: memoryview(values.tobytes()), None)
             deltas.append(Delta(tensors, tensors.squares(backend, [spec]), 1.0, factor))
         found = []
-        merge = Merge(gm.Rda(), deltas, backend, take, (), theta={}, rms=rms)
+        merge = Merge(gm.Rda(), deltas, backend, take, (), theta={})
         merge.run([spec], lambda _, terms: found.extend(factor * array for factor, array in terms))
         return sum(found)
 
@@ -147,8 +146,9 @@ def test_verify_recomputes_cut_commits_with_the_guards_verdicts(tampered):
         record for record in records if any(0 < part.scale < 1 for part in record.participants)
     )
     if tampered:
+        parts = tuple(replace(part, scale=1.0) for part in clipped.participants)
         at_once(gm.MemoryMailbox.delete(store, [clipped.key]))
-        at_once(store.put_if_absent(clipped.key, replace(clipped, rms=False).to_bytes()))
+        at_once(store.put_if_absent(clipped.key, replace(clipped, participants=parts).to_bytes()))
     report = run_virtual(lambda: verify(store, backend=NumpyBackend(), swept=False))
     assert report.recomputed == len(records)
     assert bool(report.violations) == tampered
