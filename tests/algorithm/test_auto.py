@@ -46,16 +46,15 @@ def test_automatic_choices_adapt_to_the_given_options():
     assert (fixed.adaptive, fixed.sync_every, fixed.fragments) == (False, 12, 12)
     assert shortest_period(chosen(7e9, sync_every=12, adaptive=True)) == 12
     assert shortest_period(chosen(7e9)) is None
-    assert shortest_period(replace(chosen(7e9), sync_every=200)) == 200
-    assert shortest_period(replace(chosen(7e9), automatic=())) == 24  # as 0.4.0 has stored it
+    changed = replace(chosen(7e9), sync_every=200)
+    assert shortest_period(for_size(changed, nbytes=28e9, tensors=200)) == 200
     assert chosen(1e8, commit_dtype=None).full_every is None
 
 
 @pytest.mark.parametrize("options", [gm.DiLoCo.auto(guard=False), chosen(1e9)])
-def test_the_choice_is_stored_whole_and_names_the_version_that_it_needs(options):
+def test_the_choice_is_stored_whole(options):
     row = json.loads(json.dumps(options.to_json()))
     assert gm.DiLoCo.from_json(row) == pickle.loads(pickle.dumps(options)) == options
-    assert "0.3.0" in row["outer_momentum"]["needs"]
 
 
 @pytest.mark.parametrize("first", [None, gm.DiLoCo(30)])
@@ -80,28 +79,24 @@ def test_adapters_and_16_bit_models_get_the_usual_merge(rank, dtype):
 
 
 @pytest.mark.parametrize(
-    ("shape", "dtype", "of_run", "named", "joins"),
+    ("name", "of_run", "default"),
     [
-        ((2, 32), np.float32, None, gm.Rda(), True),  # an adapter
-        ((8, 8), np.float16, None, gm.Rda(), True),
-        ((8, 8), np.float32, gm.Rda(), gm.Spectral(), True),  # as TRL's trainers create it
-        ((8, 8), np.float32, None, gm.Rda(), False),
-        ((2, 32), np.float32, None, gm.Rda("head"), False),
-        ((2, 32), np.float32, gm.WeightedMean(), gm.Rda(), False),
+        ("outer_lr", 0.5, 0.7),
+        ("merge", gm.Rda(), gm.Spectral()),
+        ("keep_every", 5, 0),
+        ("guard", False, True),
+        ("total_samples", 100, None),
+        ("rate_factor", "sqrt", 1),
     ],
 )
-def test_a_node_may_name_the_merge_that_0_4_0_chose(shape, dtype, of_run, named, joins, caplog):
+def test_a_given_value_is_compared_even_if_it_is_the_default(name, of_run, default):
     box = gm.MemoryMailbox()
 
-    def join(merge):
-        options = gm.DiLoCo.auto(merge=merge) if merge else None
-        with gm.Session({"w": np.zeros(shape, dtype)}, box, algorithm=options) as session:
-            return session.algorithm.merge
+    def join(**options):
+        algorithm = gm.DiLoCo.auto(**options)
+        with gm.Session({"w": np.zeros(4, np.float32)}, box, algorithm=algorithm) as session:
+            return getattr(session.algorithm, name)
 
-    created = join(of_run)
-    if joins:
-        assert join(named) == created != named
-        assert repr(named) in caplog.text
-    else:
-        with pytest.raises(gm.RunConfigMismatch, match="merge"):
-            join(named)
+    assert join(**{name: of_run}) == join() == of_run
+    with pytest.raises(gm.RunConfigMismatch, match=name):
+        join(**{name: default})

@@ -41,7 +41,6 @@ DEFAULTS: dict[str, Any] = {
     "fine_tuning": None,
     "best_metric": None,
     "best_mode": "min",
-    "recipes": None,
     "raises_rate": None,
 }
 
@@ -64,7 +63,6 @@ BAD: dict[str, list[Any]] = {
     "rate_factor": [0, "auto", *(x for x in NO_FRACTIONS if x is not None)],
     "best_metric": ["", 1, True],
     "best_mode": ["highest", None, "max"],
-    "recipes": [0, 1, "pretraining"],
     "raises_rate": [0, 1, "yes"],
     "sync_every": NO_COUNTS,
     "fragments": [*NO_COUNTS, 101],
@@ -218,8 +216,9 @@ def test_json_is_the_wire_format() -> None:
         "mixing": 0.0,
         "quorum_size": 1,
         "outer_lr": 0.7,
-        "outer_momentum": {"limit": 0.9, "warmup": 60, "needs": "version 0.2.0 or newer"},
-        "rules": 2,
+        "outer_momentum": 0.9,
+        "momentum_warmup": 60,
+        "format": 1,
         "merge": {"kind": "rda", "direct_pattern": "embed"},
         "partition": {"kind": "by_bytes"},
         "global_batch_size": None,
@@ -274,7 +273,7 @@ def test_json_round_trip(algorithm: DiLoCo) -> None:
         assert run.momentum_after(commits) == algorithm.momentum_after(commits)
 
 
-def test_absent_options_are_the_defaults_of_the_first_release() -> None:
+def test_absent_options_are_the_published_defaults() -> None:
     expected = DiLoCo(7, 3, momentum_warmup=0, sync_warmup=0)
     assert DiLoCo.from_json({"sync_every": 7, "fragments": 3}) == expected
     assert DiLoCo.from_json({"sync_every": 7, "fragments": 3, "merge": {"kind": "rda"}}) == expected
@@ -289,7 +288,7 @@ def test_the_momentum_grows_with_the_commits_of_a_fragment() -> None:
 
 
 def test_a_run_whose_momentum_is_constant_is_joined_by_default_options() -> None:
-    """It was created by version 0.1.0, or for nodes of it."""
+    """It was created by the published implementation, or for its nodes."""
     old = DiLoCo(100, 8, momentum_warmup=0).to_json()
     run = DiLoCo.from_json(old)
     assert run.momentum_after(0) == 0.9
@@ -319,35 +318,23 @@ def test_a_sync_warmup_whose_schedule_would_fill_the_memory_is_refused() -> None
 
 def test_rounds_are_evenly_spaced_unless_a_warmup_is_asked_for() -> None:
     """Programs take ``rounds_seen * sync_every / fragments`` for the run's step."""
-    assert DiLoCo(100, 8).to_json()["sync_every"] == 100
+    assert "sync_warmup" not in DiLoCo(100, 8).to_json()
     warm = DiLoCo(100, 8, sync_warmup=5)
-    assert warm.to_json()["sync_every"] == {"limit": 100, "warmup": 5}
+    assert warm.to_json()["sync_warmup"] == 5
 
 
 @pytest.mark.parametrize(
     "row",
     [
         {"added_later": 1},
-        {"momentum_warmup": 60},
-        {"sync_warmup": 10},
         {"merge": {"kind": "rda", "added_later": 1}},
         {"partition": {"kind": "by_bytes", "added_later": 1}},
-        {"outer_momentum": {"limit": 0.9, "warmup": 60, "added_later": 1}},
     ],
 )
 def test_options_of_a_newer_version_are_refused(row: dict[str, Any]) -> None:
     """A node that ignored one would train or merge otherwise than the rest."""
-    with pytest.raises(ValueError, match=r"(added_later|_warmup), which needs a newer version"):
+    with pytest.raises(ValueError, match="added_later, which needs a newer version"):
         DiLoCo.from_json(DiLoCo(100, 8).to_json() | row)
-
-
-@pytest.mark.parametrize(
-    "momentum",
-    [{}, {"limit": 0.9}, {"warmup": 60}, {"limit": 2, "warmup": 60}, {"limit": 0.9, "warmup": 0}],
-)
-def test_a_growing_momentum_has_both_numbers(momentum: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match=r"outer_momentum|warmup"):
-        DiLoCo.from_json(DiLoCo(100, 8).to_json() | {"outer_momentum": momentum})
 
 
 @pytest.mark.parametrize("name", ["sync_every", "fragments"])

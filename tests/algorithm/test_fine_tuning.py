@@ -158,7 +158,7 @@ def test_options_override_the_choice():
 def test_a_run_stores_its_factor_and_refuses_another(given, stored, tmp_path):
     run_of(adapted(), tmp_path, rate_factor=given)
     algorithm = json.loads((tmp_path / "manifest.json").read_bytes())["algorithm"]
-    assert algorithm.get("rate_factor") == stored
+    assert algorithm["rate_factor"] == (stored or 1)
     for joining in (None, given):
         assert run_of(adapted(), tmp_path, rate_factor=joining).rate_factor == stored
     with pytest.raises(gm.RunConfigMismatch, match="rate_factor"):
@@ -171,12 +171,6 @@ def test_a_run_from_before_the_rules_for_fine_tuning_keeps_its_own_also_in_a_for
     for name in ("old", "new"):
         run = run_of(adapted(), tmp_path / name)
         assert (run.merge, run.rate_factor) == (gm.Spectral(), None)
-
-
-@pytest.mark.parametrize("merge", [gm.Spectral(), gm.Rda()])
-def test_a_node_may_still_name_the_merge_that_an_earlier_version_chose(merge):
-    run_of(adapted(), store := gm.MemoryMailbox())
-    assert run_of(adapted(), store, merge=merge).merge == gm.Sum()
 
 
 def factors(*nodes):

@@ -16,6 +16,7 @@ from gradientmail.algorithm.rate_factor import MEASURED, SQRT, effective_nodes
 from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
 from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
+from gradientmail.exchange.exchange import SEAL
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.verification import verify
 
@@ -35,9 +36,8 @@ FOUR = [8] * 4
     ],
 )
 def test_the_gain_follows_the_agreement_within_its_limits(agreement, cosine, expected):
-    """A stored run of version 0.9.0 expects an agreement of up to a half."""
     merged = [SimpleNamespace(steps=10**9, tokens=8, rate_factor=1.0)] * 4
-    signal = Signal(agreement, 0.0, cosine, momentum=0.5, repeats=False)
+    signal = Signal(agreement, cosine, momentum=0.5, repeats=False)
     found = read_options(RUN.to_json()).recipe.measure(
         Round(9, merged, Choice()), Measured(1.5), signal
     )
@@ -62,7 +62,8 @@ def descend(rate, algorithm=RUN, steps=48):
 
 def records_of(world):
     stored = sorted(world.archive.ever.items())
-    return [RoundRecord.from_bytes(ever[0]) for key, ever in stored if key.startswith("rounds/")]
+    rounds = (ever[0] for key, ever in stored if key.startswith("rounds/"))
+    return [RoundRecord.from_bytes(data) for data in rounds if data != SEAL]
 
 
 def reached(world):

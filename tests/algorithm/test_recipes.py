@@ -21,6 +21,7 @@ from gradientmail.algorithm.recipes.pretraining import Pretraining
 from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
 from gradientmail.errors import ProtocolError
+from gradientmail.exchange.exchange import SEAL
 from gradientmail.exchange.records import Manifest, RoundRecord
 from gradientmail.node.run import read_run
 from gradientmail.verification import verify
@@ -46,7 +47,7 @@ class Job:
         stored = sorted(self.world.archive.ever.items())
         self.objects = {key: found[0] for key, found in stored if not key.startswith("leases/")}
         rounds = (data for key, data in self.objects.items() if key.startswith("rounds/"))
-        self.records = list(map(RoundRecord.from_bytes, rounds))
+        self.records = [RoundRecord.from_bytes(data) for data in rounds if data != SEAL]
 
     def _add_node(self, number, move, noise, passes, *, scales):
         def change(model, _):
@@ -252,7 +253,8 @@ def test_a_fragment_of_a_few_elements_does_not_outvote_a_large_one(fine_tuning):
         node.training = replace(node.training, optimizer="ordinary")
     run_virtual(lambda: train_together(world.nodes, 48))
     found = (ever[0] for key, ever in world.archive.ever.items() if key.startswith("rounds/"))
-    records = sorted(map(RoundRecord.from_bytes, found), key=lambda record: record.round)
+    records = [RoundRecord.from_bytes(data) for data in found if data != SEAL]
+    records.sort(key=lambda record: record.round)
     steps = {(record.gain, record.damping) for record in records[10:20]}
     assert steps == {(1 if fine_tuning else 2, 0)}
 

@@ -36,21 +36,19 @@ def by_the_formula(block, bound):
     left, values, right = np.linalg.svd(np.float64(block), full_matrices=False)
     factors = 1 / np.sqrt(values**2 + DAMPING * norm(values) ** 2)
     factors *= norm(values) / norm(factors * values)
-    if bound:
-        square = (factors - bound) ** 2
-        factors = (factors + bound - (square + 0.5) / np.sqrt(square + 1)) / 2
+    square = (factors - bound) ** 2
+    factors = (factors + bound - (square + 0.5) / np.sqrt(square + 1)) / 2
     limit = GROWTH * abs(block)
     return (left * (factors * values) @ right).clip(-limit, limit)
 
 
-@pytest.mark.parametrize(("count", "bound"), [(2, 2), (3, 3), (2, None), (3, None)])
+@pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.parametrize("backend", [NumpyBackend, TorchBackend, VectorBackend])
-def test_each_block_of_the_shorter_side_follows_the_formula(backend, count, bound):
+def test_each_block_of_the_shorter_side_follows_the_formula(backend, count):
     deltas = skewed(count)
-    expected = np.vstack([by_the_formula(x, bound) for x in np.split(merged(deltas, Rda), [64])])
-    options = {"backend": backend, "bounded": bool(bound)}
-    assert norm(merged(deltas, **options) - expected) < 1e-3 * norm(expected)
-    assert norm(merged(deltas.swapaxes(1, 2), **options).T - expected) < 1e-3 * norm(expected)
+    expected = np.vstack([by_the_formula(x, count) for x in np.split(merged(deltas, Rda), [64])])
+    assert norm(merged(deltas, backend=backend) - expected) < 1e-3 * norm(expected)
+    assert norm(merged(deltas.swapaxes(1, 2), backend=backend).T - expected) < 1e-3 * norm(expected)
 
 
 def test_a_large_matrix_follows_the_formula_in_all_pieces(monkeypatch):

@@ -67,7 +67,7 @@ def test_without_carry_a_commit_replaces_the_late_steps(fragments: int) -> None:
     assert sum(event.steps_replaced for event in aligned) > 0
 
 
-@pytest.mark.parametrize("bad", [-0.1, 1.1, "0.5", True, None, float("nan")])
+@pytest.mark.parametrize("bad", [-0.1, 1.1, "0.5", True, float("nan")])
 def test_the_carried_share_must_be_from_0_to_1(bad: object) -> None:
     with pytest.raises((TypeError, ValueError), match="carry must be"):
         gm.Session(

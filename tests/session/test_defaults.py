@@ -10,6 +10,7 @@ import gradientmail as gm
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.timing import polls
 from gradientmail.session.session import worker_of
+from gradientmail.utils.formats import FORMAT
 
 
 def model():
@@ -36,13 +37,6 @@ def test_a_short_run_keeps_all_steps_and_logs_little(tmp_path, caplog, monkeypat
         assert late.samples_seen == 120
 
 
-@pytest.mark.parametrize("former", [gm.DiLoCo(), gm.DiLoCo(100, 8, sync_warmup=10)])
-def test_the_former_defaults_join_a_run_without_options(tmp_path, former):
-    gm.Session(model(), tmp_path).close()
-    with gm.Session(model(), tmp_path, algorithm=former) as session:
-        assert session.algorithm.flush_on_close
-
-
 class Remote(WrappedMailbox):
     async def around(self, call, act):
         return await act()
@@ -66,14 +60,14 @@ def test_quick_polls_slow_down_with_the_rounds(length, waited, poll):
 @pytest.mark.parametrize(
     "options", [{}, {"outer_momentum": 0.0}, {"momentum_warmup": 0, "weights": "samples"}]
 )
-def test_older_versions_cannot_read_a_new_rule_as_a_number(options):
+def test_a_rule_that_is_not_published_gives_the_run_a_format(options):
     row = json.loads(json.dumps(gm.DiLoCo(**options).to_json()))
-    assert "0.2.0" in row["outer_momentum"]["needs"]
+    assert row["format"] == FORMAT
     assert gm.DiLoCo.from_json(row) == gm.DiLoCo(**options)
     with pytest.raises(ValueError, match="newer version"):
-        gm.DiLoCo.from_json(row | {"rules": 4})
+        gm.DiLoCo.from_json(row | {"format": FORMAT + 1})
 
 
 def test_the_published_design_stores_none_of_the_later_options():
     row = gm.DiLoCo(momentum_warmup=0).to_json()
-    assert (row["outer_momentum"], row.keys() & {"rules", "weights"}) == (0.9, set())
+    assert (row["outer_momentum"], row.keys() & {"format", "weights"}) == (0.9, set())

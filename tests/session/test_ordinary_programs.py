@@ -45,15 +45,6 @@ def test_a_users_test_may_pin_the_time(monkeypatch, now):
     assert session.rounds_seen == 4
 
 
-@pytest.mark.parametrize("names", ["a", "ab"])
-def test_the_documented_defaults_join_a_default_run_of_few_tensors(names):
-    model = {name: np.ones(2, "f") for name in names}
-    box = gm.MemoryMailbox()
-    gm.Session(model, box).close()
-    with gm.Session(model, box, algorithm=gm.DiLoCo(100, 8, sync_warmup=10)) as session:
-        assert session.algorithm.fragments == len(names)
-
-
 def test_a_session_names_the_place_of_the_runs_options():
     with pytest.raises(TypeError, match=r"algorithm=gm.DiLoCo.auto\(sync_every=5\)"):
         gm.Session({"w": np.ones(2, "f")}, gm.MemoryMailbox(), sync_every=5)

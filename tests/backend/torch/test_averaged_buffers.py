@@ -49,7 +49,7 @@ def test_a_stored_run_keeps_rounding_and_warns(tmp_path, caplog):
     path = tmp_path / "manifest.json"
     join(torch.nn.BatchNorm1d(32), tmp_path, **dtypes).close()
     manifest = json.loads(path.read_text())
-    manifest["algorithm"] |= dtypes
+    del manifest["algorithm"]["exact_buffers"]
     path.unlink()
     path.write_text(json.dumps(manifest))
     assert committed_variances(tmp_path, **dtypes).min() == 0.25  # the delta saturates at 0.75
@@ -59,16 +59,16 @@ def test_a_stored_run_keeps_rounding_and_warns(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("buffers", "dtype", "stored"),
     [
-        ("average", "F4", {"parameters": "F4", "buffers": "F32"}),
-        ("average", "F32", "F32"),
+        ("average", "F4", True),
+        ("average", "F32", None),
         ("average", None, None),
-        ("local", "F4", "F4"),
+        ("local", "F4", None),
     ],
 )
-def test_only_runs_that_need_precise_buffers_exclude_older_nodes(buffers, dtype, stored, tmp_path):
+def test_only_runs_that_need_precise_buffers_store_that(buffers, dtype, stored, tmp_path):
     join(torch.nn.BatchNorm1d(2), tmp_path, buffers, delta_dtype=dtype).close()
     options = json.loads((tmp_path / "manifest.json").read_text())["algorithm"]
-    assert options["delta_dtype"] == stored
+    assert options.get("exact_buffers") is stored
     assert gm.DiLoCo.from_json(options).delta_dtype == dtype
 
 

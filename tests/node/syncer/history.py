@@ -118,13 +118,13 @@ def check_history(archive: Archive) -> list[dict[str, Any]]:
         delta = merged(scaled, weights, options)
         beta = momentum_of(options, record["version"] - 1)
         lr = options["outer_lr"]
-        if "rules" in options:
+        if "momentum_warmup" in options:
             assert [row["length"] for row in rows] == pytest.approx(lengths, rel=1e-5)
             longest = (
                 0.8 * np.count_nonzero(scales) ** 0.5 * mean(np.multiply(lengths, scales), weights)
             )
             beta *= min(1, longest / (length_of(momentum[p]) or 1e-300))
-            early = max(1 - 3 * (record["version"] - 1) / options["outer_momentum"]["warmup"], 0)
+            early = max(1 - 3 * (record["version"] - 1) / options["momentum_warmup"], 0)
             lr += 0.3 * early * (lr == 0.7)
         new_theta = payload(archive, record["theta"])
         outer = payload(archive, record["outer"])
@@ -148,10 +148,8 @@ def length_of(arrays: Arrays) -> float:
 
 def momentum_of(options: dict[str, Any], commits: int) -> float:
     """β after so many commits of the fragment."""
-    momentum = options["outer_momentum"]
-    if isinstance(momentum, dict):
-        return momentum["limit"] * min(1.0, commits / momentum["warmup"])
-    return momentum
+    warmup = options.get("momentum_warmup")
+    return options["outer_momentum"] * (min(1.0, commits / warmup) if warmup else 1.0)
 
 
 def newest(archive: Archive) -> Arrays:

@@ -83,14 +83,15 @@ def test_one_fragment_keeps_most_of_its_steps_over_a_slow_link() -> None:
 def test_late_steps_are_kept_where_the_periods_cannot_be_short(step_seconds, kept) -> None:
     """A round takes three polls at least, which quick steps make a whole ``sync_every``."""
 
-    async def main() -> None:
+    async def merged(carry) -> int:
         world = World(DiLoCo(sync_every=60, fragments=2, sync_warmup=10, momentum_warmup=0))
         node = world.node("a", connection=Connection(step_seconds), step_seconds=step_seconds)
-        node.settings = replace(node.settings, carry=1.0)
+        node.settings = replace(node.settings, carry=carry)
         await whole_life(node, 300)
         rows = [record["participants"][0] for record in check_history(world.archive)][2::2]
-        merged = sum(row["steps"] for row in rows[1:])
-        assert merged > 0
-        assert (merged == rows[-1]["local_step"] - rows[0]["local_step"]) == kept
+        return sum(row["steps"] for row in rows[1:])
+
+    async def main() -> None:
+        assert (await merged(None) > await merged(0.0) > 0) == kept
 
     run_virtual(main, limit_seconds=6000)

@@ -14,7 +14,7 @@ import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.events import DataDiffers
 from gradientmail.exchange import layout
-from gradientmail.session.data.probe import probe
+from gradientmail.session.data.probe import probe, stable_fields
 
 INPUTS = torch.randn(120, 8, generator=torch.Generator().manual_seed(0))
 
@@ -137,5 +137,5 @@ def test_probing_changes_no_generator():
             return self.own.random(), random.random(), torch.rand(1).item()
 
     expected = Drawing()[0]
-    assert len(probe(data := Drawing(), range(5)).fields) == 3
+    assert len(probe(data := Drawing(), range(5), stable_fields)) == 3
     assert data[0] == expected

@@ -166,7 +166,7 @@ def test_a_store_that_is_back_before_the_end_does_no_harm(nodes, tmp_path, monke
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(("carry", "kept"), [(0.5, 70), (0.25, 25)])
+@pytest.mark.parametrize(("carry", "kept"), [(None, 70), (0.5, 40), (0.25, 25)])
 def test_the_default_carry_keeps_the_steps_of_an_outage(carry, kept, monkeypatch, tmp_path, caplog):
     caplog.set_level("INFO", "gradientmail")
     leave_quickly(monkeypatch)

@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 from tests.session.loop.scripts import PROBES, Script, commit, run_at, values
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 import gradientmail as gm
 from gradientmail.commands import main
@@ -54,19 +53,6 @@ def test_a_late_node_makes_the_remaining_steps_at_their_rates(batch_size, accumu
     assert session.samples_seen == 4 * 96
 
 
-def test_missed_epochs_are_no_plateau():
-    script = Script()
-    script.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.08)
-    scheduler = ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0)
-    with script.session(run_at(48, 72), scheduler=scheduler) as session:
-        loader = session.shard(script.loader)
-        for _ in session.epochs(6):
-            for rows in loader:
-                script.step(rows)
-            scheduler.step(1.0)
-    assert script.rates == [0.08] * 12 + [0.04] * 12
-
-
 @pytest.mark.parametrize(("first_epoch", "run_step"), [(2, 30), (2, 28), (0, 30)])
 def test_a_schedule_that_is_ahead_of_the_run_waits_for_it(first_epoch, run_step):
     script = Script()
@@ -96,13 +82,13 @@ def test_a_checkpoint_goes_on_in_a_new_run_and_in_one_that_is_a_little_behind(ru
     assert session.progress == 1
 
 
-def test_the_last_checkpoint_of_another_run_does_not_finish_this_one():
+def test_the_last_checkpoint_of_another_run_leaves_no_step_of_this_one_out():
     script = Script()
     with script.session(run_at(12, 48)) as session:
         loader = session.shard(script.loader)
         for _ in session.epochs(range(4, 4)):
             script.epoch(loader)
-    assert session.progress == 0.25
+    assert (sum(map(bool, script.rates)), session.progress) == (36, 1)
 
 
 def test_an_evaluation_in_training_mode_does_not_let_a_finished_run_train_on():

@@ -282,7 +282,7 @@ def test_two_nodes_square_their_momentum_and_say_so_once(rate_factor, momenta):
         script.optimizer = sgd(script.model.parameters())  # whose learning rate changes too
     lockstep = {"sync_every": 2, "sync_warmup": 0, "overlap_steps": 0, "quorum_size": 2}
     algorithm = gm.DiLoCo.auto(fragments=1, rate_factor=rate_factor, **lockstep)
-    assert together(train, *scripts, algorithm=algorithm) == [{0.9}] * 2
+    assert together(train, *scripts, algorithm=algorithm) == [momenta] * 2
     for script in scripts:
         assert script.events.count(gm.events.MomentumShortened()) == len(momenta) - 1
         assert script.optimizer.param_groups[0]["momentum"] == 0.9

@@ -2,7 +2,6 @@
 
 import pickle
 import random
-from importlib.metadata import EntryPoint
 from itertools import islice
 
 import pytest
@@ -305,14 +304,6 @@ def test_both_nodes_of_a_short_job_hear_that_they_read_the_same_batches():
     together(train, *scripts)
     for script in scripts:
         assert sum(isinstance(event, gm.events.SameBatches) for event in script.events) == 1
-
-
-@pytest.mark.parametrize("function", ["lightning_callbacks", "pytorch_lightning_callbacks"])
-def test_the_entry_points_of_version_0_8_0_still_load(function):
-    assert (
-        EntryPoint("gradientmail", f"gradientmail.launch.entry_points:{function}", "").load()()
-        == []
-    )
 
 
 def test_a_spawn_context_that_version_0_8_0_has_pickled_still_loads():

@@ -71,7 +71,7 @@ def test_a_short_run_moves_as_far_as_its_learners(warmup, least, most):
         world.node(name, change=moving(lambda _: 0.01), connection=LINK)
     train(world, 70)
     assert least <= moved(world) / 0.7 <= most
-    assert ("rules" in manifest(world.archive)["algorithm"]) == (warmup is None)
+    assert ("format" in manifest(world.archive)["algorithm"]) == (warmup is None)
     assert [node.learner.run_state().samples_seen for node in world.nodes] == [2 * 70 * 8] * 2
 
 
