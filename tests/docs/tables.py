@@ -29,11 +29,9 @@ MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MU
 AUTOMATIC = frozenset(
     {"sync_every", "fragments", "in_flight", "delta_dtype", "commit_dtype", "full_every"}
     | {"cut_tensors", "total_samples", "fine_tuning", "merge", "rate_factor", "automatic"}
-    | {"recipes", "raises_rate"}
+    | {"raises_rate"}
 )
 """The options of ``DiLoCo`` whose values a default session chooses for each new run."""
-LEFTOVER = re.compile(r"\bolder name\b")
-"""Describes a flag that exists only for old programs. The manual omits it."""
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -146,7 +144,7 @@ def command(module: ModuleType) -> str:
     for action in parser._actions[1:]:  # the first is --help
         if not action.option_strings:
             usage.append(f"[{action.dest}]" if action.nargs in ("?", "*") else action.dest)
-        if action.dest != "url" and not LEFTOVER.search(action.help):
+        if action.dest != "url":
             rows.append(argument(action))
     about = textwrap.fill(parser.description.partition(" Exit status")[0], 100)
     flags = [table(("argument", "meaning"), rows)] if rows else []

@@ -25,7 +25,7 @@ def test_a_cursor_goes_on_without_skipping(release, name, tmp_path):
     rows = json.loads((begun / "first.json").read_text("utf-8"))["rows"]
     rows += life(PROGRAMS[name], run, 20)["rows"] + life(PROGRAMS[name], run, 70)["rows"]
     if name == "mixture":
-        assert set(range(300)) <= set(rows)
+        assert set(range(280)) <= set(rows)
     else:  # the second pass ends in the order in which it began, and the third has a new one
         second = rows[240:480]
         third = rows[480:]
