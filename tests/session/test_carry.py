@@ -3,14 +3,20 @@
 import asyncio
 import time
 from collections.abc import Buffer
+from dataclasses import replace
 from typing import override
 
 import numpy as np
 import pytest
+from tests.node.syncer.history import payload, records
+from tests.node.syncer.worlds import World, train_until
 from tests.session.models import QUICK
+from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
 from gradientmail import events
+
+PACE = {"sync_every": 40, "fragments": 1, "sync_warmup": 0, "quorum_size": 2}
 
 
 class Slow(gm.MemoryMailbox):
@@ -127,3 +133,35 @@ def test_a_state_saved_in_the_step_of_a_commit_has_the_carried_steps() -> None:
     with session:
         session.load_state_dict(state)
         assert model["a"].item() == 13
+
+
+@pytest.mark.parametrize(
+    ("options", "usual"),
+    [
+        (gm.DiLoCo.auto(**PACE), 0.7),
+        (gm.DiLoCo.auto(fine_tuning=True, total_samples=10**6, **PACE), 1.0),
+        (gm.DiLoCo(**PACE), 1.0),
+    ],
+    ids=["pretraining", "fine-tuning", "classic"],
+)
+@pytest.mark.parametrize("carry", [None, 0.5])
+def test_a_given_carry_holds_in_every_recipe(options, usual, carry):
+    """Each step adds 1, so a node holds the first commit and its share of the later steps."""
+
+    async def main():
+        world = World(options)
+        models = [{"w": np.zeros(8, np.float32)} for _ in "ab"]
+        for name, model in zip("ab", models, strict=True):
+            node = world.node(name, model=model, change=lambda own, _: own["w"].__iadd__(1))
+            node.settings = replace(node.settings, carry=carry)
+        await asyncio.gather(*(each.join() for each in world.nodes))
+        await asyncio.gather(
+            *(train_until(each, lambda x=each: x.learner.rounds_seen >= 0) for each in world.nodes)
+        )
+        (record,) = records(world.archive)
+        late = node.learner.counts.step - record["participants"][1]["local_step"]
+        share = (model["w"][0] - payload(world.archive, record["theta"])["w"][0]) / late
+        await asyncio.gather(*(each.kill() for each in world.nodes))
+        return share
+
+    assert run_virtual(main) == pytest.approx(carry or usual, abs=1e-4)

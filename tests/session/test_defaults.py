@@ -71,3 +71,17 @@ def test_a_rule_that_is_not_published_gives_the_run_a_format(options):
 def test_the_published_design_stores_none_of_the_later_options():
     row = gm.DiLoCo(momentum_warmup=0).to_json()
     assert (row["outer_momentum"], row.keys() & {"format", "weights"}) == (0.9, set())
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("max_requests_per_minute", 10**400),
+        ("rescue_dir", "~nobodyhere/x"),
+        ("scratch", "~nobodyhere/x"),
+    ],
+    ids=["budget", "rescue_dir", "scratch"],
+)
+def test_an_unusable_value_is_refused_by_its_options_name(name, value):
+    with pytest.raises(ValueError, match=name):
+        gm.Session(model(), gm.MemoryMailbox(), **{name: value})

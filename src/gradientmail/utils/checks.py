@@ -1,6 +1,7 @@
-"""Checks of the numbers that users pass. Each raises ``TypeError`` or ``ValueError``."""
+"""Checks of the numbers and paths that users pass. Each raises ``TypeError`` or ``ValueError``."""
 
 import operator
+from pathlib import Path
 
 MOST_SECONDS = 1e300
 """A duration may be at most this many seconds, so that sums of durations stay finite."""
@@ -16,6 +17,8 @@ def count_of(name: str, value: int) -> int:
         raise TypeError(f"{name} must be an integer, not {value!r}")
     if count < 1:
         raise ValueError(f"{name} must be 1 or more, not {value!r}")
+    if count >= 2**63:  # too long to print, perhaps, and to convert to a float
+        raise ValueError(f"{name} must be less than 2**63")
     return count
 
 
@@ -37,3 +40,11 @@ def share_of(name: str, value: float) -> float:
     if not 0 <= value <= 1:
         raise ValueError(f"{name} must be from 0 to 1, not {value!r}")
     return float(value)
+
+
+def expanded(name: str, path: str | Path) -> Path:
+    """Return ``path`` with its ``~`` expanded; else raise an error that names ``name``."""
+    try:
+        return Path(path).expanduser()
+    except RuntimeError:
+        raise ValueError(f"{name}={str(path)!r} begins with an unknown home folder") from None

@@ -17,8 +17,8 @@ SYSTEM_FOLDER = re.compile(r"(^|/)([.@$]|lost\+found/|System Volume Information/
 def located(path: str) -> str:
     """The absolute path of the root that a user has named.
 
-    A ``..`` after a symbolic link leaves the link's target, as it does for the system. Version
-    0.1.0 left the link's own folder instead, so a run that lies there is still found.
+    A ``..`` after a symbolic link leaves the link's target, as it does for the system. A run
+    that lies beside the link itself, where the oldest runs were put, is still found.
     """
     try:
         os.fsencode(path)

@@ -23,6 +23,7 @@ from gradientmail.mailbox.ssh.program import host_name
 from gradientmail.mailbox.ssh.reading import list_folders, list_keys, read_object
 from gradientmail.mailbox.ssh.striping import Striper
 from gradientmail.mailbox.ssh.writing import Writer
+from gradientmail.upgrade.checkpoints import pickled_ssh_mailbox
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.lanes import Lanes
 
@@ -87,8 +88,7 @@ class SshMailbox:
 
     def __setstate__(self, state: tuple[RemoteFolder, bool, *tuple[int, ...]]) -> None:
         """Set the mailbox up without connecting."""
-        self._folder, self._creates, *limit = state
-        self._limit = limit[0] if limit else DEFAULT_LIMIT  # version 0.7.0 pickled none
+        self._folder, self._creates, self._limit = pickled_ssh_mailbox(state, DEFAULT_LIMIT)
         self.address = self._folder.address
         self._writer = Writer(self._folder, creates_root=self._creates)
         self._by_process: dict[int, _OfProcess] = {}

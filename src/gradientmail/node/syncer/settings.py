@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple, Self, get_args, get_origin
 from gradientmail.backend.base import Backend
 from gradientmail.exchange.node_ids import check_learner_id, default_learner_id
 from gradientmail.node.syncer.memory.scratch.budget import Where
-from gradientmail.utils.checks import count_of, seconds_of, share_of
+from gradientmail.utils.checks import count_of, expanded, seconds_of, share_of
 
 POLL = 1.0
 QUICK_POLL = 0.02
@@ -79,7 +79,7 @@ def scratch_of(name: str, value: object) -> Where:
     path = str(value)
     if not path or "://" in path or "\0" in path:
         raise ValueError(f"{name} must be the path of a local folder, not {path!r}")
-    return "auto" if value == "auto" else Path(path).expanduser().absolute()
+    return "auto" if value == "auto" else expanded(name, path).absolute()
 
 
 def _rescue_dir(name: str, value: object) -> Path | None:
@@ -89,7 +89,7 @@ def _rescue_dir(name: str, value: object) -> Path | None:
         raise TypeError(f"{name} must be a folder, or None to save no file, not {value!r}")
     if "://" in str(value):
         raise ValueError(f"{name} must be the path of a local folder, not {value!r}")
-    return Path(value).expanduser()
+    return expanded(name, value)
 
 
 @dataclass(frozen=True, slots=True)

@@ -268,6 +268,18 @@ def test_the_quickest_link_closes(options, speeds, successors):
         assert not happened(world.nodes[0], events.TookOver)
 
 
+def test_a_handover_loses_no_kept_delta_and_does_not_stall():
+    world = linked(replace(THIN, full_every=16), 600, 1e5)
+    run_virtual(lambda: run_linked(world, steps=300))
+    (handover,) = happened(world.nodes[0], events.HandedOver)
+    found = records(world.archive)[handover.round :]
+    snapshot = json.loads(world.archive.ever[layout.snapshot_key(handover.round, "n0")][0])
+    assert snapshot["kept"]
+    assert len(found) > 10
+    assert {(len(record["participants"]), len(record["rejected"])) for record in found} == {(2, 0)}
+    assert not any(happened(node, events.TookOver) for node in world.nodes)
+
+
 async def merger(world, seconds, wrap=lambda box: box):
     """The events of a merger that is killed after ``seconds``."""
     settings = Settings("merge--1", 1.0, 5.0, 15.0)
