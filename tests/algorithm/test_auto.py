@@ -85,7 +85,7 @@ def test_adapters_and_16_bit_models_get_the_usual_merge(rank, dtype):
         ("merge", gm.Rda(), gm.Spectral()),
         ("keep_every", 5, 0),
         ("guard", False, True),
-        ("total_samples", 100, None),
+        ("delta_dtype", "F4", None),
         ("rate_factor", "sqrt", 1),
     ],
 )

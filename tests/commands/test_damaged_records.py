@@ -132,6 +132,7 @@ def crashes(sound, kind, path, new):
 def _in_a_folder_without_pauses(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("gradientmail.commands.verify.PAUSE_SECONDS", 0)
+    monkeypatch.setattr("gradientmail.commands.runs.overview.SECOND_LOOK_SECONDS", 0)
 
 
 @pytest.mark.parametrize(

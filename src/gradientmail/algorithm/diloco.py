@@ -99,7 +99,7 @@ class DiLoCo:
         only a quantized update in ``commit_dtype``, and the outer momentum stays on the aggregator.
     guard: outlier clipping: whether the aggregator may scale down or drop a harmful delta.
     total_samples: the run's length. It ends once all nodes together have trained on this many
-        samples.
+        samples. Default: the length that a loop or a trainer plans, or the existing run's.
     adaptive: whether the run adapts its sync interval to the nodes' bandwidth and speed. If you
         also pass ``sync_every``, that is the shortest interval.
     automatic: the names of the options that the run chooses itself. Only ``DiLoCo.auto`` sets it.
@@ -326,7 +326,6 @@ _NONE_IS_A_VALUE = (
     "delta_dtype",
     "commit_dtype",
     "full_every",
-    "total_samples",
 )
 """For any other option, None leaves the value open."""
 
