@@ -2,7 +2,6 @@
 
 import itertools
 import json
-import random
 import shutil
 import time
 from contextlib import suppress
@@ -139,7 +138,9 @@ def _in_a_folder_without_pauses(tmp_path, monkeypatch):
     ("kind", "path", "new"),
     [
         ("round", ("fragment",), 2**62),
+        ("round", ("participants", 0, "weight"), 0),
         ("manifest", ("created_at",), 1e308),
+        ("job", ("settings",), None),
     ],
 )
 def test_damage_that_readers_must_catch_is_shown_or_refused(sound, kind, path, new):
@@ -147,8 +148,9 @@ def test_damage_that_readers_must_catch_is_shown_or_refused(sound, kind, path, n
 
 
 @pytest.mark.parametrize("kind", RECORDS)
+@pytest.mark.full_size
 @pytest.mark.timeout(1200)
-def test_any_damage_is_shown_or_refused(sound, kind, sized):
+def test_any_damage_is_shown_or_refused(sound, kind):
     damages = list(damages_of(json.loads(max(sound.glob(RECORDS[kind])).read_bytes())))
-    chosen = random.Random(0).sample(damages, sized(1, len(damages)))
-    assert [crash for damage in chosen for crash in crashes(sound, kind, *damage)] == []
+    assert damages
+    assert [crash for damage in damages for crash in crashes(sound, kind, *damage)] == []

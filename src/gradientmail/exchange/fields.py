@@ -135,6 +135,17 @@ def sequence(reader: Reader, limit: int | None = None) -> Reader:
     return read
 
 
+def mapping(reader: Reader) -> Reader:
+    """A reader for an object with any keys, whose values are each read by ``reader``."""
+
+    def read(value: object, where: str) -> dict[str, Any]:
+        if type(value) is not dict:
+            raise wrong(where, value, "an object")
+        return {key: reader(item, f"{where}[{show(key)}]") for key, item in value.items()}
+
+    return read
+
+
 def or_default(reader: Reader, default: object) -> Reader:
     """Like ``reader``, but a bad value becomes ``default``. Use it for informational fields."""
 
