@@ -169,7 +169,8 @@ def is_cap_known_too_late(habits, processes):
 def check_result(habits, store, process):
     result = committed(store)
     assert torch.equal(process.result, result), "the node ends without the run's result"
-    if habits.stop == "never":
+    is_all_skipped = process.skips and not trained(process)  # the run then stays open
+    if habits.stop == "never" and not is_all_skipped:
         assert process.session.progress == 1, "the run is not finished"
         if process.checkpoint and process.has_read_last_pass:
             saved = process.checkpoint["weights"]
