@@ -77,7 +77,7 @@ def transformers(data, size, most=None, workers=0, resume=None, **arguments):
     return model.read
 
 
-def lightning(data, size, most=None, workers=0, wraps=False, options=OPTIONS, **arguments):
+def lightning(data, size, most=None, workers=0, options=OPTIONS, **arguments):
     callback = test_lightning.GradientMailCallback(RUN, **options)
     model = Noting(most)
     loader = DataLoader(
@@ -85,7 +85,7 @@ def lightning(data, size, most=None, workers=0, wraps=False, options=OPTIONS, **
     )
     trainer = L.Trainer(callbacks=[callback], **QUIET | {"max_steps": 60} | arguments)
     with suppress(ZeroDivisionError):
-        trainer.fit(model, callback.stream(loader) if wraps and data is not ROWS else loader)
+        trainer.fit(model, loader)
     return model.read
 
 
@@ -128,7 +128,7 @@ def test_lightning_deals_the_loaders_that_it_reloads_on_resuming(kind):
         model = Noting(None)
         model.train_dataloader = {
             "table": lambda: DataLoader(ROWS, 2, num_workers=1),
-            "stream": lambda: callback.stream(DataLoader(Sized(ROWS), 2)),
+            "stream": lambda: DataLoader(Sized(ROWS), 2),
         }[kind]
         reloading = {"limit_train_batches": 0.2, "reload_dataloaders_every_n_epochs": 1}
         trainer = L.Trainer(callbacks=[callback], max_epochs=epochs, **QUIET | reloading)
@@ -155,8 +155,8 @@ def test_a_late_node_of_lightning_reloads_the_loader_of_the_runs_epoch():
     assert fit(44) + fit(None) == ALL
 
 
-def test_lightning_deals_a_stream_with_or_without_its_wrapper():
-    lives = [lightning(Stream(ROWS), 2, wraps=wraps, max_steps=10) for wraps in (True, False, True)]
+def test_lightning_deals_a_stream():
+    lives = [lightning(Stream(ROWS), 2, max_steps=10) for _ in range(3)]
     assert lives == [ALL[:20], ALL[20:40], ALL[40:]]
 
 

@@ -357,14 +357,14 @@ def test_a_job_that_resumes_after_a_plateau_is_the_same_job():
 # Other versions
 
 
-def test_a_checkpoint_and_a_job_without_settings_are_compared_as_in_version_0_7():
+def test_a_checkpoint_and_a_job_without_settings_are_accepted():
     def downgrade():
         for path in Path("out").rglob("gradientmail.json"):
             origin = json.loads(path.read_text())
             kept = origin.keys() - {"settings", "trained", "is_completed"}
             path.write_text(json.dumps({name: origin[name] for name in kept}))
         for path in [path for path in Path(RUN, "starts/jobs").iterdir() if path.stat().st_size]:
-            path.with_name(json.loads(path.read_text())["digest"]).touch()
+            path.with_name(path.name[::-1]).touch()
             path.unlink()
 
     transformers(WithAdam(dies_at=24))
@@ -372,8 +372,6 @@ def test_a_checkpoint_and_a_job_without_settings_are_compared_as_in_version_0_7(
     assert transformers(WithAdam()).adam_steps[0] == 24
     downgrade()
     transformers(WithAdam())
-    with pytest.raises(gm.RunConfigMismatch):
-        transformers(WithAdam(), learning_rate=0.5)
     transformers(WithAdam(), learning_rate=0.02, size=4)
 
 
