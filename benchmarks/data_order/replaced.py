@@ -109,7 +109,8 @@ SCRIPTS = {script.__name__: script for script in (plain, transformers, lightning
 def progress(mailbox: Path) -> float:
     """The committed samples, as a share of ``total_samples``."""
     newest = max(mailbox.glob("rounds/[0-9]*.json"), default=None)
-    return json.loads(newest.read_bytes())["samples"] / (STEPS * BATCH) if newest else 0.0
+    record = json.loads(newest.read_bytes()) if newest else {"samples": 0}
+    return 1.0 if "sealed" in record else record["samples"] / (STEPS * BATCH)
 
 
 def measure(name: str, root: str, *, kills: bool) -> dict[str, object]:

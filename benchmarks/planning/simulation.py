@@ -18,6 +18,7 @@ from gradientmail.algorithm.auto import may_cut
 from gradientmail.commands.runs.bill import Prices
 from gradientmail.events import Callback
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import SEAL
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.parts import USUAL_PART_BYTES
 from gradientmail.node.costs import EGRESS, GB
@@ -188,7 +189,8 @@ class Simulation:
             processes = await asyncio.gather(*map(self._live, range(self.fleet.nodes)))
             merging.cancel()
         for key in await self._store.mailbox.list(layout.ROUNDS):
-            self.records.append(RoundRecord.from_bytes(await self._store.mailbox.get(key)))
+            if (data := await self._store.mailbox.get(key)) != SEAL:
+                self.records.append(RoundRecord.from_bytes(data))
         newest = max(processes, key=lambda process: process.node.learner.rounds_seen)
         return newest.trainer.held_out_loss(), self._clock.now()
 

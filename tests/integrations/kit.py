@@ -78,8 +78,9 @@ def same(ours, theirs):
 
 def participants():
     """The contributions to all rounds."""
-    records = sorted(Path(RUN, "rounds").glob("*.json"))
-    return [part for path in records for part in json.loads(path.read_bytes())["participants"]]
+    paths = sorted(Path(RUN, "rounds").glob("*.json"))
+    records = (json.loads(path.read_bytes()) for path in paths)
+    return [part for record in records for part in record.get("participants", ())]
 
 
 def ask_to_stop(after_round):

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
 import gradientmail as gm
+from gradientmail.exchange.exchange import SEAL
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.integrations import lightning as for_lightning
 from gradientmail.integrations import transformers as for_transformers
@@ -32,7 +33,7 @@ OPTIONS = {
 def differences():
     """What the nodes ``a`` and ``b`` would find, if they trained at the same time."""
     paths = sorted(Path(RUN, "rounds").glob("*.json"))
-    records = [RoundRecord.from_bytes(path.read_bytes()) for path in paths]
+    records = [RoundRecord.from_bytes(data) for data in map(Path.read_bytes, paths) if data != SEAL]
     digests = {part.learner: part.settings for record in records for part in record.participants}
     assert digests.keys() == {"a", "b"}
     assert all(digests.values())

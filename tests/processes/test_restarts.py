@@ -49,7 +49,8 @@ def test_the_example_goes_on_after_a_kill_with_its_steps(tmp_path: Path) -> None
         assert process.wait() == 0
         assert "resumes at local step 30, with the local parameters" in process.stderr
     paths = sorted((tmp_path / "runs/example/rounds").glob("*.json"))
-    records = [json.loads(path.read_bytes()) for path in paths]
+    *records, seal = [json.loads(path.read_bytes()) for path in paths]
+    assert seal == {"sealed": True}
     steps = [row["local_step"] for record in records for row in record["participants"]]
     assert steps == [10, 20, 30, 40, 50, 60, 60]  # the last one is the flush
     assert list((tmp_path / "runs/example").glob("leases/*/*.json")) == []
