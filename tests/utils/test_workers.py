@@ -84,7 +84,7 @@ def test_a_fork_waits_for_a_piece_of_the_merge(monkeypatch: pytest.MonkeyPatch) 
             time.sleep(0.2)
 
     monkeypatch.setattr(spectral, "_flatten", multiply)
-    thread = threading.Thread(target=spectral.flatten, args=(memoryview(bytearray(16)), (2, 2)))
+    thread = threading.Thread(target=spectral.flatten, args=(memoryview(bytearray(16)), (2, 2), 2))
     thread.start()
     assert inside.wait(90)
     assert in_a_child(lambda: not of_blas.locked()) == "works"
