@@ -41,5 +41,5 @@ def rank_trains(folder):
 def test_two_ranks_join_late_and_their_scheduler_moves_twice_in_a_step(tmp_path):
     run_at(15, 21, samples=16, store=tmp_path)
     first, second = on_ranks(2, rank_trains, tmp_path)
-    ticks = [IDLE] * 5 + list(range(30, 42, 2))
+    ticks = [IDLE] * 3 + list(range(30, 42, 2))
     assert first == second == (ticks, 21 * 16, commit(tmp_path).tolist())

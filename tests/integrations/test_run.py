@@ -67,7 +67,7 @@ def test_the_recipe_with_one_node_for_each_gpu_leaves_one_model_in_each_folder(m
     Path("train.py").write_text(TRAIN)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     monkeypatch.setenv("PYTHONPATH", str(kit.ROOT))
-    subprocess.run(["/bin/sh", "-c", recipe], check=True)
+    subprocess.run(["/bin/bash", "-c", recipe], check=True)
     results = dict(torch.load(f"out/gpu{gpu}/result.pt") for gpu in (0, 1))
     assert kit.same(results["0"], results["1"])
     assert not kit.same(results["0"], kit.weights(kit.language_model()))
