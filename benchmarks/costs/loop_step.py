@@ -1,8 +1,6 @@
 """Times what the session adds to a step of a loop over a sharded loader, when no sync is due.
 
 ``uv run benchmarks/costs/loop_step.py [--json]``
-
-The loop gives ``shard`` its length, so that the same script runs with earlier releases.
 """
 
 import argparse
