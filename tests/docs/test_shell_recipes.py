@@ -220,8 +220,11 @@ def test_the_rescued_weights_of_a_kubernetes_pod_are_on_its_volume():
     assert python == "python"  # the main process, which gets SIGTERM
     with script(ROOT / path, mailbox, *flags, "--shards=10000", "--steps=5") as node:
         node.until(lambda: files("volume/*/node-0.pt"))
+        node.send_signal(signal.SIGSTOP)  # so that it writes nothing before the new run exists
+        gm.Session(torch.nn.Linear(1, 1), "another").close()
         Path(mailbox).rename("lost")
-        gm.Session(torch.nn.Linear(1, 1), mailbox).close()  # another run takes its place
+        Path("another").rename(mailbox)
+        node.send_signal(signal.SIGCONT)
         assert node.wait() == 1
         assert "RunLost" in node.stderr
     assert files("volume/*/gradientmail-node-0-*.safetensors") == 1
