@@ -109,7 +109,7 @@ def test_lightning_records_the_error_of_a_callback():
     trainer = L.Trainer(callbacks=[failing, callback], max_epochs=1, **QUIET)
     with pytest.raises(ZeroDivisionError):
         trainer.fit(Module(), DataLoader(rows(8), 2))
-    assert recorded(RUN) == {"a": ("failed", "ZeroDivisionError: division by zero")}
+    assert recorded(RUN) == {"a": ("failed", "ZeroDivisionError")}
 
 
 SCRIPT = """

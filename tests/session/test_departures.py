@@ -70,24 +70,25 @@ class Unprintable(Exception):
 @pytest.mark.parametrize(
     ("error", "cause"),
     [
-        (RuntimeError("CUDA error\nmore"), ("failed", "RuntimeError: CUDA error")),
+        (RuntimeError("Authorization: Bearer secret"), ("failed", "RuntimeError")),
+        (RuntimeError("CUDA out of memory. secret"), ("failed", "RuntimeError: out of memory")),
+        (RuntimeError("can't allocate memory: 9"), ("failed", "RuntimeError: out of memory")),
         (MemoryError(), ("failed", "MemoryError")),
         (Unprintable(), ("failed", "Unprintable")),
         (SystemExit(3), ("failed", "SystemExit: 3")),
         (SystemExit(0), ("stopped", "its script")),
         (SystemExit(143), ("preempted", "SIGTERM")),
         (KeyboardInterrupt(), ("stopped", "Ctrl-C")),
-        (ValueError("\x1b[2J\u202e\ud800!"), ("failed", "ValueError: ?[2J??!")),
-        (ValueError("x " * 10**5), ("failed", f"ValueError: {'x ' * 142}x...")),
-        (OSError("s3://id:se/cr@t@host/a"), ("failed", "OSError: s3://***@host/a")),
-        (OSError("to me:secret@host"), ("failed", "OSError: to ***@host")),
-        (OSError("url: /a?sig=secret&b=1 (403)"), ("failed", "OSError: url: /a?*** (403)")),
+        (SystemExit("secret"), ("failed", "SystemExit")),
+        (OSError(28, "secret", "/secret"), ("failed", "OSError: No space left on device")),
+        (ConnectionError("url: /bot42:secret/send"), ("failed", "ConnectionError")),
     ],
     ids=range(12),
 )
-def test_an_error_is_recorded_as_one_harmless_line(error, cause, tmp_path):
+def test_an_error_is_recorded_without_its_text(error, cause, tmp_path):
     fail(tmp_path, "b", error)
     assert recorded(tmp_path) == {"b": cause}
+    assert not any(b"secret" in path.read_bytes() for path in tmp_path.rglob("*.json"))
 
 
 def test_a_clean_exit_is_recorded_with_its_reason(tmp_path):
@@ -116,13 +117,13 @@ def test_a_crashed_node_is_a_problem_until_something_is_done(remedy, tmp_path, p
         until(lambda: seen.of(events.LearnerFailed))
         assert seen.of(events.LearnerLeft) == [events.LearnerLeft(learner="b", reason="failed")]
         assert [each.error for each in seen.of(events.LearnerFailed)] == [
-            "RuntimeError: CUDA out of memory"
+            "RuntimeError: out of memory"
         ]
         while first.rounds_seen < 25:  # more than status reads
             first.step(samples=1)
         (problem,) = problems()
         assert "b failed" in problem
-        assert "RuntimeError: CUDA out of memory" in problem
+        assert "RuntimeError: out of memory" in problem
 
         if remedy == "restart":
             node(tmp_path, "b").close()
@@ -165,7 +166,7 @@ def test_the_report_keeps_what_happened_before_a_restart(tmp_path):
     start = [["a", "joined", ""], ["a", "became the aggregator", ""]]
     assert [event[2:] for event in timeline] == [
         *start,
-        ["a", "failed", "RuntimeError: CUDA out of memory"],
+        ["a", "failed", "RuntimeError: out of memory"],
         *start,
         ["a", "preempted", "SIGTERM"],
         *start,
@@ -283,7 +284,7 @@ def end_without_a_block(folder, how):
     raise RuntimeError("CUDA error")
 
 
-@pytest.mark.parametrize(("how", "detail"), [("raise", "RuntimeError: CUDA error"), ("exit", "")])
+@pytest.mark.parametrize(("how", "detail"), [("raise", "RuntimeError"), ("exit", "")])
 def test_a_program_without_a_with_block_records_its_failure(how, detail, tmp_path):
     with Forked(end_without_a_block, tmp_path, how) as process:
         assert process.wait() == 1

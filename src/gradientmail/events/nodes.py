@@ -14,7 +14,7 @@ class LearnerFailed(Event):
 
     learner: str
     error: str
-    """The error's type and first line, or the signal."""
+    """The error's type, or the signal. The error's text is only in that node's own log."""
 
     def __str__(self) -> str:
         return f"{self.learner} has failed, and training continues without it: {self.error}"

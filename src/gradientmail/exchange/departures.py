@@ -48,7 +48,7 @@ class Departure:
     token: str
     """Identifies the node's process, as in its heartbeats."""
     detail: str = ""
-    """An error's type and first line, a signal's name, or what has stopped the node."""
+    """An error's type, a signal's name, or what has stopped the node."""
     at: float | None = None
     """Seconds since 1970 by the node's clock."""
 

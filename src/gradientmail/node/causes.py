@@ -1,14 +1,19 @@
 """Turns what has ended a session into the reason that its node records in the run."""
 
+import errno
+import os
+import re
 import signal
+from contextlib import suppress
 from typing import NamedTuple
 
-from gradientmail.errors import GradientMailError, SessionClosed
-from gradientmail.events.texts import one_line, without_credentials
+from gradientmail.errors import GradientMailError, SessionClosed, TrainingIncomplete
+from gradientmail.events.texts import one_line
 from gradientmail.node.states import RUN_IS_OVER, StopReason
 
 SIGNAL_STATUS = 128
 """By the shell's convention, a program that a signal ends exits with this plus its number."""
+OUT_OF_MEMORY = re.compile(r"out ?of ?memory|allocate memory|resource_?exhausted", re.IGNORECASE)
 
 
 class Cause(NamedTuple):
@@ -66,10 +71,16 @@ def _cause_of_signal(number: int) -> Cause:
 
 
 def _summary(error: BaseException) -> str:
-    """Return the error's type and first line, in a form that anyone may read."""
-    try:
-        message = str(error).strip()
-    except Exception:
-        message = ""
+    """Return the error's type, and a fixed phrase for its kind. Its text may hold a secret."""
     name = type(error).__name__
-    return one_line(without_credentials(f"{name}: {message}" if message else name))
+    phrase = ""
+    if isinstance(error, SystemExit) and isinstance(error.code, int):
+        phrase = str(error.code)
+    elif isinstance(error, OSError) and type(error.errno) is int and error.errno in errno.errorcode:
+        phrase = os.strerror(error.errno)
+    elif isinstance(error, TrainingIncomplete):
+        phrase = str(error).partition(":")[0]  # the rest names local files
+    else:
+        with suppress(Exception):  # it may not be printable
+            phrase = "out of memory" if OUT_OF_MEMORY.search(f"{name} {error}") else ""
+    return one_line(f"{name}: {phrase}" if phrase else name)

@@ -59,9 +59,8 @@ def access(path):
     ("mode", "groups", "folder", "file"),
     [
         (0o2775, [TEAM], (TEAM, 0o2775), (TEAM, 0o664)),
-        (0o775, [TEAM], (TEAM, 0o775), (TEAM, 0o664)),
-        (0o775, [], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
-        (0o777, [], (EVERYBODY, 0o777), (EVERYBODY, 0o666)),
+        (0o2770, [TEAM], (TEAM, 0o2775), (TEAM, 0o664)),
+        (0o777, [], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
         (0o755, [TEAM], (EVERYBODY, 0o755), (EVERYBODY, 0o644)),
     ],
 )
@@ -73,13 +72,14 @@ def test_only_the_roots_group_gets_its_permissions(shared, mode, groups, folder,
     assert [access(shared / name) for name in ("a", "a/b", "a/b/c")] == [folder, folder, file]
 
 
-def test_a_running_node_follows_the_mode_of_the_root(root):
+def test_files_follow_the_umask_unless_the_root_is_set_up_for_a_group(root):
     os.umask(0o077)
     box = FilesystemMailbox(root)
-    for mode, file in (0o770, 0o660), (0o700, 0o600):
+    for mode in 0o755, 0o777, 0o2755, 0o2775:
         root.chmod(mode)
         put(box, f"{mode}/x")
-        assert (access(root / f"{mode}")[1], access(root / f"{mode}/x")[1]) == (mode, file)
+        found = access(root / f"{mode}")[1] & 0o777, access(root / f"{mode}/x")[1]
+        assert found == ((0o770, 0o660) if mode == 0o2775 else (0o700, 0o600))
 
 
 @pytest.mark.parametrize(("above", "mode"), [(0o2770, 0o775), (0o1777, 0o755)])

@@ -80,14 +80,17 @@ def test_a_folder_that_has_gone_is_an_outage_until_it_is_back(url, root, tmp_pat
     assert keys(box) == ["a", "b"]
 
 
-@pytest.mark.parametrize("mode", [0o2770, 0o3770])
-def test_new_files_and_folders_get_the_rights_of_a_shared_folder(mode, start_sshd):
+@pytest.mark.parametrize(
+    ("mode", "folder", "file"),
+    [(0o2770, 0o2770, 0o660), (0o3770, 0o2770, 0o660), (0o755, 0o700, 0o600)],
+)
+def test_new_files_follow_the_umask_except_in_a_groups_folder(mode, folder, file, start_sshd):
     server = start_sshd("-u 077")
     server.home.chmod(mode)
     put(gm.open_mailbox(HOME_RUN), "a/b/c", b"1")
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in server.home.glob("**/[!0-9]")}
-    assert modes == {"a": 0o2775, "b": 0o2775, "c": 0o664}
-    assert stat.S_IMODE((server.home / "run/.tmp").stat().st_mode) == 0o2775
+    assert modes == {"a": folder, "b": folder, "c": file}
+    assert stat.S_IMODE((server.home / "run/.tmp").stat().st_mode) == folder
 
 
 def test_a_key_cannot_pass_through_a_file_or_a_link(url, root, tmp_path):

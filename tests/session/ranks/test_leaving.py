@@ -95,7 +95,7 @@ def one_ends(folder, how):
 @pytest.mark.parametrize(
     ("how", "reason", "detail"),
     [
-        ("error", "failed", "rank 1: KeyError: 'no such batch'"),
+        ("error", "failed", "rank 1: KeyError"),
         ("exit", "failed", "rank 1: the program exited"),
         ("SIGHUP", "failed", "rank 1: SIGHUP"),
         ("SIGKILL", "failed", "one of its ranks"),

@@ -1,7 +1,7 @@
-"""Gives new files and folders the mode and the group of the mailbox's root.
+"""Opens new files and folders to the group of the mailbox's root, if that is set up for sharing.
 
 A group may share a root with mode 2770. With the usual umask, other users' nodes could not write
-into the folders that one user's node creates there.
+into the folders that one user's node creates there. In any other root, the umask alone decides.
 """
 
 import errno
@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Self
 
 GROUP_FOLDER_BITS = stat.S_ISGID | stat.S_IWGRP
-"""A folder with these bits is meant for its whole group."""
 PAUSES_SECONDS = (0.01, 0.04, 0.15, 0.8, 1.0, 1.0)
 """Seconds between tries in a folder that is about to be shared. A mount may cache its mode."""
 
@@ -28,30 +27,27 @@ class Sharing:
     group: int
 
     @classmethod
-    def of(cls, folder: str, bits: int = 0o777) -> Self:
-        """The group of ``folder``, and those of ``bits`` that it has."""
+    def of(cls, folder: str) -> Self:
+        """The rights of the group of ``folder``; none unless it is meant for its whole group."""
         status = os.stat(folder)
-        return cls(status.st_mode & bits, status.st_gid)
+        mode = status.st_mode & (stat.S_ISGID | stat.S_IRWXG)
+        return cls(mode if is_for_group(mode) else 0, status.st_gid)
 
     def apply(self, made: str | int) -> None:
-        """Change a new folder or an open new file, unless its mount has fixed modes and owners.
-
-        If it cannot have the group, its own group gets only the rights of all users.
-        """
-        mode = self.mode
-        others_as_group = (mode & stat.S_IRWXO) << 3
-        public = mode & (stat.S_IRWXU | others_as_group | stat.S_IRWXO)
+        """Change a new folder or an open new file, unless it cannot have the group or the mode."""
         with suppress(OSError):
             status = os.stat(made)
-            if mode != public and status.st_gid != self.group:
-                try:
-                    os.chown(made, -1, self.group)
-                except PermissionError:
-                    mode = public
-            applicable = 0o777 if stat.S_ISDIR(status.st_mode) else 0o666
-            missing = mode & applicable & ~status.st_mode
-            if missing:
-                os.chmod(made, stat.S_IMODE(status.st_mode) | missing)
+            applicable = 0o2777 if stat.S_ISDIR(status.st_mode) else 0o666
+            mode = self.mode & applicable
+            if mode and self.group not in (-1, status.st_gid):
+                os.chown(made, -1, self.group)
+            if mode & ~status.st_mode:
+                os.chmod(made, stat.S_IMODE(status.st_mode) | mode)
+
+
+def is_for_group(mode: int) -> bool:
+    """Whether a folder with this mode was set up for its group to share."""
+    return mode & GROUP_FOLDER_BITS == GROUP_FOLDER_BITS
 
 
 def make_folder(folder: str, sharing: Sharing | None) -> bool:
@@ -72,8 +68,7 @@ def make_root(root: str) -> None:
     parent = os.path.dirname(root)
     if not os.path.isdir(parent):
         make_root(parent)
-    sharing = Sharing.of(parent, stat.S_IRWXG) if _has_bits(parent, GROUP_FOLDER_BITS) else None
-    make_folder(root, sharing)
+    make_folder(root, Sharing.of(parent))
 
 
 def once_shared[*A, T](root: str, work: Callable[[*A], T], *arguments: *A) -> T:
@@ -99,12 +94,8 @@ def once_shared[*A, T](root: str, work: Callable[[*A], T], *arguments: *A) -> T:
 
 
 def _is_shared(root: str) -> bool:
-    if _has_bits(root, stat.S_IWGRP):
-        return True
-    return any(_has_bits(parent, GROUP_FOLDER_BITS) for parent in Path(root).parents)
-
-
-def _has_bits(folder: str | Path, bits: int) -> bool:
-    with suppress(OSError):
-        return os.stat(folder).st_mode & bits == bits
+    for folder in (root, *Path(root).parents):
+        with suppress(OSError):
+            if is_for_group(os.stat(folder).st_mode):
+                return True
     return False

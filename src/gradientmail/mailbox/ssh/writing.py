@@ -15,7 +15,7 @@ from pathlib import PurePosixPath
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.mailbox.base import RESERVED, Abandoned
 from gradientmail.mailbox.filesystem.cautions import RUN_FOLDERS
-from gradientmail.mailbox.filesystem.permissions import GROUP_FOLDER_BITS
+from gradientmail.mailbox.filesystem.permissions import is_for_group
 from gradientmail.mailbox.filesystem.staging import NO_LINKS, OWN_NAME, TemporaryNames
 from gradientmail.mailbox.ssh import sftp
 from gradientmail.mailbox.ssh.connection import SshConnection
@@ -52,7 +52,7 @@ class Writer:
         if folder.root is None or not folder.root.is_folder:
             raise MailboxRefused(f"{folder.address} is not a folder, and cannot be created as one")
         staging = folder.path(RESERVED)
-        connection.ask(sftp.mkdir(staging), _share_folder(staging, folder.root))
+        connection.ask(sftp.mkdir(staging), *_share_folder(staging, folder.root))
         self._test_links(connection)
         dead = [
             sftp.unlink(folder.path(key))
@@ -102,7 +102,7 @@ class Writer:
                     raise self._unfit("another node reaches it by a mount without hard links")
                 if _is_file(way[-1]):
                     return False
-                connection.tell(_share_file(source, self._root))
+                connection.tell(*_share_file(source, self._root))
                 striper.transfer(connection, handle, sftp.open_to_write(source), view.nbytes, write)
             return self._publish(connection, source, key, way)
 
@@ -192,7 +192,7 @@ class Writer:
         for name, reply in zip(folders_above(key), way, strict=False):
             path = self._folder.path(name)
             if reply.attributes is None:
-                requests += [sftp.mkdir(path), _share_folder(path, self._root)]
+                requests += [sftp.mkdir(path), *_share_folder(path, self._root)]
             elif not reply.attributes.is_folder:
                 raise _collision(key)
         found = way[-1].attributes
@@ -213,8 +213,7 @@ class Writer:
             with connection.closing(opened) as handles:
                 parent = above.attributes
                 if made.status is SftpStatus.OK and parent:
-                    if parent.mode & GROUP_FOLDER_BITS == GROUP_FOLDER_BITS:
-                        connection.tell(_share_folder(str(path), parent))
+                    connection.tell(*_share_folder(str(path), parent))
                     connection.tell(*connection.flushes(*handles))
                 elif found.attributes is None:  # another node may have been quicker
                     self._folder.check(made, "making", "", SftpStatus.FAILURE, SftpStatus.MISSING)
@@ -252,17 +251,18 @@ class Writer:
         )
 
 
-def _share_folder(path: str, above: Attributes) -> SftpRequest:
-    """Give a new folder the group and the rights of ``above``, which decides who gets in.
+def _share_folder(path: str, above: Attributes) -> list[SftpRequest]:
+    """In a group's folder, give a new one the same rights. Elsewhere the host's umask decides.
 
     The sticky bit is left out, because nodes delete each other's objects.
     """
-    mode = stat.S_IMODE(above.mode) & ~stat.S_ISVTX
-    return sftp.set_mode_and_group(path, mode | 0o755, above.group)
+    mode = stat.S_IMODE(above.mode) & ~stat.S_ISVTX | stat.S_IRWXU
+    return [sftp.set_mode_and_group(path, mode, above.group)] if is_for_group(mode) else []
 
 
-def _share_file(path: str, root: Attributes) -> SftpRequest:
-    return sftp.set_mode_and_group(path, root.mode & 0o666 | 0o644, root.group)
+def _share_file(path: str, root: Attributes) -> list[SftpRequest]:
+    mode = root.mode & 0o666 | 0o600
+    return [sftp.set_mode_and_group(path, mode, root.group)] if is_for_group(root.mode) else []
 
 
 def _is_file(reply: Reply) -> bool:
