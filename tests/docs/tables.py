@@ -22,7 +22,7 @@ from gradientmail.commands import COMMANDS
 from gradientmail.commands.runs.bill import Workload
 from gradientmail.commands.runs.links import choices
 from gradientmail.events.base import shown_seconds
-from gradientmail.exchange import catalog, cursors, records
+from gradientmail.exchange import catalog, cursors, holdings, records
 
 DOCS = Path(__file__).parents[2] / "docs"
 MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
@@ -163,6 +163,9 @@ def record_fields() -> str:
         "claim": records.Claim,
         "beat": records.Beat,
         "start": records.Start,
+        "a round's `holds`, and a snapshot's `adds`": holdings.Holding,
+        "a data set in those": holdings.Positions,
+        "its goal": holdings.Goal,
         "cursor": cursors.Cursor,
         "a cursor's grant": cursors.Grant,
         "catalog entry": catalog.CatalogEntry,

@@ -167,7 +167,7 @@ def test_the_last_event_says_why_the_node_has_left(reason, tmp_path):
         elif reason == "finished":
             train(session)
     (closed,) = seen.of(events.Closed)
-    assert (closed.reason, closed.steps) == (reason, {"finished": 8, "stopped": 2}.get(reason, 1))
+    assert (closed.reason, closed.steps) == (reason, {"finished": 7, "stopped": 2}.get(reason, 1))
     assert bool(seen.of(events.RunUnfinished)) == (reason == "program")
 
 

@@ -16,16 +16,17 @@ from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 
 
-def test_align_warns_if_the_mailbox_holds_no_run(tmp_path, caplog):
+def test_align_raises_if_the_mailbox_holds_no_run(tmp_path):
     model = {"w": np.zeros(2, np.float32)}
     gm.Session(model, tmp_path / "run", callbacks=()).close()
-    gm.align(model, tmp_path / "run")
-    assert not caplog.text
-    for place in (tmp_path, gm.open_mailbox(tmp_path / "run/blobs"), gm.MemoryMailbox()):
-        assert gm.align(model, place) == -1
-    assert caplog.text.count("found no run") == 3
-    assert f"right below it: {tmp_path / 'run'}" in caplog.text
-    assert f"part of the run in {tmp_path / 'run'}" in caplog.text
+    assert gm.align(model, tmp_path / "run") == -1
+    for place, advice in (
+        (tmp_path, f"right below it: {tmp_path / 'run'}"),
+        (gm.open_mailbox(tmp_path / "run/blobs"), f"part of the run in {tmp_path / 'run'}"),
+        (gm.MemoryMailbox(), "found no run"),
+    ):
+        with pytest.raises(gm.ProtocolError, match=advice):
+            gm.align(model, place)
 
 
 def test_a_folder_of_the_run_that_was_moved_and_linked_is_a_fault(tmp_path, capsys):

@@ -292,7 +292,7 @@ def test_a_node_restored_under_another_id_does_not_republish_rounds_in_flight() 
 
 
 @pytest.mark.parametrize(
-    ("name", "dies_at", "steps"), [("a", 30, 31), ("b", 28, 29), ("b", 30, 31)]
+    ("name", "dies_at", "steps"), [("a", 30, 30), ("b", 28, 29), ("b", 30, 30)]
 )
 def test_the_steps_of_a_restored_state_count_once(name, dies_at, steps) -> None:
     """The first process commits at steps 10, 20 and 30, and saves at 28. The second makes one."""

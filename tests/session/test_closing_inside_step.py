@@ -39,7 +39,7 @@ def close_unless_allocating(session):
 @pytest.mark.one_case
 def test_the_model_ends_as_the_newest_commit(overlap_steps, stride):
     algorithm = gm.DiLoCo(1, 1, overlap_steps=overlap_steps, flush_on_close=True)
-    for line in range(10, 10_000, stride):
+    for line in range(25, 10_000, stride):  # before the step is counted, the weights would stay
         model = {"w": np.zeros(2, np.float32)}
         box = gm.MemoryMailbox()
         with (

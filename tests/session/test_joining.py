@@ -299,7 +299,8 @@ def test_align_on_an_empty_mailbox_leaves_the_model() -> None:
     model = net()
     box = MemoryMailbox()
     before = parameters(model)
-    assert gm.align(model, mailbox=box) == -1
+    with pytest.raises(gm.ProtocolError, match="no run"):
+        gm.align(model, mailbox=box)
     assert all(torch.equal(before[n], p) for n, p in parameters(model).items())
     assert asyncio.run(box.list("")) == ()
 
@@ -340,7 +341,8 @@ def test_a_foreign_manifest_is_refused_and_other_foreign_files_are_ignored() -> 
         session(box)
     other = MemoryMailbox()
     asyncio.run(other.put_if_absent("data/part-0.bin", b"x"))
-    assert gm.align(net(), mailbox=other) == -1
+    with pytest.raises(gm.ProtocolError, match="no run"):
+        gm.align(net(), mailbox=other)
 
 
 class Spoiled(WrappedMailbox):
@@ -558,9 +560,9 @@ def test_align_reports_a_store_that_does_not_answer(caplog: pytest.LogCaptureFix
                 raise gm.MailboxUnavailable("https://mistyped: no such host")
             return await act()
 
-    with no_threads_left():
-        assert gm.align(net(), mailbox=Late(MemoryMailbox())) == -1
-    told, _no_run = caplog.messages
+    with no_threads_left(), pytest.raises(gm.ProtocolError, match="no run"):
+        gm.align(net(), mailbox=Late(MemoryMailbox()))
+    (told,) = caplog.messages
     assert told.startswith("no usable answer from the mailbox yet; retrying in")
     assert told.endswith("https://mistyped: no such host")
 

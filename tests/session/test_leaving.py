@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import gc
-import itertools
 import signal
 import subprocess
 import sys
@@ -39,7 +38,6 @@ from gradientmail import events
 from gradientmail.exchange import layout
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.timing import waits
-from gradientmail.utils.daemon_calls import is_main_thread
 
 
 class Boom(Exception):
@@ -173,9 +171,6 @@ def test_a_newest_commit_that_cannot_be_read_leaves_the_newest_that_can(
         joined = parameters(model)
         store.left = times if times > 2 else 0
         train(6)
-        with torch.no_grad():
-            for parameter in model.parameters():
-                parameter.add_(1.0)
         store.left = times
         if times == 2:
             other.close()
@@ -440,15 +435,8 @@ def test_ctrl_c_while_joining_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another learner is waited for that never publishes; quorum 2.
-
-    The learner's clock goes 20 s at each look, so that nobody's lease has to run out in earnest.
-    """
-    ticks = itertools.count(0.0, 20.0)
-    monkeypatch.setattr(
-        "gradientmail.utils.clock.MonotonicClock.now",
-        lambda _: next(ticks) if is_main_thread() else time.monotonic(),
-    )
+    """Another learner is waited for that never publishes; quorum 2."""
+    monkeypatch.setattr("gradientmail.node.timing.waits.leave", lambda *_: 1.5)
     box = gm.MemoryMailbox()
     model = net()
     seen = Events()

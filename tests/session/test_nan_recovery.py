@@ -57,12 +57,12 @@ def test_nans_with_merged_steps_between_them_are_no_reason_to_fail():
     assert len(repairs(script)) == 6
 
 
-def test_discarded_steps_do_not_count_once_the_node_contributes_again(tmp_path):
+def test_the_node_makes_up_for_its_discarded_steps(tmp_path):
     script = Script()
     script.optimizer = torch.optim.Adam(script.model.parameters())
     algorithm = gm.DiLoCo(10, 1, overlap_steps=0, sync_warmup=0, flush_on_close=True)
-    with pytest.raises(gm.TrainingIncomplete, match="held 70%"):
-        train(script, 100, lambda step: step in (15, 45, 75), algorithm, rescue_dir=tmp_path)
+    session = train(script, 100, lambda step: step in (15, 45, 75), algorithm, rescue_dir=tmp_path)
+    assert (len(script.rates), session.progress) == (130, 1)
 
 
 def test_a_node_fails_at_the_fourth_nan_in_a_row(tmp_path):

@@ -32,6 +32,7 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.session.data.grant_queue import GrantQueue, Source
+from gradientmail.utils.spans import union
 
 SHAPES = {"a.weight": 3, "b.weight": 2, "c.embed": 4}
 BUFFERS = {"d.mean": 2, "d.variance": 2}
@@ -84,12 +85,12 @@ def drift(number: int) -> Callable[[object, int], None]:
 def _batches(grant_queue: GrantQueue) -> Iterator[None]:
     """Take one batch from the queue at each ``next``. A wait for a grant would stop all nodes."""
     positions = (
-        piece.is_granted
+        (position, position + piece.is_counted)
         for piece in grant_queue.pieces(max_wait=0)
-        for _ in range(piece.start, piece.stop)
+        for position in range(piece.start, piece.stop)
     )
-    for are_granted in batched(positions, grant_queue.source.per_batch):
-        grant_queue.train_on(are_granted.count(True), ahead=0)
+    for spans in batched(positions, grant_queue.source.per_batch):
+        grant_queue.train_on(union(spans), ahead=0)
         yield
 
 

@@ -29,6 +29,7 @@ from gradientmail.node.joiner import Joiner
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import Outgoing, SharedState
 from gradientmail.node.running_node import Executors, RunningNode
+from gradientmail.node.states import StopReason
 from gradientmail.node.syncer.connection import NodeConnection
 from gradientmail.node.syncer.run_creation import Counting
 from gradientmail.node.syncer.settings import Settings
@@ -109,7 +110,8 @@ class SimulatedNode:
     learner: Learner = field(init=False)
     _connection: NodeConnection | None = None
     _news: Signal = field(default_factory=Signal)
-    _stepped_at: float = 0.0
+    _stepped_at: float | None = None
+    """The time of the step that is being counted. Several may be counted at once, afterwards."""
     _coordinator: ShardCoordinator | None = None
     _dealing: asyncio.Task[None] | None = None
 
@@ -130,9 +132,7 @@ class SimulatedNode:
         joiner = Joiner(self.mailbox, self.settings, backend, shared_state, executors, self._tell)
         self._connection = joiner.connection
         # A learner that blocks would stop the only thread, so ``train`` waits instead.
-        learner = partial(
-            Learner, now=lambda: self._stepped_at + self.busy, cpu_time=lambda: 0.0, blocks=False
-        )
+        learner = partial(Learner, now=self._now, cpu_time=lambda: 0.0, blocks=False)
         self.life = await joiner.join(
             bound(backend, model, buffers),
             self.algorithm,
@@ -159,6 +159,9 @@ class SimulatedNode:
         else:
             self.emit(event)
 
+    def _now(self) -> float:
+        return self.clock.now() if self._stepped_at is None else self._stepped_at + self.busy
+
     async def _wait(self, seconds: float) -> None:
         if not self.shared_state.news:
             await wait_or_sleep(self.clock, seconds, self._news.next)
@@ -178,11 +181,12 @@ class SimulatedNode:
                 self._stepped_at = self.clock.now() if taken == count else began + taken * seconds
                 self.training.change(self.training.model, learner.counts.step)
                 learner.step(self.training.samples)
+            self._stepped_at = None
             steps -= count
             if self.busy:
                 await self.clock.sleep(self.busy)
                 self.busy = 0.0
-            await self._wait_for_overlap()
+            await self._wait_like_step()
 
     async def _sleep_for_steps(self, steps: int) -> int:
         """Sleep for the duration of up to ``steps`` steps, and return how many have passed.
@@ -199,18 +203,17 @@ class SimulatedNode:
             await self.clock.sleep(left)
         return count
 
-    async def _wait_for_overlap(self) -> None:
-        """If the algorithm has ``overlap_steps``, wait as the real learner does in ``step``."""
-        while self.learner.is_ahead():
+    async def _wait_like_step(self) -> None:
+        """Wait as the real learner does in ``step``: for a commit, or at the job's end."""
+        while not self.learner.signal and self.learner.must_wait():
             began = self.clock.now()
-            if not self.shared_state.news:
-                await self._news.next.wait()
+            await self._wait(0.25)
             self.learner.note_wait(self.clock.now() - began)
             self.learner.take_news()
 
-    async def close(self) -> tuple[int, ...]:
+    async def close(self, reason: StopReason = StopReason.PROGRAM) -> tuple[int, ...]:
         """Leave cleanly; return the rounds in flight that were not committed in time."""
-        missed = await self.life.finish(self._wait, self._tell)
+        missed = await self.life.finish(reason, self._wait, self._tell)
         max_wait = self.life.limited(LEAVE_SECONDS)
         if self._coordinator is not None:
             with suppress(TimeoutError):  # the other nodes then return its positions

@@ -65,10 +65,10 @@ class NodeStoppedEarly(Event):
 
 @event_class(INFO)
 class WaitingForOtherData(Event):
-    """This node has finished the epochs of its own data, and waits for the run's final model."""
+    """This node's data set is far ahead of another, so it waits until that has caught up."""
 
     def __str__(self) -> str:
         return (
-            "this node has finished the epochs of its data, and waits for the nodes with other "
-            "data, to load the final model. If you stop it, gradientmail export gets that model"
+            "this node's data is ahead of the job's other named data, so it waits for those nodes. "
+            "All data sets end together, so that the model forgets none"
         )

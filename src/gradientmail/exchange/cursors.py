@@ -9,9 +9,9 @@ each sync interval. A copy stays as long as the run keeps a model that it belong
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Annotated
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Annotated, Any, Self
 
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import layout
@@ -20,23 +20,24 @@ from gradientmail.exchange.fields import (
     any_text,
     boolean,
     canonical,
+    free_object,
     integer,
-    number,
     pair,
     parse,
     sequence,
 )
+from gradientmail.exchange.holdings import Goal
 from gradientmail.exchange.records import ROUND_LIMIT
 from gradientmail.mailbox.base import Mailbox, get_at_most
+from gradientmail.upgrade import records as upgrade
+from gradientmail.utils.spans import Span, Spans, without
 
 RETAINED = 8
 """Garbage collection leaves this many records, so that an older one can replace a damaged one."""
+MOST_RETURNED = 256
+"""A cursor keeps at most this many returned spans. Streams leave spans that nobody reclaims."""
 MOST_SWEPT = 100
 """At most this many past records are deleted at once, since the node's next claim waits for it."""
-
-type Span = tuple[int, int]
-"""The positions from the first number up to the second, which is not among them."""
-type Spans = tuple[Span, ...]
 
 _Count = Annotated[int, integer()]
 _Round = Annotated[int, integer(0, layout.MAX_ROUND)]
@@ -58,21 +59,16 @@ class Grant:
     """Numbers the loops over data in that session."""
     spans: _Spans
     """The positions, in the order of reading."""
-    since: _Round
-    """The round in which the loop began. Earlier ones may hold another process with this id."""
-    round: _Round
-    """The round that was open when the grant was written."""
-    step: _Count
-    trained: _Count
-    """How many of the positions the node had trained on by ``step``."""
-    per_step: Annotated[float, number]
+    pace: Annotated[Mapping[str, Any] | None, free_object] = None
+    """In a run that had no ledger then, what ``upgrade/grants.py`` needs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
     """The state of one dataset's sharding: which positions in its ordering are handed out.
 
-    Each position before ``end`` is in a node's grant, has been returned unread, or is done.
+    Each position before ``end`` is in a node's grant, has been returned unread, or is done. The
+    cursor only divides the work: the run's ledger says what has been trained.
     """
 
     end: _Count
@@ -88,12 +84,22 @@ class Cursor:
     apart: Annotated[tuple[tuple[int, int], ...], sequence(pair(integer(1), integer(1)))] = ()
     """The loaders that began beside this data, but were not drawn one for one with it. They are
     numbered from 1 as they began. Each has the number of the first that it is still a pair of."""
+    start: Annotated[int | None, integer()] = None
+    """The position at which the cursor began."""
+    stop: Annotated[int | None, integer()] = None
+    """Where the job ends, if that is known. Nothing is handed out beyond it."""
+    goal: Annotated[Goal | None, annotated(Goal)] = None
+    """The job's positions, if it trains on whole epochs of this data."""
 
     def __post_init__(self) -> None:
         """Refuse empty spans."""
         for spans in (self.returned, *(grant.spans for grant in self.grants)):
             if any(start >= stop for start, stop in spans):
                 raise ValueError("a span does not end after its start")
+
+    def freeing(self, spans: Spans, held: Spans) -> Self:
+        """Return the cursor with ``spans`` free again, but none that the run has ``held``."""
+        return replace(self, returned=without(self.returned + spans, held)[-MOST_RETURNED:])
 
 
 _read = annotated(Cursor)
@@ -102,7 +108,7 @@ _read = annotated(Cursor)
 async def read_cursor(mailbox: Mailbox, key: str) -> Cursor | None:
     """The record under ``key``; None if it is gone. Raises ``ProtocolError`` if it is damaged."""
     data = await get_at_most(mailbox, key, ROUND_LIMIT)
-    return None if data is None else _read(parse(data, key, ROUND_LIMIT), key)
+    return None if data is None else _read(upgrade.cursor(parse(data, key, ROUND_LIMIT)), key)
 
 
 class Chain:

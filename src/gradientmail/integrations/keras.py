@@ -424,9 +424,8 @@ class GradientMailCallback(keras.callbacks.Callback):
     def on_train_end(self, logs: Any = None) -> None:
         """Leave the run. Weights that were just replaced, as by ``use_ema``, are not published."""
         self._fit = _Fit()
-        if self.session is not None and self.model.stop_training:  # by a callback after this one
-            self.session.stop_early()
-        self._leave(publish=self._checksum() == self._epoch.checksum)
+        is_early = self.model.stop_training  # by a callback after this one
+        self._leave(publish=self._checksum() == self._epoch.checksum, is_early=is_early)
         if self._failure is not None:  # only now, since the last checkpoint is saved
             raise self._failure
 
@@ -441,13 +440,12 @@ class GradientMailCallback(keras.callbacks.Callback):
         epoch = self._epoch
         if session is None or not (is_last or session.stopping):
             return
-        if self.model.stop_training:  # another callback may have stopped it
-            session.stop_early()
+        is_early = self.model.stop_training  # another callback may have stopped it
         self.model.stop_training = True
         if session.stop_signal:  # the checkpoint comes first
             return
         fit.has_ended = session.stopping
-        self._leave(publish=True)
+        self._leave(publish=True, is_early=is_early)
         fit.commit_checksum = self._checksum() if session.holds_commit else None
         job = session.job
         if job.worker.run_state.is_finished and job.has_end(fit.steps) and not epoch.is_last:
@@ -462,12 +460,12 @@ class GradientMailCallback(keras.callbacks.Callback):
                 )
             )
 
-    def _leave(self, *, publish: bool) -> None:
+    def _leave(self, *, publish: bool, is_early: bool = False) -> None:
         session = self.session
         self.session = None
         if session is not None:
             if publish:
-                self._failure = session.finish()
+                self._failure = session.finish(is_early=is_early)
             else:
                 session.abandon()
             self.stop_signal = session.stop_signal

@@ -41,7 +41,6 @@ from gradientmail.node.diagnostics.costs import cost_warnings
 from gradientmail.node.diagnostics.old_run import resumed_state
 from gradientmail.node.learner.checkpoint import Checkpoint, differs
 from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.length import Length
 from gradientmail.node.learner.shared_state import SharedState, SnapshotBuffer, rounds_held
 from gradientmail.node.run import (
     Fragment,
@@ -390,9 +389,7 @@ class Joiner:
             clock=self._clock,
             emit=self._emit,
         )
-        held = poller.commit_log.history.get(rounds_held(anchors)) or poller.commit_log.latest
-        samples = run.manifest.samples if held is None else held.samples_so_far
-        self._shared_state.begin(anchors, Length(run.algorithm.total_samples, samples))
+        self._shared_state.begin(anchors, poller.ending.ledger)
         self.connection.follow(poller)
 
         measurements = Measurements(run, poller, self._settings, self._clock.now)

@@ -1,7 +1,9 @@
 """Saves a node's weights in a local file when its job fails, and words the error that names it."""
 
 import errno
+import itertools
 import os
+import secrets
 import shutil
 import tempfile
 import time
@@ -29,7 +31,7 @@ _WORDS = {
         "Restart the node once the mailbox works, or load the file and train on in a new mailbox",
     ),
     Outcome.SHORT: (
-        "steps were lost to a NaN or an outage",
+        "the run lacks steps that were lost, as when a node dies at the job's end",
         "Restart the node to complete the run",
     ),
     Outcome.RUN_LOST: (
@@ -37,7 +39,7 @@ _WORDS = {
         "Load the file and train on in a new mailbox",
     ),
     Outcome.DIVERGED: (
-        "the parameters became NaN or infinite again after each recovery",
+        "the job's steps gave NaN or infinity again and again",
         "Lower the learning rate or check the data, and restart the node to complete the run",
     ),
 }
@@ -94,13 +96,12 @@ class Rescue:
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < sum(tensor.nbytes for tensor in tensors):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(folder))
-        path = folder.absolute() / f"{name}.safetensors"
-        partial = path.with_suffix(".partial")
+        partial = folder / f"{name}.{secrets.token_hex(4)}.partial"
         try:
             with writing({partial: tensors}, {"format": "pt"}) as write:
                 for tensor, data, start in self._contents():
                     write(tensor, data, start)
-            return partial.replace(path)
+            return partial.replace(_reserved(folder.absolute(), name))
         finally:
             partial.unlink(missing_ok=True)
 
@@ -125,6 +126,17 @@ class Rescue:
             for spec in fragment.specs:
                 slot = fragment.theta.slots[spec.name]
                 yield whole_of(spec).name, buffer[slot.start : slot.stop], byte_offset(spec)
+
+
+def _reserved(folder: Path, name: str) -> Path:
+    """Create an empty file under a name that no other rescue file has, and return it."""
+    path = folder / f"{name}.safetensors"
+    for number in itertools.count(2):
+        with suppress(FileExistsError):
+            path.touch(exist_ok=False)
+            break
+        path = folder / f"{name}-{number}.safetensors"
+    return path
 
 
 def folders_for(settings: Settings) -> Iterator[Path]:

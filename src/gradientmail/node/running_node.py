@@ -22,10 +22,10 @@ from gradientmail.events import (
     TaskFailed,
 )
 from gradientmail.node.learner.checkpoint import Checkpoint
-from gradientmail.node.learner.flush import Flush
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import SharedState
-from gradientmail.node.outcome import NEARLY_ALL, Holdings, Outcome, outcome_of
+from gradientmail.node.outcome import Holdings, Outcome, outcome_of
+from gradientmail.node.states import StopReason
 from gradientmail.node.syncer.run_discovery import report_pauses
 from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.utils.clock import Clock, MonotonicClock, Offload, inline
@@ -73,13 +73,8 @@ class RunningNode:
         self.learner = learner
         self.shared_state = shared_state
         self.checkpoint = checkpoint
-        self.flush = Flush(learner, syncer.context.run, shared_state)
-        self.stops_early = False
-        """Set before ``finish`` if the trainer stops early, before the run's end."""
-        self.ends_job = False
-        """Set before ``finish`` if the loop has made all its steps, so that the run may end."""
-        self.awaits_others = False
-        """If set, ``finish`` waits for the other nodes, and ends a run that they nearly finish."""
+        self._flush = learner.job_end.flush
+        self._patience = learner.job_end.patience
         self.outcome = Outcome.MERGED
         """How the job has ended, once ``finish`` has returned."""
         self._executors = executors
@@ -96,12 +91,13 @@ class RunningNode:
         call = self._executors.call
         self.shared_state.length.is_cut_short = True
         task = await call(inline(self.syncer.end_run), None)
-        began = self._executors.clock.now()
+        self._patience.begin(anew=True)
         while not task.done():
-            if self._executors.clock.now() - began > self.limited(self.shared_state.max_wait):
+            if self._patience.waited > self.limited(self.shared_state.max_wait):
                 self.shared_state.emit(EndNotStored())
                 return
             await call(asyncio.wait([task], timeout=0.2), None)
+            self._patience.tick()
 
     def _seconds_after_signal(self) -> tuple[float, float]:
         """After a signal, the time for the rounds, and for each of the two calls that follow."""
@@ -117,84 +113,100 @@ class RunningNode:
         _, for_call = self._seconds_after_signal()
         return min(seconds, for_call) if self.learner.signal else seconds
 
-    def holdings(self) -> Holdings:
+    def holdings(self, reason: StopReason = StopReason.PROGRAM) -> Holdings:
         """Return how much of the training the commits hold now, and how much only the model."""
         shared_state = self.shared_state
         length = shared_state.length
         run = self.syncer.context.run
-        steps, samples = shared_state.counts.mean_unmerged()
+        # The steps of a node that was taken out are not wanted.
+        steps, samples = (0, 0) if shared_state.is_out else shared_state.counts.mean_unmerged()
         paced_interval = self.learner.snapshots.gap() * len(run.fragments)
         return Holdings(
             total=length.total,
-            committed=length.committed,
-            counted=length.counted(shared_state.counts.tokens),
+            committed=length.ledger.samples,
             local_samples=samples,
             local_steps=steps,
             interval=max(run.algorithm.sync_every, paced_interval),
             made_steps=max(shared_state.counts.made()),
             discarded_steps=shared_state.counts.discarded,
-            has_had_fault=shared_state.has_had_fault,
+            is_at_end=reason is StopReason.DONE
+            and length.total is not None
+            and not length.is_cut_short,
+            is_finished=self._holds_result(),
             is_run_lost=self.syncer.connection.identity.is_lost,
-            is_over=self._holds_result(),
             is_asked_to_stop=self.learner.run_state().is_interrupted,
         )
 
     def _holds_result(self) -> bool:
-        """Whether the model has loaded a commit that finishes the run."""
-        poller = self.syncer.poller
-        holds_last = poller.ending.is_over and self.learner.rounds_seen + 1 >= poller.next_round
-        return holds_last or self.shared_state.length.has_all_samples
+        """Whether the model has loaded the commits that finish the run."""
+        shared_state = self.shared_state
+        is_sealed = shared_state.stands_by and not shared_state.is_out
+        newest = shared_state.records[-1].round if shared_state.records else -1
+        holds_last = is_sealed and self.learner.rounds_seen >= newest
+        return holds_last or shared_state.length.ledger.is_finished
 
     async def finish(
-        self, wait: Callable[[float], Awaitable[object]], warn: Callback
+        self, reason: StopReason, wait: Callable[[float], Awaitable[object]], warn: Callback
     ) -> tuple[int, ...]:
-        """Finish the last rounds, and set ``outcome``. Return the rounds that timed out.
+        """End this node's part of the job, and set ``outcome``. Return the rounds that timed out.
 
-        The model then holds the newest commits, unless its own weights are far ahead of them.
-        ``wait(seconds)`` must return when the shared state has news, or after that time.
+        ``reason`` is why the script closes: ``DONE``, ``EARLY`` or ``PROGRAM``. The model then
+        holds the newest commits, unless they lack its training. ``wait(seconds)`` must return when
+        the shared state has news, or after that time.
         """
         shared_state = self.shared_state
-        failed = None
-        if outcome_of(self.holdings()) is Outcome.STRANDED:
-            shared_state.needs_all_steps = True  # also in a run without ``flush_on_close``
-        gave_up = await self._finish_rounds(wait)
+        reason = self._with_own_count(reason)
+        has_moved_unseen = not self._holds_result() and self.checkpoint.has_moved_unseen()
+
+        # 1. Upload what the run lacks, and wait for this node's rounds.
+        gave_up = await self._finish_rounds(reason, wait)
         if gave_up:
-            shared_state.has_had_fault = True
             warn(gave_up)
-        if not gave_up or shared_state.unreadable >= 0:
+
+        # 2. Load the newest commits.
+        failed = None
+        if not has_moved_unseen and (not gave_up or shared_state.unreadable >= 0):
             failed = await self._load_newest(warn)
+
+        # 3. If the run ends now, agree with the other nodes on its last round, and load that.
+        if reason is StopReason.DONE and shared_state.length.total is None:
+            shared_state.length.is_cut_short |= not (gave_up or shared_state.is_stopping())
         may_wait = not (gave_up or failed or self.learner.signal or shared_state.is_out)
-        if may_wait and self._prepare_end():
-            await self._await_last_round(warn)
+        is_due = shared_state.length.is_reached or shared_state.is_ending
+        if may_wait and not has_moved_unseen and (is_due or reason is not StopReason.PROGRAM):
+            await self._await_last_round(reason, warn)
             failed = await self._load_newest(warn)
+
+        # 4. Judge by the ledger. Only commits that hold the model's training may replace it.
         await self._look_for_lost_run()
-        self.outcome = self.outcome_without_nan()
+        self.outcome = self.outcome_without_nan(reason, has_moved_unseen=has_moved_unseen)
         if not self.outcome.keeps_weights:
             self.learner.settle()
         if failed is not None:
             raise failed
         return gave_up.rounds if gave_up else ()
 
-    def outcome_without_nan(self) -> Outcome:
-        """Return the outcome now. If the model's own weights are not finite, discard them first."""
-        if outcome_of(self.holdings()).keeps_weights and self.checkpoint.parameters.not_finite():
-            self.learner.discard_steps()
-        return outcome_of(self.holdings())
-
-    def _prepare_end(self) -> bool:
-        """Decide whether this node ends the run. Returns whether it must wait for the last round.
-
-        After a fault, the node's own count says little. It then ends only a run that is nearly
-        complete once the other nodes have left.
-        """
+    def _with_own_count(self, reason: StopReason) -> StopReason:
+        """Return ``DONE`` also for a script that states no plan, but has made the job's steps."""
         length = self.shared_state.length
-        holdings = self.holdings()
-        if holdings.has_had_fault and holdings.is_at_end and not self.stops_early:
-            self.awaits_others |= not self.shared_state.is_stopping()
-        elif self.ends_job and not self.shared_state.is_stopping():
-            length.is_cut_short = True
-        is_due = length.is_reached or self.syncer.poller.ending.is_due
-        return is_due or self.stops_early or self.awaits_others
+        job_end = self.learner.job_end
+        has_counted_all = length.total is not None and length.alone >= length.total
+        if reason is StopReason.PROGRAM and (has_counted_all or job_end.is_reached):
+            reason = StopReason.DONE
+        if reason is StopReason.DONE:
+            job_end.note_own_end()
+        is_interrupted = self.learner.run_state().is_interrupted
+        return StopReason.PROGRAM if reason is StopReason.DONE and is_interrupted else reason
+
+    def outcome_without_nan(
+        self, reason: StopReason = StopReason.PROGRAM, *, has_moved_unseen: bool = False
+    ) -> Outcome:
+        """Return the outcome now. If the model's own weights are not finite, discard them first."""
+        outcome = outcome_of(self.holdings(reason)._replace(has_moved_unseen=has_moved_unseen))
+        if outcome.keeps_weights and self.checkpoint.parameters.not_finite():
+            self.learner.discard_steps()
+            return outcome_of(self.holdings(reason))
+        return outcome
 
     async def _look_for_lost_run(self) -> None:
         """Check again for a manifest that was missing, since the user may have restored it."""
@@ -215,65 +227,78 @@ class RunningNode:
         self.learner.take_news()
         return failed
 
-    async def _await_last_round(self, warn: Callback) -> None:
+    async def _await_last_round(self, reason: StopReason, warn: Callback) -> None:
         """Wait until the run is over, unless commits stop arriving or a signal is received."""
-        learner = self.learner
+        shared_state = self.shared_state
         call = self._executors.call
-        now = self._executors.clock.now
-        ends_run = self.shared_state.length.is_cut_short
-        starting = inline(
-            self.syncer.see_run_out,
-            stops_early=self.stops_early,
-            ends_run=ends_run,
-            ends_run_at=NEARLY_ALL if self.awaits_others else None,
-        )
-        task = await call(starting, None)
-        seen = learner.rounds_seen
-        last_commit_at = now()
-        while not (task.done() or learner.signal):
-            if now() - last_commit_at > self.shared_state.max_wait:
-                error = f"the run's end was not confirmed within {self.shared_state.max_wait:g} s"
+        ends_run = shared_state.length.is_cut_short
+        task = await call(inline(self.syncer.see_run_out, reason, ends_run=ends_run), None)
+        self._patience.begin(anew=True)
+        while not (task.done() or self.learner.signal):
+            if self._patience.is_used_up:
+                error = f"the run's end was not confirmed within {shared_state.max_wait:g} s"
                 warn(TaskFailed(task="end", error=error, repeated=False))
                 return
             await call(asyncio.wait([task], timeout=0.2), None)
-            learner.take_news()
-            if learner.rounds_seen != seen:
-                seen = learner.rounds_seen
-                last_commit_at = now()
+            self.learner.take_news()
+            has_others = bool(shared_state.present - {self.learner.name})
+            self._patience.tick(is_excused=has_others and not shared_state.is_ending)
 
-    async def _finish_rounds(self, wait: Callable[[float], Awaitable[object]]) -> GaveUp | None:
+    def _needs_flush(self, reason: StopReason) -> bool:
+        """Whether the node's last steps must reach the run. Without a flush, they are dropped."""
+        shared_state = self.shared_state
+        snapshots = self.learner.snapshots
+        if snapshots.came_late and snapshots.highest_round < 0:
+            return False
+        ledger = shared_state.length.ledger
+        if ledger.goals and ledger.is_finished:  # they are repeats
+            return False
+        return bool(
+            self.syncer.context.run.algorithm.flush_on_close
+            or shared_state.signal
+            or shared_state.needs_all_steps
+            or reason is StopReason.DONE
+            or outcome_of(self.holdings()) is Outcome.STRANDED
+        )
+
+    async def _finish_rounds(
+        self, reason: StopReason, wait: Callable[[float], Awaitable[object]]
+    ) -> GaveUp | None:
         learner = self.learner
         shared_state = self.shared_state
+        patience = self._patience
         now = self._executors.clock.now
-        self.flush.begin_to_leave()
-        last_commit_at = now()
-        seen = learner.rounds_seen
+        shared_state.is_copying = False  # a signal handler may have interrupted a step
+        learner.snapshots.post()
+        patience.begin(anew=not shared_state.is_in_outage)
         has_warned = False
-        began = last_commit_at
+        began = now()
         report_times = itertools.accumulate(report_pauses())
         report_at = next(report_times)
-        while rounds := self.flush.publish_last():
+        while True:
+            if not self._flush.is_on and self._needs_flush(reason):
+                self._flush.begin()
+                learner.take_news()  # otherwise final snapshots might go to closed rounds
+            rounds = self._flush.publish()
+            if not rounds:
+                return None
             seconds = now() - began
             if seconds >= report_at:
                 report_at = next(later for later in report_times if later > seconds)
-                shared_state.emit(Closing(rounds_left=self.flush.rounds_left(), seconds=seconds))
+                shared_state.emit(Closing(rounds_left=self._flush.rounds_left(), seconds=seconds))
             if learner.signal:
                 self._signalled_at = min(self._signalled_at, now())
             limit, _ = self._seconds_after_signal()
             if now() > self._signalled_at + limit:
                 return GaveUp(rounds=rounds, waited_seconds=limit, signalled=True)
-            if learner.rounds_seen != seen:
-                last_commit_at = now()
-                seen = learner.rounds_seen
-            waited = now() - last_commit_at
             max_wait = shared_state.max_wait
             unreadable = rounds[0] <= shared_state.unreadable
-            if waited > max_wait:
+            if patience.is_used_up:
                 return GaveUp(rounds=rounds, waited_seconds=max_wait, unreadable=unreadable)
-            if waited > WARN_SHARE * max_wait and not has_warned:
+            if patience.waited > WARN_SHARE * max_wait and not has_warned:
                 has_warned = True
                 event = ClosingWaits(rounds=rounds, at_most_seconds=max_wait, unreadable=unreadable)
                 shared_state.emit(event)
             await wait(0.05 if learner.signal else 0.5)
+            patience.tick(is_excused=learner.job_end.lacks_quorum())
             learner.take_news()
-        return None

@@ -7,7 +7,8 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.statistics import local_statistics, missing_statistics
-from gradientmail.events import BuffersStayLocal, MailboxCaution, log_events
+from gradientmail.errors import ProtocolError
+from gradientmail.events import BuffersStayLocal, log_events
 from gradientmail.events.reporting import shown_address
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import BLOBS
@@ -45,8 +46,7 @@ def align(
     """Load the latest global weights of the run in ``mailbox`` into ``model``, without joining.
 
     Writes nothing to the mailbox. Returns the number of the newest committed round. Before the
-    first commit, it loads the run's initial parameters and returns −1. If the mailbox holds no run,
-    it logs a warning and returns −1.
+    first commit, it loads the run's initial parameters and returns −1.
 
     A PyTorch model also gets the buffers that the run averages. For other models, pass the
     ``buffers`` of the run's sessions.
@@ -57,7 +57,7 @@ def align(
         RuntimeError: the model is in an open session, which loads the run's weights itself.
         SchemaMismatch: the run there trains a model with other parameters.
         PayloadCorrupt: its parameters cannot be read.
-        ProtocolError: another object of the run cannot be read.
+        ProtocolError: the mailbox holds no run, or another object of the run cannot be read.
         MailboxRefused, OSError: the store refuses a call. An outage is logged and retried.
 
     """
@@ -110,8 +110,7 @@ def _load(
         exchange = Exchange(store.mailbox)
         manifest = store.call(find_manifest(exchange))
         if manifest is None:
-            log_events(_no_run(mailbox))
-            return -1
+            raise _no_run(mailbox)
         run = in_the_runs_names(
             parameters, lambda: matching_run(manifest, parameters.schema, None, parameters.averaged)
         )
@@ -152,13 +151,11 @@ def _load(
         store.stop()
 
 
-def _no_run(mailbox: Mailbox) -> MailboxCaution:
+def _no_run(mailbox: Mailbox) -> ProtocolError:
     folder = description_of(mailbox).folder
     nearby = other_runs(folder) if folder else ""
     address = shown_address(mailbox) or "this mailbox"
-    detail = f"align found no run in {address} and loaded nothing"
-    return MailboxCaution(
-        subject="address",
-        detail=f"{detail}; {nearby}" if nearby else detail,
-        advice="pass the mailbox address that the nodes use, after the first node has started",
+    return ProtocolError(
+        f"align found no run in {address}{f'; {nearby}' if nearby else ''}. Pass the mailbox "
+        "address that the nodes use, after the first node has started"
     )

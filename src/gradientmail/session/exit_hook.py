@@ -5,6 +5,7 @@ import ctypes
 import logging
 import multiprocessing
 import os
+import signal
 import sys
 import threading
 import traceback
@@ -13,18 +14,20 @@ from contextlib import suppress
 from multiprocessing.util import Finalize
 
 from gradientmail.errors import TrainingIncomplete
+from gradientmail.node.causes import SIGNAL_STATUS
 
 
 class ExitHook:
     """Like ``atexit.register``, but it also runs in a child of ``multiprocessing``.
 
-    If the function raises ``TrainingIncomplete`` or ``SystemExit``, the process ends with the
-    matching status. Python itself would ignore the exception, and exit with 0.
+    If the function raises, the process ends with the status that the exception would have given
+    in the program. Python itself would ignore the exception, and exit with 0.
     """
 
     def __init__(self, call: Callable[[BaseException | None], None]) -> None:
         self._call = call
         self._process_id = os.getpid()
+        self._old_error = getattr(sys, "last_exc", None)
         atexit.register(self._run)
         is_child = multiprocessing.parent_process() is not None
         self._finalizer = Finalize(None, self._run, exitpriority=0) if is_child else None
@@ -39,12 +42,22 @@ class ExitHook:
         if os.getpid() != self._process_id:
             return
         try:
-            # A child runs this while its exception propagates; the main program, after printing it.
-            self._call(sys.exception() or getattr(sys, "last_exc", None))
+            self._call(self._fatal_error())
         except SystemExit as request:
             _set_exit_status(request.code if isinstance(request.code, int) else 1)
+        except KeyboardInterrupt:
+            _set_exit_status(SIGNAL_STATUS + signal.SIGINT, "KeyboardInterrupt\n")
         except TrainingIncomplete as error:
             _set_exit_status(1, "".join(traceback.format_exception_only(error)))
+        except Exception:
+            _set_exit_status(1, traceback.format_exc())
+
+    def _fatal_error(self) -> BaseException | None:
+        """Return the exception that ends the program. One that a prompt has shown ends nothing."""
+        shown = getattr(sys, "last_exc", None)
+        is_old = shown is self._old_error or hasattr(sys, "ps1")
+        # A child runs this while its exception propagates; the main program, after printing it.
+        return sys.exception() or (None if is_old else shown)
 
 
 def _set_exit_status(status: int, message: str = "") -> None:

@@ -19,7 +19,7 @@ from gradientmail.events import LoopCaution
 from gradientmail.events.process import subscribe, unsubscribe
 from gradientmail.events.reporting import in_words
 from gradientmail.node.causes import SIGNAL_STATUS, Cause, is_effect_of_signal
-from gradientmail.node.states import CLOSED, REFUSALS, SessionState
+from gradientmail.node.states import CLOSED, REFUSALS, SessionState, StopReason
 from gradientmail.session.exit_hook import ExitHook
 from gradientmail.session.job.checks import check_job
 from gradientmail.session.job.description import Job
@@ -205,11 +205,11 @@ class Lifecycle:
 
     # Leaving
 
-    def leave(self, state: SessionState, cause: Cause | None = None) -> None:
+    def leave(self, state: SessionState, reason: StopReason, cause: Cause | None = None) -> None:
         """Finish the node's rounds, and leave the run. A failed job raises in ``raise_failure``."""
         try:
             self._refuse_from_now(state)
-            self.holds_commit, self._failure = self.worker.close(cause)
+            self.holds_commit, self._failure = self.worker.close(reason, cause)
         except BaseException as error:
             self.end(error)
             self.exit_if_preempted(error)

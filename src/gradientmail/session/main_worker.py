@@ -37,6 +37,7 @@ from gradientmail.node.diagnostics.lost_steps import lost_steps, run_unfinished,
 from gradientmail.node.diagnostics.model import model_warnings
 from gradientmail.node.diagnostics.optimizers import OptimizerWatch, StepCheck
 from gradientmail.node.diagnostics.progress import MeanSpeeds
+from gradientmail.node.diagnostics.skipped_steps import SkippedSteps
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.learner.learner import Learner, RunState
 from gradientmail.node.learner.shared_state import SharedState
@@ -143,8 +144,10 @@ class MainWorker(Worker):
             arguments.names,
             node.shared_state.emit,
             self.data_services.first_batches,
+            SkippedSteps(arguments.model),
             self._replica_check(),
         )
+        node.learner.note_steps = self.note_batches
         settings = node.syncer.settings
         manifest = run.manifest
         return JoinResult(
@@ -244,6 +247,11 @@ class MainWorker(Worker):
     def note(self) -> Callable[[Mapping[str, object]], None]:
         """The function that adds metrics to the next step."""
         return self.learner.snapshots.note
+
+    def note_batches(self, batches: int) -> None:
+        """Note that the script has trained on some batches, with or without optimizer steps."""
+        if self._optimizers is not None:
+            self._optimizers.skipped_steps.count(batches)
 
     def count_steps(self) -> int:
         """The learner's steps."""
@@ -354,10 +362,6 @@ class MainWorker(Worker):
             self.shared_state.length.is_cut_short = True
             self.thread.notify(self.syncer.end_run)
 
-    def stop_early(self) -> None:
-        """Record that the trainer is stopping early, before it closes the session."""
-        self._node.stops_early = True
-
     def compare(self, settings: NodeSettings) -> None:
         """From now on, warn of nodes that train with other ``settings``."""
         comparing = partial(
@@ -369,19 +373,19 @@ class MainWorker(Worker):
         """Let the next snapshots tell the other nodes of this state of the training loop."""
         self.shared_state.loop = state
 
-    def end_job(self) -> None:
-        """Make ``close`` end the run, unless a fault has kept many steps out of its commits."""
-        self._node.ends_job = True
+    def end_by_count(self) -> None:
+        """Let the run end by its samples, since the script does not read whole, equal epochs."""
+        self.shared_state.counts.trail.by_count = True
 
-    def await_others(self) -> None:
-        """Make ``close`` wait for the other nodes, and end the run if they nearly finish it."""
-        self._node.awaits_others = True
+    def await_end(self) -> bool:
+        """After a loop's last step, wait for the run's end. Return True if the run lacks steps."""
+        return self.learner.await_end()
 
     def check_closable(self) -> None:
         """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
         self.thread.check_waitable()
 
-    def close(self, cause: Cause | None = None) -> Ending:
+    def close(self, reason: StopReason, cause: Cause | None = None) -> Ending:
         """Wait for the rounds in flight, write the newest commits into the model, and leave.
 
         If the model's weights are far ahead of the commits, it keeps them: see ``node/outcome.py``.
@@ -391,28 +395,29 @@ class MainWorker(Worker):
         learner = self.learner
         self.parameters.end_training()
         self.parameters.check()  # so that no commit goes into tensors that the model has dropped
-        moved_unseen = self._node.checkpoint.has_moved_unseen()
         wait = partial(inline, self.shared_state.wait)
         try:
-            given_up = at_once(self._node.finish(wait, self._emit.unless_blocked))
+            given_up = at_once(self._node.finish(reason, wait, self._emit.unless_blocked))
         except TrainingIncomplete as error:
-            self._stop(self._cause(error), clean=False)
+            self._stop(self._cause(error), None)
             return Ending(holds_commit=False, failure=error)
         except Exception as error:
             if self._node.outcome.keeps_weights:
                 error.add_note(str(self._fail(self._node.outcome)))
             raise
         outcome = self._node.outcome
-        if not outcome.keeps_weights:
-            self._warn_of_lost_steps(moved_unseen=moved_unseen)
-        if outcome is not Outcome.MERGED and learner.run_state().is_interrupted:
+        if outcome is Outcome.UNCOUNTED or not outcome.keeps_weights:
+            self._warn_of_lost_steps(reason, moved_unseen=outcome is Outcome.UNCOUNTED)
+        is_excused = outcome is Outcome.UNCOUNTED or learner.run_state().is_interrupted
+        if outcome is not Outcome.MERGED and is_excused:
             self._rescue.save()
         elif outcome is not Outcome.MERGED:
             self._fail(outcome)
         with suppress(Exception):  # at worst, some data is trained on twice
             max_wait = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
             self.thread.call(self.data_services.settle(), max_wait)
-        self._stop(self._cause(self._failure, cause), clean=True)
+        reason = self.shared_state.stop_reason() or reason
+        self._stop(self._cause(self._failure, cause, reason), reason)
         return Ending(holds_commit=not outcome.keeps_weights, failure=self._failure)
 
     def _fail(self, outcome: Outcome) -> TrainingIncomplete:
@@ -433,14 +438,14 @@ class MainWorker(Worker):
             self._rescue.save()
         return error
 
-    def _warn_of_lost_steps(self, *, moved_unseen: bool) -> None:
+    def _warn_of_lost_steps(self, reason: StopReason, *, moved_unseen: bool) -> None:
         learner = self.learner
         run = self.syncer.context.run
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
         if event and not learner.run_state().is_finished and not self._is_left_out():
             self._emit.unless_blocked(event)
         warning = run_unfinished(learner.run_state(), learner.counts)
-        if warning and not self._node.stops_early:
+        if warning and reason is StopReason.PROGRAM:
             self._emit.unless_blocked(warning)
 
     def _is_left_out(self) -> bool:
@@ -464,7 +469,7 @@ class MainWorker(Worker):
         try:
             self._rescue_in_outage()
         finally:
-            self._stop(self._cause(error, unclosed), clean=False, at_exit=error is None)
+            self._stop(self._cause(error, unclosed), None, at_exit=error is None)
 
     def _rescue_in_outage(self) -> None:
         """Save weights that are far ahead of the run, if this thread can read them by itself."""
@@ -475,7 +480,12 @@ class MainWorker(Worker):
             if not self.parameters.not_finite():
                 self._rescue.save()
 
-    def _cause(self, error: BaseException | None, of_script: Cause | None = None) -> Cause:
+    def _cause(
+        self,
+        error: BaseException | None,
+        of_script: Cause | None = None,
+        reason: StopReason = StopReason.PROGRAM,
+    ) -> Cause:
         """Why this node leaves. An error on another rank precedes this rank's own."""
         of_rank = None if self._leader is None else self._leader.link.cause
         cause = of_rank or cause_of_error(error)
@@ -486,7 +496,7 @@ class MainWorker(Worker):
             return cause
         if of_script is not None and self.shared_state.stop_reason() is None:
             return of_script
-        return cause_of_stop(self._reason(), stop_signal)
+        return cause_of_stop(self.shared_state.stop_reason() or reason, stop_signal)
 
     def withdraw(self, error: SessionClosed) -> None:
         """Make ``step`` raise ``error``, and start to delete the lease. Safe on any thread."""
@@ -498,11 +508,17 @@ class MainWorker(Worker):
             )
             self.thread.notify(lambda: self.thread.loop.create_task(leave()))
 
-    def _stop(self, cause: Cause, *, clean: bool, at_exit: bool = False) -> None:
-        """Delete the lease and stop the background thread. Unless ``clean``, wait only briefly."""
+    def _stop(self, cause: Cause, reason: StopReason | None, *, at_exit: bool = False) -> None:
+        """Delete the lease and stop the background thread.
+
+        Only a clean close has a ``reason``. Any other waits just briefly.
+        """
+        clean = reason is not None
         if not self._is_running:
             return
         self._is_running = False
+        if self._optimizers is not None:
+            self._optimizers.skipped_steps.stop()
         self._optimizers = None
         try:
             max_wait = self._node.limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS
@@ -514,11 +530,11 @@ class MainWorker(Worker):
             raise
         finally:
             try:
-                self._say_goodbye(clean=clean, at_exit=at_exit)
+                self._say_goodbye(reason, at_exit=at_exit)
             finally:
                 self._release()
 
-    def _say_goodbye(self, *, clean: bool, at_exit: bool) -> None:
+    def _say_goodbye(self, reason: StopReason | None, *, at_exit: bool) -> None:
         """Emit the last events. A callback that hangs must not keep the program from ending."""
 
         def emit() -> None:
@@ -526,7 +542,7 @@ class MainWorker(Worker):
             while self.shared_state.events:
                 last.append(self.shared_state.events.popleft())
             if self._has_joined:
-                last.append(self._closed(clean=clean))
+                last.append(self._closed(reason))
             self._emit.unless_blocked(*last)
 
         if not at_exit:
@@ -535,32 +551,28 @@ class MainWorker(Worker):
         with suppress(TimeoutError):
             self.thread.call(inline(emit), ABANDON_SECONDS)
 
-    def _closed(self, *, clean: bool) -> Closed:
+    def _closed(self, reason: StopReason | None) -> Closed:
+        clean = reason is not None
         shared_state = self.shared_state
         counts = shared_state.counts
         speed, own_speed = self._speeds.read()
         run = self.syncer.context.run
         steps = counts.step - counts.resumed_at
         speedup = speedup_of(shared_state.records, run.manifest, run.algorithm.total_samples)
-        reason = self._reason().value if clean else ""
+        said = "" if reason is None else reason.value
         return Closed(
             learner=self.syncer.settings.learner,
             rounds_seen=shared_state.rounds_seen,
             clean=clean,
             merged_share=counts.merged_share(),
             steps=steps,
-            reason=reason if self._failure is None else "incomplete",
+            reason=said if self._failure is None else "incomplete",
             progress=shared_state.length.committed_share(),
             samples_per_second=speed,
             own_samples_per_second=own_speed,
             unit=run.manifest.unit_name,
             speedup=speedup if clean and steps and self._failure is None else None,
         )
-
-    def _reason(self) -> StopReason:
-        """Why the session has closed."""
-        by_script = StopReason.EARLY if self._node.stops_early else StopReason.PROGRAM
-        return self.shared_state.stop_reason() or by_script
 
     def _sign_off(self, cause: Cause, max_wait: float, *, finish: bool) -> None:
         with suppress(TimeoutError):  # the store or a callback hangs; the lease will run out

@@ -84,7 +84,7 @@ class PendingUnits:
         if reader is not None and not self._node.learner.has_left:
             self._note_queue()
             self._notify(partial(self._end_units, reader, self._counts.step))
-            self._node.flush.publish_ahead()
+            self._node.learner.publish_ahead()
 
     def _end_units(self, reader: str, step: int) -> None:
         for marker, last_step in self._last_steps.items():

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from gradientmail.node.causes import HUNG_UP, Cause
 from gradientmail.node.diagnostics.same_batches import FirstBatches
 from gradientmail.node.learner.learner import RunState
+from gradientmail.node.states import StopReason
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JoinResult
 from gradientmail.session.main_worker import MainWorker
@@ -77,6 +78,10 @@ class FollowerWorker(_RankWorker):
         del state
         self._rank.run_collective("load_state_dict", _nothing)
 
+    def await_end(self) -> bool:
+        """Take part in the rounds that the leader waits for."""
+        return self._rank.run_collective("end", _nothing)
+
     def note_stop_signal(self, signal: int) -> None:
         """Record a stop signal, which the leader collects with its next ping."""
         self._rank.part.signal = signal
@@ -85,9 +90,9 @@ class FollowerWorker(_RankWorker):
         """Leave the cause for the leader, which records it."""
         self._rank.link.leave_note(None, HUNG_UP)
 
-    def close(self, cause: Cause | None = None) -> Ending:
+    def close(self, reason: StopReason, cause: Cause | None = None) -> Ending:
         """Take part in the leader's last rounds."""
-        del cause
+        del reason, cause
         return self._rank.run_collective("close", _nothing)
 
     def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:
@@ -125,9 +130,13 @@ class LeaderWorker(_RankWorker, MainWorker):
         """Resume all ranks from a saved state."""
         self._rank.run_collective("load_state_dict", partial(super().restore, state))
 
-    def close(self, cause: Cause | None = None) -> Ending:
+    def await_end(self) -> bool:
+        """Wait for the run's end, with all ranks."""
+        return self._rank.run_collective("end", super().await_end)
+
+    def close(self, reason: StopReason, cause: Cause | None = None) -> Ending:
         """Finish this node's rounds, and leave the run."""
-        return self._rank.run_collective("close", partial(super().close, cause))
+        return self._rank.run_collective("close", partial(super().close, reason, cause))
 
     def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:
         """Leave at once. The lease is deleted first, as ``torchrun`` kills all ranks on exit."""

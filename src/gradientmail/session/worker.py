@@ -17,6 +17,7 @@ from gradientmail.events import Callback
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.causes import Cause
+from gradientmail.node.states import StopReason
 from gradientmail.node.syncer.run_creation import Counting
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JobWorker, JoinResult
@@ -103,8 +104,11 @@ class Worker(JobWorker):
         """Raise ``RuntimeError`` if ``close`` would block forever on this thread."""
 
     @abstractmethod
-    def close(self, cause: Cause | None = None) -> Ending:
-        """Finish this node's rounds, and leave the run. ``cause`` is why, if the script left."""
+    def close(self, reason: StopReason, cause: Cause | None = None) -> Ending:
+        """Finish this node's rounds, and leave the run.
+
+        ``reason`` is as in ``RunningNode.finish``. ``cause`` is recorded if the script has left.
+        """
 
     @abstractmethod
     def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:

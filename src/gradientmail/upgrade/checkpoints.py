@@ -5,8 +5,11 @@ from typing import Any
 
 
 def session_state(state: Mapping[str, Any], seed: int) -> Mapping[str, Any]:
-    """Translate a result of ``Session.state_dict``. Up to 0.2.0 it has no ``seed``."""
-    return {"seed": seed, **state}
+    """Translate a result of ``Session.state_dict``. Up to 0.2.0 it has no ``seed``.
+
+    Up to 0.10.0 it has no ``trail``. The run has counted its samples, and gives its data out again.
+    """
+    return {"seed": seed, "trail": [], **state}
 
 
 def trained_entries(stored: Collection[str] | None, entries: Collection[str]) -> Collection[str]:

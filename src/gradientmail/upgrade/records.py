@@ -9,6 +9,7 @@ from gradientmail.mailbox.base import Mailbox, get_at_most
 
 GATES = "gates/"
 """Releases 0.7.0 to 0.10.0 ended a run by shutting the *gate* of its next round."""
+PACE = ("since", "round", "step", "trained", "per_step")
 SHUT_GATE = b'{"shut":true}'
 
 
@@ -29,6 +30,15 @@ def round_record(members: Any) -> Any:
         for holder, name in ((members, "quorum_seconds"), (members.get("estimates"), "quorum")):
             if isinstance(holder, dict) and type(holder.get(name)) is float:
                 holder[name] = max(holder[name], 0.0)
+    return members
+
+
+def cursor(members: Any) -> Any:
+    """Translate the JSON of a cursor. Up to 0.10.0, a grant has the fields of ``grants.py``."""
+    grants = members.get("grants") if isinstance(members, dict) else None
+    for grant in grants if isinstance(grants, list) else ():
+        if isinstance(grant, dict) and "per_step" in grant:
+            grant["pace"] = {name: grant.get(name) for name in PACE}
     return members
 
 

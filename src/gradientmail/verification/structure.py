@@ -52,7 +52,7 @@ def _participant_faults(run: Run, record: RoundRecord) -> Iterator[str]:
         yield "nobody contributed"
     for participant in record.participants:
         learner = participant.learner
-        weight = run.weight(participant.tokens, participant.steps)
+        weight = run.weight(participant.tokens, participant.steps, is_paced=participant.is_paced)
         if weight <= 0 or participant.weight != weight:
             counts = f"{participant.tokens} tokens in {participant.steps} steps"
             yield f"{learner} has weight {participant.weight!r} for {counts}, expected {weight!r}"

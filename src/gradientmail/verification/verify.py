@@ -251,6 +251,7 @@ class Verification:
                         self.suspects.add(record.key)
             await commits.check_kept(fragment, last)
         await self._check_snapshots(run, commits, keys, last)
+        await self._check_end(run, keys, records, last)
         last = await self._newest_from(last)  # nodes may have committed and deleted since
         # Going back after damage leaves the payloads of up to P rounds without a record.
         newest = layout.newest_commit(keys)
@@ -270,6 +271,21 @@ class Verification:
             doubtful += leftover_violations(stale, last, len(run.fragments))
         self._violations += doubtful
         return commits.counts
+
+    async def _check_end(
+        self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
+    ) -> None:
+        """Report a run that has ended at its length, although a fragment lacks some of the job."""
+        fragments = len(run.fragments)
+        is_readable = all(number in records for number in range(last + 1)[-fragments:])
+        ledger = run.ledger(record for record in records.values() if record.fragment < fragments)
+        if ledger.is_finished or layout.END in keys or not is_readable:
+            return
+        if await self._exchange.is_sealed(last + 1):
+            lacking = sum(map(ledger.lacking, ledger.goals))
+            what = f"{lacking} positions of its data" if lacking else "some of its samples"
+            text = f"the run has ended, but not every fragment holds the whole job: {what}"
+            self._violations.append(Violation("end", layout.round_key(last + 1), text))
 
     async def _check_snapshots(
         self, run: Run, commits: CommitChecker, keys: Sequence[str], last: int

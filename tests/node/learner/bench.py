@@ -9,10 +9,10 @@ from tests.node.syncer.worlds import Tiny
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend import backend_for
+from gradientmail.exchange.ledger import Ledger
 from gradientmail.exchange.records import Manifest, Participant, Ref
 from gradientmail.exchange.sealing import Payload
 from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.length import Length
 from gradientmail.node.learner.shared_state import Arrival, SharedState, SnapshotBuffer, Version
 from gradientmail.node.run import arrays_over, cut_into_fragments, read_run
 from gradientmail.utils.buffers import BufferPool
@@ -33,7 +33,7 @@ class Bench:
         self.shared_state = SharedState(wake=self._wake)
         self.now = 0.0
         anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
-        self.shared_state.begin(anchors, Length(algorithm.total_samples, committed=0))
+        self.shared_state.begin(anchors, Ledger((), len(anchors), 0, algorithm.total_samples))
         manifest = Manifest(
             schema=self.parameters.schema,
             plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in self.fragments),

@@ -11,7 +11,6 @@ from tests.node.syncer.worlds import values
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.schedule import Schedule
 from gradientmail.events import Aligned
-from gradientmail.node.learner.flush import Flush
 from gradientmail.node.learner.shared_state import Repair
 from gradientmail.node.timing.due import NEVER, PublishCounters, due_at, enough_others, next_round
 
@@ -230,13 +229,13 @@ def test_every_round_that_is_asked_for_again_is_published_again() -> None:
 
 def test_leaving_with_nothing_in_flight_is_immediate() -> None:
     bench = Bench(DiLoCo(sync_every=10, fragments=2, in_flight=2))
-    flush = Flush(bench.learner, bench.run, bench.shared_state)
+    flush = bench.learner.job_end.flush
     bench.steps(3)
     assert bench.learner.snapshots.in_flight() == ()
-    assert flush.publish_last() == ()
+    assert flush.publish() == ()
     bench.steps(2)
     assert bench.learner.snapshots.in_flight() == (0,)
-    assert flush.publish_last() == (0,)
+    assert flush.publish() == (0,)
     bench.learner.settle()
     for value in values(bench.model).values():
         assert torch.equal(value, torch.zeros_like(value))

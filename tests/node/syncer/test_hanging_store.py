@@ -57,7 +57,8 @@ def test_align_reports_a_hanging_call_too(monkeypatch, caplog):
             return await super().get(key)
 
     monkeypatch.setattr("gradientmail.mailbox.overdue.TICK_SECONDS", 0.001)
-    assert gm.align({"w": np.zeros(2, "f")}, Hanging()) == -1
+    with pytest.raises(gm.ProtocolError, match="no run"):
+        gm.align({"w": np.zeros(2, "f")}, Hanging())
     assert "the mailbox has not answered a get" in caplog.text
 
 
@@ -72,6 +73,7 @@ def test_a_mount_that_hangs_when_it_is_opened_is_reported(use, tmp_path, monkeyp
             time.sleep(0.01)
         return stat(path, **options)
 
+    gm.Session({"w": np.zeros(2, "f")}, tmp_path).close()
     monkeypatch.setattr("gradientmail.mailbox.overdue.TICK_SECONDS", 0.001)
     monkeypatch.setattr(os, "stat", hanging)
     use({"w": np.zeros(2, "f")}, tmp_path)

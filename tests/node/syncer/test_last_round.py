@@ -14,6 +14,7 @@ from tests.simulator.virtual_time import run_virtual
 import gradientmail as gm
 from gradientmail.events import EndNotStored, StopIgnored
 from gradientmail.exchange import layout
+from gradientmail.node.states import StopReason
 
 
 def is_stopping(node):
@@ -130,12 +131,10 @@ def test_an_early_stop_ends_neither_the_other_nodes_nor_the_run():
         request = layout.stop_key("round", 1000)
         world.archive.plant(request, b"{}")
         await asyncio.gather(first.train(20), second.train(20))
-        first.life.stops_early = True
-        await asyncio.gather(first.close(), second.train(20))
+        await asyncio.gather(first.close(StopReason.EARLY), second.train(20))
         assert not second.learner.run_state().stopping
 
-        second.life.stops_early = True
-        await second.close()
+        await second.close(StopReason.EARLY)
         mark = layout.early_stop_key(world.archive.rounds())
         assert world.archive.now("leases/_") == [mark, request]
         (again,) = await joined(world, "a")

@@ -7,7 +7,6 @@ from tests.node.learner.bench import Bench
 
 import gradientmail as gm
 from gradientmail.exchange.records import Participant
-from gradientmail.node.syncer.aggregation.collector import _new_samples
 from gradientmail.node.syncer.pending_snapshots import PendingSnapshots
 
 
@@ -23,12 +22,12 @@ def test_the_new_process_keeps_its_steps_unless_a_checkpoint_may_repeat_them(res
     commit = SimpleNamespace(fragment=0, round=0, part_of=lambda _: left_behind)
     origin = pending.stage(commit, lambda arrays: arrays)
     if resumed_at:
-        assert (origin, state.has_had_fault) == (None, True)
+        assert origin is None
     else:
-        assert (origin.staged, origin.steps, state.has_had_fault) == (anchor.arrays, 0, False)
+        assert (origin.staged, origin.steps) == (anchor.arrays, 0)
 
 
 def test_all_steps_of_a_restart_count_even_if_they_pass_the_earlier_process():
     left_behind = Participant("me", 68, 16, 16, 16.0, counter=(1, 68))
-    counts = {"local_step": 101, "steps": 101, "tokens": 101, "resumed_at": 0, "recovered_at": 0}
-    assert _new_samples(SimpleNamespace(counter=(2, 101), **counts), left_behind, None) == 101
+    restarted = Participant("me", 101, 101, 101, 101.0, counter=(2, 101), adds=101)
+    assert restarted.samples_since(left_behind) == 101

@@ -6,8 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gradientmail.exchange.cursors import Cursor
+from gradientmail.session.data.claims import claim
 from gradientmail.session.data.order import shuffled
-from gradientmail.session.data.spans import claim, with_returned
 
 
 @given(st.integers(1, 300), st.integers(0, 2**50))
@@ -40,6 +40,6 @@ spans = st.tuples(st.integers(0, 40), st.integers(1, 10)).map(lambda x: (x[0], s
 @given(st.lists(spans).map(tuple), st.integers(0, 60), st.integers(0, 50))
 def test_a_claim_takes_the_lowest_free_positions_and_loses_none(returned, count, least):
     free = sorted({*positions(returned), *range(50, 200)})
-    claimed, cursor = claim(with_returned(Cursor(50), returned), count, least)
+    claimed, cursor = claim(Cursor(50).freeing(returned, ()), count, least, ())
     assert positions(claimed) == [position for position in free if position >= least][:count]
     assert sorted(positions((*claimed, *cursor.returned, (cursor.end, 200)))) == free

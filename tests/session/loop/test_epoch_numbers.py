@@ -402,7 +402,8 @@ def test_each_named_data_set_is_read_for_all_epochs():
         node, *scripts, algorithm=gm.DiLoCo.auto()
     )
     visits = small + large
-    assert (len(visits), max(visits.values()), min(visits.values())) == (768, 5, 5)
+    assert (len(visits), min(visits.values())) == (768, 5)
+    assert visits.total() < 768 * 8  # the nodes repeat some during the last rounds
     assert torch.equal(first, second)
     assert progress == 1
 

@@ -115,6 +115,9 @@ def check_rates(habits, process):
         return theirs.rate * decay ** (max(update.epoch, restored["epochs"]) - theirs.epoch)
 
     updates = [update for update in trained(process) if is_step_known(habits, process, update)]
+    # At the job's end, a node repeats its last step for those that the run lacks.
+    while updates and updates[-1][1:3] in [update[1:3] for update in updates[:-1]]:
+        updates.pop()
     steps = [update.step for update in updates if not update.repeat]
     assert steps == sorted(set(steps)), f"the global step does not grow: {steps}"
     for update in updates:
@@ -131,6 +134,8 @@ def check_rates(habits, process):
 
 def is_step_known(habits, process, update):
     """At first, a node cannot tell accumulated batches from skipped steps, unless it is told."""
+    if process.is_late and update.skips > 2 and habits.accumulation > 1:  # it may have gone back
+        return False
     if habits.steps_on_rest or process.updates.index(update) >= FIRST_STEPS * habits.updates:
         return True
     if habits.has_epochs:

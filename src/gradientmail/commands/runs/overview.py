@@ -143,7 +143,7 @@ async def read_overview(
 
     total = run.algorithm.total_samples
     samples = records[-1].samples_so_far if records else run.manifest.samples
-    progress = None if total is None else min(samples / total, 1.0)
+    progress = await _progress(exchange, run, records)
     request = next(filter(None, map(layout.parse_stop_key, leases)), None)
     stop = await _pending_stop(exchange, run, request, records)
     has_stopped = layout.early_stop_key(newest + 1) in leases or is_reached(stop, newest, samples)
@@ -173,6 +173,18 @@ async def read_overview(
         stop=stop,
         passed_stop=None if stop else request,
     )
+
+
+async def _progress(exchange: Exchange, run: Run, records: Sequence[RoundRecord]) -> float | None:
+    """The share of the job that the nodes have shown. It is 1 only if every fragment holds it."""
+    total = run.algorithm.total_samples
+    if total is None:
+        return None
+    samples = records[-1].samples_so_far if records else run.manifest.samples
+    newest = range(records[-1].round + 1)[-len(run.fragments) :] if records else ()
+    known = {record.round for record in records}
+    others = await read_records(exchange, (number for number in newest if number not in known))
+    return 1.0 if run.ledger([*others, *records]).is_finished else min(samples / total, 0.999)
 
 
 def _was_interrupted(fleet: Fleet, learners: Sequence[LearnerStatus]) -> bool:

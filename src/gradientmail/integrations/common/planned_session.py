@@ -11,6 +11,7 @@ from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.node.arguments import check_algorithm
+from gradientmail.node.states import StopReason
 from gradientmail.session.job.checks import check_job
 from gradientmail.session.job.description import Job
 from gradientmail.session.job.plan import JobPlan
@@ -63,15 +64,18 @@ class PlannedSession(Session):
         self.step(samples=self.job.convert(samples), loss=loss)
         self.job.add_step(samples)
 
-    def stop_early(self) -> None:
-        """Record that the trainer ends before its limit, unless the session has asked it to."""
-        if not self.stopping:
-            self.job.worker.stop_early()
+    def finish(self, *, is_early: bool) -> TrainingIncomplete | None:
+        """Close, and return the error of a failed job, to be raised once the trainer has saved.
 
-    def finish(self) -> TrainingIncomplete | None:
-        """Close, and return the error of a failed job, to be raised once the trainer has saved."""
+        The trainer ``is_early`` if a callback has asked it to end before its limit.
+        """
+        reason = StopReason.PROGRAM
+        if is_early and not self.stopping:
+            reason = StopReason.EARLY
+        elif self.job.is_whole_job:
+            reason = StopReason.DONE
         try:
-            self.close()
+            self._close(reason)
         except TrainingIncomplete as failure:
             return failure
         return None

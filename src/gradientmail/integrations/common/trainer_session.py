@@ -212,6 +212,15 @@ class TrainerSession:
         is_short = 0 < self._plan.steps * step_samples < (1 - ROUNDING) * self._length
         return is_short and not self.arguments.is_planned
 
+    def whole_epochs(self, batches: int) -> int:
+        """Return the job's epochs if it consists of whole passes over this many batches; else 0."""
+        plan = self._plan
+        job = None if self.session is None else self.session.job
+        if job is None or not job.is_whole_job or job.first_share or not 0 < plan.epochs < math.inf:
+            return 0
+        epochs = round(plan.epochs)
+        return epochs if plan.steps == epochs * math.ceil(batches / plan.accumulation) else 0
+
     def stamped(self, origin: CheckpointOrigin) -> CheckpointOrigin:
         """Return ``origin`` with the round that the model holds now."""
         held = self.closed_at if self.session is None else self.session.rounds_seen
@@ -408,9 +417,7 @@ class TrainerSession:
         self.session = None
         stopped_early |= self.repeats_early_stop
         is_at_own_limit = not (stopped_early or session.stopping)
-        if stopped_early:
-            session.stop_early()
-        self.failure = session.finish()
+        self.failure = session.finish(is_early=stopped_early)
         self.stop_signal = session.stop_signal
         self._metrics[ROUND] = session.rounds_seen
         self.last_progress = session.progress or 0.0

@@ -126,7 +126,11 @@ def release_streams(trainer: Any) -> None:
 class Loaders:
     """Shards the training loaders of one Lightning ``fit``, with a ``LoaderShard`` for each."""
 
-    def __init__(self, trainer: Any, session: Session, deal: bool | str) -> None:
+    def __init__(
+        self, trainer: Any, session: Session, deal: bool | str, whole_epochs: Callable[[int], int]
+    ) -> None:
+        """``whole_epochs`` is that of the ``TrainerSession``."""
+        self._whole_epochs = whole_epochs
         self._trainer = trainer
         self._worker = worker_of(session)
         self._deal = deal
@@ -177,8 +181,10 @@ class Loaders:
             deal = f"{deal} {number}"
         batches = self._trainer.num_training_batches
         limit = batches if batches < (length_of(loader) or math.inf) else None
+        is_whole = len(self._loaders) == 1 and batches == length_of(loader)
+        epochs = self._whole_epochs(batches) if is_whole else 0
         # Lightning gives a stream no epoch.
-        options = ShardOptions(deal=deal, reshuffle=False, limit=limit)
+        options = ShardOptions(deal=deal, reshuffle=False, limit=limit, epochs=epochs)
         inner = loader.loader if isinstance(loader, Stream) else loader
         loader_shard = open_shard(self._worker, inner, options, accumulation=1)
         if isinstance(loader, Stream) and isinstance(loader_shard, StreamShard):

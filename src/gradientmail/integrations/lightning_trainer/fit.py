@@ -129,7 +129,9 @@ class Fit:
             release_streams(trainer)
             return
         self._wrapping.holds_back = False
-        self._loaders = Loaders(trainer, session, self.trainer_session.arguments.deal)
+        self._loaders = Loaders(
+            trainer, session, self.trainer_session.arguments.deal, self.trainer_session.whole_epochs
+        )
         undo.callback(self._loaders.close)
         # Unsharded data would restart after a shortened epoch, so its end would never be read. A
         # stream without a length already ends its pass when the run does.

@@ -141,7 +141,10 @@ class TrainCall:
         # The trainer calls the loader's ``set_epoch``, if it has one.
         reshuffle = hasattr(loader, "set_epoch")
         options = ShardOptions(
-            deal=self.trainer_session.arguments.deal, reshuffle=reshuffle, done=done
+            deal=self.trainer_session.arguments.deal,
+            reshuffle=reshuffle,
+            done=done,
+            epochs=self.trainer_session.whole_epochs(operator.length_hint(loader)),
         )
         self._loader_shard = open_shard(worker_of(session), loader, options, plan.accumulation)
         self._undo.callback(self._loader_shard.close)

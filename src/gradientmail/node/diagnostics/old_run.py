@@ -12,7 +12,7 @@ def resumed_state(
     """The state for ``RunResumed``; None if there is nothing to say. ``now`` is wall time."""
     latest = poller.commit_log.latest
     if poller.ending.is_due:
-        return "finished" if poller.ending.has_its_length else "ended"
+        return "finished" if poller.ending.ledger.is_finished else "ended"
     if latest is not None and poller.stops.is_passed(latest):
         return "stopped"
     return "idle" if _is_idle(poller, learner, now or 0.0) and has_other_weights() else None

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from gradientmail.events import Event, OptimizerKeepsWeights, ParametersStayLocal
 from gradientmail.node.diagnostics.same_batches import FirstBatches
+from gradientmail.node.diagnostics.skipped_steps import SkippedSteps
 
 if TYPE_CHECKING:
     from gradientmail.node.diagnostics.weight_copies import CopyDetector
@@ -40,11 +41,13 @@ class OptimizerWatch:
         names: Mapping[int, str],
         emit: Callable[[Event], None],
         first_batches: FirstBatches,
+        skipped_steps: SkippedSteps,
         check: StepCheck | None = None,
     ) -> None:
         """``exchanged`` has the ``id`` of each of the model's parameters; ``names``, of others."""
         self.exchanged = exchanged
         self.is_waiting = True
+        self.skipped_steps = skipped_steps
         self._names = names
         self._emit = emit
         self._first_batches = first_batches
@@ -135,6 +138,7 @@ def _uncompiled_check() -> Callable[[Any], None]:
 def _check(optimizer: Any) -> None:
     watches = [watch for reference in _watches.copy() if (watch := reference())]
     for watch in watches:
+        watch.skipped_steps.note_step(optimizer)
         if watch.is_waiting:
             watch.examine(optimizer, watches)
         if watch.is_observing:

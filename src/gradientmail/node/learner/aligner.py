@@ -58,7 +58,8 @@ class Aligner:
         # Use the origin only once: in a second call, the model may already hold the commit.
         origin = arrival.origin
         arrival.origin = None
-        if origin is not None and origin.anchor is shared_state.anchors[fragment]:
+        has_origin = origin is not None and origin.anchor is shared_state.anchors[fragment]
+        if origin is not None and has_origin:
             taken = origin.steps, origin.tokens
             local_share = self._write_with_carry(arrival, origin)
         else:
@@ -66,11 +67,13 @@ class Aligner:
             self._parameters.apply(arrival.staged, mixing=local_share)
         shared_state.anchors[fragment] = arrival.version
 
-        replaced = counts.restart(fragment, taken=taken, kept=local_share)
+        later = counts.restart(fragment, taken=taken, kept=local_share)
         # A commit that was retried arrives after newer ones.
         shared_state.rounds_seen = max(shared_state.rounds_seen, record.round)
-        counts.commit(fragment, merged, replaced)
-        shared_state.length.commit(record.samples_so_far, counts.tokens)
+        is_dropped = own_part is not None and not own_part.scale
+        is_lost = is_dropped or (self._carry != 0 and not has_origin)
+        counts.commit(fragment, merged, later, is_lost=is_lost)
+        shared_state.length.commit(record, self._name, shared_state.present)
         self._snapshots.rate_factor.note_round(
             fragment, counts.step, nodes=round_of(record).nodes, gain=record.next_gain
         )
@@ -78,7 +81,7 @@ class Aligner:
             round=record.round,
             fragment=fragment,
             version=record.version,
-            steps_replaced=replaced,
+            steps_replaced=later[0],
             waited_seconds=self.waited,
         )
         shared_state.emit(event)
@@ -136,11 +139,13 @@ class Aligner:
         named = repair.not_finite if self._snapshots.is_recent(repair) else ()
         not_finite_now = set(self._parameters.not_finite())
         spoiled = not_finite_now | self._run.tensors_of(named)
+        restored = list[int]()
         for fragment, version in enumerate(anchors):
             if spoiled & self._run.tensors_of(version.arrays):
                 self._parameters.apply(self._parameters.stage(version.arrays))
                 anchors[fragment] = replace(version)  # a new object: see ``Origin.anchor``
-                self._counts.restart(fragment)
+                restored.append(fragment)
+        self._counts.discard(restored, self._run.algorithm.total_samples)
         self._snapshots.take_back(repair)
         if spoiled:
             # Report at once: the user must reset NaN optimizer state before the next step.

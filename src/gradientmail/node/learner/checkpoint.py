@@ -13,10 +13,11 @@ from typing import Any
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import HostTensors
 from gradientmail.events import CheckpointOutdated, StateRestored
-from gradientmail.exchange.node_ids import is_learner_id
 from gradientmail.exchange.records import RoundRecord
+from gradientmail.node.learner.counts import SavedCounts
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import Version
+from gradientmail.node.learner.trail import Footprint
 from gradientmail.node.run import Fragment, Run, arrays_over
 from gradientmail.upgrade import checkpoints as upgrade
 from gradientmail.utils.schema import TensorSpec
@@ -78,6 +79,8 @@ class Checkpoint:
                     "steps": steps,
                     "tokens": tokens,
                     "trained": trained,
+                    "uncounted_steps": counts.step - counts.fragments[fragment.index].committed,
+                    "uncounted_tokens": counts.uncounted(fragment.index),
                 }
             )
             if trained or learner.aligner.keeps_steps():
@@ -92,6 +95,7 @@ class Checkpoint:
             "step_seconds": learner.step_time.seconds,
             "in_flight": list(learner.snapshots.in_flight()),
             "fragments": rows,
+            "trail": [list(footprint) for footprint in counts.trail.footprints],
             "parameters": self._whole_copies(moved),
         }
 
@@ -168,17 +172,17 @@ class Checkpoint:
         """
         rows = state["fragments"]
         saved = [self._saved(index, state["parameters"]) for index in range(len(rows))]
-        counts: list[tuple[int, int, int]] = []
+        counts: list[SavedCounts] = []
         replaced: dict[int, int] = {}  # by fragment, the local steps that a commit replaces
         for index, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
             share = 1.0  # the weight of the saved parameters
             if self._is_kept(index, row, state):
-                counts.append((row["steps"], row["tokens"], row["trained"]))
+                counts.append(SavedCounts(*(row.get(name, 0) for name in SavedCounts._fields)))
             else:
                 share = self.run.algorithm.mixing if row["version"] != version.number else 0.0
                 record = history.get(row["version"] * len(rows) + index)
                 replaced[index], tokens = _unmerged(row, record, state["learner"])
-                counts.append((int(share * replaced[index]), int(share * tokens), 0))
+                counts.append(SavedCounts(int(share * replaced[index]), int(share * tokens)))
             # Write the commit again first: the user may have loaded a checkpoint into the model.
             self.parameters.apply(self.parameters.stage(version.arrays))
             # In a fork, a saved tensor may also have rows in a fragment that began elsewhere.
@@ -188,8 +192,7 @@ class Checkpoint:
         self.learner.step_time.seconds = state["step_seconds"]
         self.learner.seed = state["seed"]
         self.learner.resume(step, step - state["since_published"], counts)
-        if state["learner"] != self.learner.name and is_learner_id(state["learner"]):
-            self.learner.counts.resumed_from = state["learner"]
+        self.learner.counts.trail.footprints.extend(Footprint(*row) for row in state["trail"])
         return StateRestored(
             local_step=step,
             kept=tuple(index for index in range(len(rows)) if index not in replaced),

@@ -1,8 +1,11 @@
 """Flushes a node: publishes its remaining progress on all fragments, when no more steps follow."""
 
-from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import SharedState
+from gradientmail.node.learner.snapshots import Snapshots
 from gradientmail.node.run import Run
+
+TRIES = 2
+"""A flush goes through the fragments at most this often, since a snapshot may miss its round."""
 
 
 class Flush:
@@ -11,67 +14,47 @@ class Flush:
     A node does that when it leaves, or while it waits for data. Used on the training thread.
     """
 
-    def __init__(self, learner: Learner, run: Run, shared_state: SharedState) -> None:
-        self._learner = learner
-        self._snapshots = learner.snapshots
-        self._algorithm = run.algorithm
+    def __init__(self, snapshots: Snapshots, run: Run, shared_state: SharedState) -> None:
+        self._snapshots = snapshots
+        self._in_flight = run.algorithm.in_flight
         self._fragments = len(run.fragments)
         self._shared_state = shared_state
         self._finals: set[int] = set()
         """The rounds of the final snapshots."""
 
-    def publish_ahead(self) -> None:
-        """Flush without leaving, since no more steps may follow. Repeat it as commits arrive."""
-        snapshots = self._snapshots
-        with self._learner.using_model(), self._shared_state.copying():
-            try:
-                snapshots.is_flushing = True
-                self._learner.take_news()
-                while snapshots.can_take(self._fragments):
-                    snapshots.take(final=False)
-            finally:
-                snapshots.is_flushing = False
-            self._learner.schedule_publish()
+    @property
+    def is_on(self) -> bool:
+        """Whether the node flushes. Loading a commit then keeps all local steps."""
+        return self._snapshots.is_flushing
 
-    def begin_to_leave(self) -> None:
-        """Stop training. During a flush, loading a commit now keeps all local steps."""
-        shared_state = self._shared_state
-        shared_state.is_copying = False  # a signal handler may have interrupted a step
-        self._snapshots.post()
-        came_after_the_end = self._snapshots.came_late and self._snapshots.highest_round < 0
-        flushes = (
-            self._algorithm.flush_on_close or shared_state.signal or shared_state.needs_all_steps
-        )
-        if flushes and not came_after_the_end:
+    def begin(self) -> None:
+        """Begin to flush, unless the node does so already."""
+        if not self.is_on:
             self._snapshots.is_flushing = True
-            self._learner.take_news()  # otherwise final snapshots might go to closed rounds
+            self._finals.clear()
 
-    def publish_last(self) -> tuple[int, ...]:
+    def end(self) -> None:
+        """Go back to the schedule, since more steps follow after all."""
+        self._snapshots.is_flushing = False
+
+    def publish(self) -> tuple[int, ...]:
         """Publish what can go out now, and return the rounds in flight. Repeat while there are any.
 
         That is a final snapshot of each fragment in a flush, and any snapshot that was lost.
         """
         snapshots = self._snapshots
-        flushes = snapshots.is_flushing
         self._finals = {final for final in self._finals if final <= snapshots.last_round}
-        tries = (
-            2 if self._shared_state.needs_all_steps else 1
-        )  # a final snapshot may miss its round
         while True:
-            is_owed = flushes and len(self._finals) < tries * self._fragments
+            is_owed = self.is_on and len(self._finals) < TRIES * self._fragments
             is_lost = snapshots.next_round() <= snapshots.highest_round
             # More snapshots would only take memory while they wait for the link.
-            most = (
-                self._algorithm.in_flight
-                if self._shared_state.outbox
-                else snapshots.most_in_flight()
-            )
+            most = self._in_flight if self._shared_state.outbox else snapshots.most_in_flight()
             if not ((is_owed or is_lost) and snapshots.can_take(most)):
                 return snapshots.in_flight()
-            snapshots.take(final=flushes)
+            snapshots.take(final=self.is_on)
             self._finals.add(snapshots.last_round)
 
     def rounds_left(self) -> int:
         """About how many more commits a leaving learner waits for."""
-        unsent = self._fragments - len(self._finals) if self._snapshots.is_flushing else 0
+        unsent = self._fragments - len(self._finals) if self.is_on else 0
         return len(self._snapshots.in_flight()) + max(unsent, 0)

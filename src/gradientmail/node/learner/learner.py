@@ -10,14 +10,17 @@ import math
 import secrets
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 from time import perf_counter, thread_time
 from typing import NamedTuple
 
 from gradientmail.backend.base import Parameters
+from gradientmail.exchange.records import LoopState
 from gradientmail.node.learner.aligner import Aligner
+from gradientmail.node.learner.counts import SavedCounts
+from gradientmail.node.learner.job_end import JobEnd
 from gradientmail.node.learner.overrun import Overrun
 from gradientmail.node.learner.shared_state import (
-    LoopReport,
     NextPublish,
     SharedState,
     SnapshotBuffer,
@@ -29,6 +32,8 @@ from gradientmail.node.run import Fragment, Run
 from gradientmail.node.states import INTERRUPTIONS, RUN_IS_OVER, StopReason
 from gradientmail.node.timing.due import NEVER, SnapshotTimer
 
+MOST_DISCARDS = 3
+"""After this many NaNs in a row, a loop no longer tries to make up for the steps that they cost."""
 SEED_BITS = 31
 """NumPy's global generator takes 32 bits, and scripts add a rank or an epoch to their seed."""
 
@@ -45,9 +50,11 @@ class RunState(NamedTuple):
     seed: int = 0
     rate_factor: float = 1.0
     momentum_power: float = 1.0
-    loops: tuple[LoopReport, ...] = ()
+    loops: tuple[LoopState, ...] = ()
     keeps_seeds: bool = False
     """Whether the script's random generators are left alone, as on the node that made the run."""
+    scale: float = 1.0
+    """What one of this node's samples counts as. It is below 1 if a job has several data sets."""
 
     @property
     def stopping(self) -> bool:
@@ -120,7 +127,6 @@ class Learner:
             timer=SnapshotTimer(run.timing, poll_interval, now),
             step_time=self.step_time,
             measure_load=self._measure_load,
-            carries=carries,
         )
         self.aligner = Aligner(
             parameters,
@@ -131,6 +137,7 @@ class Learner:
             carry=carry if carries else 0.0,
         )
         self._overrun = Overrun(shared_state)
+        self.job_end = JobEnd(run, shared_state, self.snapshots, name, now)
         self._began = now()
         self._busy = 0.0
         """The seconds that all calls of ``act`` have taken."""
@@ -138,12 +145,17 @@ class Learner:
         self._checks_steps = type(parameters).check_step is not Parameters.check_step
         self._act_at: float = 0
         """The step at which ``step`` next has work to do, unless news comes first."""
+        self._act_at_tokens: float = 0
+        """Likewise, the count of samples at which the job may have nothing left for this node."""
         self._users = 0
         """The number of calls using the model. A signal handler may start one within another."""
         self._settled: tuple[Version, ...] = ()
         self.has_left = False
         self.before_failing: Callable[[BaseException], BaseException] = lambda error: error
         """Gets the background thread's fatal error, and returns the one to raise."""
+        self.note_steps: Callable[[int], None] = lambda _: None
+        """Gets the number of steps since the last ``act``."""
+        self._acted_at = 0
 
     @property
     def rounds_seen(self) -> int:
@@ -173,7 +185,8 @@ class Learner:
         counts = self.counts
         counts.tokens += samples
         counts.step += 1
-        if (counts.step >= self._act_at or self._shared_state.news) and acts:
+        is_due = counts.step >= self._act_at or counts.tokens >= self._act_at_tokens
+        if (is_due or self._shared_state.news) and acts:
             self.act()
 
     def needs_model(self) -> bool:
@@ -189,7 +202,8 @@ class Learner:
                 return True
             self._overrun.check(self.counts.step)
             self.schedule_publish()
-        return self.counts.step >= self._act_at
+        is_at_end = self.counts.tokens >= self._act_at_tokens or self.job_end.is_reached
+        return self.counts.step >= self._act_at or is_at_end
 
     def act(self) -> None:
         """Load new commits and take due snapshots, as part of the step that was counted last."""
@@ -197,26 +211,58 @@ class Learner:
             raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
         with self.using_model():
             self._parameters.finish_steps()
+            self.note_steps(self.counts.step - self._acted_at)
+            self._acted_at = self.counts.step
             entered = self._now()
             if not self.step_time.is_settled:
                 self.step_time.mark(self.counts.step, entered)
             self.snapshots.post()
             with self._shared_state.copying():
                 self.take_news()
-                while not self.has_left and self.counts.step >= self.snapshots.due_at():
+                # At the job's end, a snapshot is a final one.
+                is_training = not self.job_end.would_flush()
+                while (
+                    is_training
+                    and not self.has_left
+                    and self.counts.step >= self.snapshots.due_at()
+                ):
                     self.step_time.mark(self.counts.step, entered)
                     self.snapshots.take(final=False)
-            while self._blocks and self.is_ahead() and not (self.has_left or self.signal):
-                began = self._now()
-                self._shared_state.wait(1.0)
-                self.note_wait(self._now() - began)
-                with self._shared_state.copying():
-                    self.take_news()
+            if self._blocks:
+                self._wait_while(self.must_wait)
             self._overrun.check(self.counts.step)
             self.schedule_publish()
         self._busy = self._busy + self._now() - entered
         self._shared_state.exchange_seconds = self._busy
         self.aligner.waited = 0.0
+
+    def await_end(self) -> bool:
+        """Wait until the run holds all steps of a loop that has ended. Return if it lacks others.
+
+        The loop must then go on, since a node has died with some steps, or a NaN has spoiled them.
+        """
+        job_end = self.job_end
+        job_end.note_own_end()
+        with self.using_model():
+            self._parameters.finish_steps()
+            self._wait_while(partial(job_end.holds_back, is_done=True))
+            self.schedule_publish()
+        has_length = self._shared_state.length.total is not None
+        is_futile = job_end.patience.is_used_up or self.counts.futile_discards >= MOST_DISCARDS
+        return has_length and not (is_futile or self._shared_state.is_stopping())
+
+    def publish_ahead(self) -> None:
+        """Flush without leaving, since no more steps may follow. Repeat it as commits arrive."""
+        snapshots = self.snapshots
+        with self.using_model(), self._shared_state.copying():
+            try:
+                snapshots.is_flushing = True
+                self.take_news()
+                while snapshots.can_take(self._schedule.fragments):
+                    snapshots.take(final=False)
+            finally:
+                snapshots.is_flushing = False
+            self.schedule_publish()
 
     def add_samples(self, samples: int) -> None:
         """Add the samples that other ranks had in the steps counted so far."""
@@ -242,6 +288,7 @@ class Learner:
             loops=shared_state.loops,
             momentum_power=self.snapshots.rate_factor.momentum_power,
             keeps_seeds=self._keeps_seeds,
+            scale=shared_state.length.ledger.scale,
         )
 
     def steps_to_count(self) -> float:
@@ -276,6 +323,7 @@ class Learner:
             shared_state.wake()
         timed_at = NEVER if self.step_time.is_settled else step + 1
         self._act_at = min(due, self.snapshots.waits_at(), timed_at, self._overrun.warns_at)
+        self._act_at_tokens = self.job_end.due_tokens()
 
     def take_news(self) -> None:
         """Apply requested repairs and new commits, or raise the background thread's error."""
@@ -284,11 +332,7 @@ class Learner:
             self._take_notice()
             if shared_state.failure is not None:
                 raise self.before_failing(shared_state.failure)
-            if shared_state.repairs:
-                shared_state.has_had_fault = True
-                unmerged, _ = self.counts.mean_unmerged()
-                _work_off(shared_state.repairs, self.aligner.repair)
-                self.counts.note_recovery(unmerged)
+            _work_off(shared_state.repairs, self.aligner.repair)
             _work_off(shared_state.arrivals, self.aligner.align)
         except BaseException:  # also Ctrl-C, after which a notebook may train on
             shared_state.news = True
@@ -296,7 +340,7 @@ class Learner:
 
     # Resuming
 
-    def resume(self, step: int, published_at: int, rows: Sequence[tuple[int, int, int]]) -> None:
+    def resume(self, step: int, published_at: int, rows: Sequence[SavedCounts]) -> None:
         """Resume from a checkpoint, before the first step. ``rows`` is for ``Counts.resume``.
 
         Rounds in flight are forgotten: their snapshots may never have been uploaded. The learner
@@ -306,13 +350,30 @@ class Learner:
         self.snapshots.published_at = published_at
         self._act_at = 0
         self.counts.resume(step, rows)
-        self._shared_state.length.resume(self.counts.tokens)
+        self._shared_state.length.resume()
 
     # Waiting
 
     def is_ahead(self) -> bool:
         """Whether a round published ``overlap_steps`` or more steps ago is still in flight."""
         return self.counts.step >= self.snapshots.waits_at()
+
+    def must_wait(self) -> bool:
+        """Whether the next step has to wait: for a commit, or until the job has work again."""
+        return self.job_end.holds_back() or self.is_ahead()
+
+    def _wait_while(self, must_wait: Callable[[], bool]) -> None:
+        try:
+            while not (self.has_left or self.signal) and must_wait():
+                began = self._now()
+                self._shared_state.wait(min(self.job_end.delay, 0.25))
+                if self.job_end.delay == math.inf:  # keeping the pace is a part of each step
+                    self.note_wait(self._now() - began)
+                with self._shared_state.copying():
+                    self.take_news()
+        except BaseException:  # such as Ctrl-C, after which a notebook may train on
+            self.job_end.stop_waiting()
+            raise
 
     def note_wait(self, seconds: float) -> None:
         """Record time spent waiting for a commit, and exclude it from the step time."""
@@ -334,10 +395,7 @@ class Learner:
     def discard_steps(self) -> None:
         """Replace the model's weights by the last commits, and forget the steps that they lack."""
         self.settle()
-        unmerged, _ = self.counts.mean_unmerged()
-        for fragment in range(len(self.counts.fragments)):
-            self.counts.restart(fragment)
-        self.counts.note_recovery(unmerged)
+        self.counts.discard(range(len(self.counts.fragments)), self._shared_state.length.total)
 
     def release(self) -> None:
         """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""

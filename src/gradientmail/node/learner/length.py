@@ -1,72 +1,78 @@
-"""Tracks a run's progress towards its ``total_samples``, as one node sees it."""
+"""Tracks a run's progress as one node sees it: the ledger, and the steps that are on their way."""
 
-import math
+from collections.abc import Container
 
-ALMOST = math.nextafter(1.0, 0.0)
-"""The highest progress of a run that is not finished."""
+from gradientmail.exchange.ledger import ALMOST, Ledger
+from gradientmail.exchange.records import RoundRecord
+from gradientmail.node.learner.counts import Counts
 
 
 class Length:
-    """A run's progress towards ``total_samples``: the committed samples, plus this node's since.
+    """The ledger of the commits that a node's model holds, and an estimate of the run's progress.
 
-    The argument ``own`` is always this node's running sample count.
+    The estimate adds the steps that are on their way: this node's, and those that the other nodes
+    have shown. Schedules follow it. Only the ledger says that the run is finished.
     """
 
-    def __init__(self, total: int | None, committed: int) -> None:
-        self.total = total
-        self.committed = committed
-        self._without_own = committed
-        """The run's samples at joining, less the samples that the node had counted by then."""
-        self._own_at_commit = 0
-        self._floor = 0
-        """The estimate before the last commit. Progress never falls below it."""
+    def __init__(self, ledger: Ledger, counts: Counts) -> None:
+        self.ledger = ledger
+        self.total = ledger.total
+        self._counts = counts
+        self.committed = ledger.latest.samples_so_far if ledger.latest else ledger.samples
+        """The samples that the newest commit counts. Some fragments may lack a part of them."""
+        self._base: float = ledger.samples
+        """The estimate, less this node's running count of samples."""
+        self._at_join = ledger.samples
+        self._floor = 0.0
+        """The highest estimate before the last commit. Progress never falls below it."""
         self.is_cut_short = False
         """Whether a node has ended the run before its length. Any thread may set it."""
 
     @property
     def is_reached(self) -> bool:
-        """Whether the commits hold all samples of the run, or it was cut short."""
-        return self.is_reached_by(self.committed)
+        """Whether every fragment holds the whole job, or a node has ended the run."""
+        return self.is_cut_short or self.ledger.is_finished
 
     @property
-    def has_all_samples(self) -> bool:
-        """Whether the commits hold ``total_samples``, even if a node also asked for the end."""
-        return self.total is not None and self.committed >= self.total
+    def estimate(self) -> float:
+        """The samples that every fragment holds once all steps on their way have arrived."""
+        return self._base + self.ledger.scale * self._counts.tokens
 
-    def is_reached_by(self, samples: int) -> bool:
-        """Whether a commit that holds this many samples finishes the run."""
-        return self.is_cut_short or (self.total is not None and samples >= self.total)
+    @property
+    def alone(self) -> float:
+        """The samples that the run would have if this node alone had trained, and lost nothing."""
+        return self._at_join + self._counts.tokens
 
-    def commit(self, samples: int, own: int) -> None:
-        """Note that the model now holds a commit of this many ``samples``."""
-        self._floor = self._estimate(own)
-        self._own_at_commit = own  # first, so that no sample counts twice after Ctrl-C
-        self.committed = max(self.committed, samples)
+    def commit(self, record: RoundRecord, learner: str, live: Container[str]) -> None:
+        """Note that the model of ``learner`` holds this commit."""
+        self._floor = max(self._floor, self.estimate)
+        self.committed = max(self.committed, record.samples_so_far)
+        self.ledger = self.ledger.after(record)
+        self.expect(learner, live)
 
-    def resume(self, own: int) -> None:
-        """Leave out the samples of a checkpoint, which commits may have counted."""
-        self._own_at_commit = own
-        self._without_own = self.committed - own
+    def expect(self, learner: str, live: Container[str]) -> None:
+        """Estimate anew, with the steps of ``learner`` and of the other nodes that are ``live``."""
+        ledger = self.ledger
+        if self.total is not None:
+            pairs = zip(
+                ledger.expected_of_others(learner, live), self._counts.fragments, strict=True
+            )
+            self._base = min(held - ledger.scale * own.committed_tokens for held, own in pairs)
 
-    def counted(self, own: int) -> int:
-        """The samples that a loop takes to be done: at least all of its own, merged or not."""
-        return max(self._estimate(own), self._without_own + own)
+    def resume(self) -> None:
+        """Count the steps that a checkpoint has brought."""
+        self.expect("", ())
+        self._at_join = round(self.estimate) - self._counts.tokens
 
     def committed_share(self) -> float | None:
-        """Like ``progress``, but without the samples that no commit holds."""
-        if self.total is None:
-            return None
-        return 1.0 if self.is_reached else self.committed / self.total
+        """Like ``progress``, but only what every fragment holds."""
+        return 1.0 if self.total and self.is_cut_short else self.ledger.progress
 
-    def progress(self, own: int) -> float | None:
+    def progress(self) -> float | None:
         """The share of the run that is done, which never falls; None if the run has no length.
 
-        The learner's samples since the last commit count, so that a warmup leaves 0 before the
-        first round. Only a commit makes it 1, so that every later node finds the run finished.
+        Only a commit makes it 1, so that every later node finds the run finished.
         """
         if self.total is None:
             return None
-        return 1.0 if self.is_reached else min(self._estimate(own) / self.total, ALMOST)
-
-    def _estimate(self, own: int) -> int:
-        return max(self.committed + own - self._own_at_commit, self._floor)
+        return 1.0 if self.is_reached else min(max(self.estimate, self._floor) / self.total, ALMOST)

@@ -17,10 +17,12 @@ import queue
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 from gradientmail.backend.base import Array, Backend
 from gradientmail.events import Event
+from gradientmail.exchange.holdings import Holding
+from gradientmail.exchange.ledger import Ledger
 from gradientmail.exchange.records import LoopState, RoundRecord
 from gradientmail.exchange.sealing import Payload
 from gradientmail.node.learner.counts import Counts
@@ -101,7 +103,7 @@ class Outgoing:
     """What the training loop has multiplied its learning rate by, as a mean over the ``steps``."""
     loop: LoopState | None = None
     counter: tuple[int, int] | None = None
-    recovered_at: int = 0
+    adds: Holding | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,15 +146,27 @@ class Repair(NamedTuple):
     """The tensors that were not finite. It is empty if the delta could not be computed."""
 
 
-class LoopReport(NamedTuple):
-    """The state of a node's training loop, from the last round that it has contributed to."""
+class Supply(Protocol):
+    """The positions of one sharded data set that a node has yet to train on."""
 
-    learner: str
-    state: LoopState
-    is_live: bool
-    is_own: bool
-    run_samples: int
-    """The run's samples after that round, which the model may not hold yet."""
+    @property
+    def cursor(self) -> str:
+        """The name of the data set's cursor."""
+        ...
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the node no longer reads it."""
+        ...
+
+    @property
+    def is_used_up(self) -> bool:
+        """Whether the node has trained on all its positions, and the cursor has none free."""
+        ...
+
+    def take_over(self, silent_since: int) -> None:
+        """Ask for the positions of nodes that are in no round after ``silent_since``."""
+        ...
 
 
 class NextPublish(NamedTuple):
@@ -184,7 +198,7 @@ class SharedState:
     rounds_seen: int = -1
     """The newest round whose commit the model holds."""
     counts: Counts = field(default_factory=lambda: Counts(fragments=0))
-    length: Length = field(default_factory=lambda: Length(total=None, committed=0))
+    length: Length = field(default_factory=lambda: Length(Ledger((), 1, 0, None), Counts(1)))
     signal: int | None = None
     """The ``stop_on`` signal that was received, if any. Any thread may set it."""
     outbox: deque[Outgoing] = field(default_factory=deque)
@@ -202,8 +216,8 @@ class SharedState:
     is_copying: bool = False
     """Whether ``step`` is reading or writing a fragment of the model."""
 
-    has_had_fault: bool = False
-    """Whether the store has failed, or a NaN has occurred. Either thread may set it."""
+    is_in_outage: bool = False
+    """Whether the store fails now. The background thread sets it."""
     outage_step: int = 0
     """The node's step when the store has last failed. The background thread sets it."""
 
@@ -211,6 +225,8 @@ class SharedState:
 
     needs_all_steps: bool = False
     """Whether this node's last steps must be committed, or their data is lost to the run."""
+    supplies: tuple[Supply, ...] = ()
+    """The sharded data sets that the node reads now."""
     shares_data: bool = False
     """Whether other nodes take over the data that this one does not read."""
     passes: float = 0.0
@@ -231,11 +247,17 @@ class SharedState:
     """The prepared snapshot buffers, by fragment."""
     records: tuple[RoundRecord, ...] = ()
     """The run's recent records, the newest last. The model may not hold their commits yet."""
-    loops: tuple[LoopReport, ...] = ()
+    loops: tuple[LoopState, ...] = ()
     others: tuple[int, int] = (-1, 0)
     """A round's number, and how many other learners have published a snapshot for that round."""
     live: int = 1
     """The number of live learners, including this one."""
+    present: frozenset[str] = frozenset()
+    """Their names."""
+    is_ending: bool = False
+    """Whether the run's end is due. The model may not hold the commit that says so yet."""
+    usual_wait: float = 0.0
+    """Within how many seconds a commit arrives, as long as any node trains."""
     max_wait: float = 0.0
     """How many seconds a leaving learner waits for the next commit."""
     unreadable: int = -1
@@ -253,16 +275,16 @@ class SharedState:
     """Wakes a waiting learner. It is a queue because Ctrl-C could leave a lock held, which would
     hang the event loop."""
 
-    def begin(self, anchors: list[Version], length: Length) -> None:
+    def begin(self, anchors: list[Version], ledger: Ledger) -> None:
         """Start from one version per fragment. Before this call, only ``failure`` is meaningful."""
         self.anchors = anchors
         self.rounds_seen = rounds_held(anchors)
         self.counts = Counts(len(anchors))
-        self.length = length
+        self.length = Length(ledger, self.counts)
 
     def progress(self) -> float | None:
         """The share of the run's ``total_samples`` that is done; None if it has no length."""
-        return self.length.progress(self.counts.tokens)
+        return self.length.progress()
 
     def has_ended(self) -> bool:
         """Whether the model holds the run's last round, or this node was taken out."""
@@ -276,7 +298,7 @@ class SharedState:
 
     def stop_reason(self) -> StopReason | None:
         """Why the training loop should end; None while it should go on."""
-        if self.length.has_all_samples:
+        if self.length.ledger.is_finished:
             return StopReason.FINISHED
         if self.length.is_cut_short:
             return StopReason.ENDED
@@ -293,7 +315,7 @@ class SharedState:
         latest = self.records[-1]
         stop_round = self.stop_round
         is_stopped = stop_round is not None and latest.round >= stop_round
-        return is_stopped or self.length.is_reached_by(latest.samples_so_far)
+        return is_stopped or self.is_ending or self.length.is_cut_short
 
     def release(self) -> None:
         """Release the queued buffers. Call it after the event loop has ended."""

@@ -45,9 +45,7 @@ class Snapshots:
         timer: SnapshotTimer,
         step_time: StepTime,
         measure_load: Callable[[], LoopLoad],
-        carries: bool,
     ) -> None:
-        """``carries`` is True if the model keeps part of its later steps when it loads a commit."""
         self._parameters = parameters
         self._run = run
         self._shared_state = shared_state
@@ -56,7 +54,6 @@ class Snapshots:
         self._timer = timer
         self._step_time = step_time
         self._measure_load = measure_load
-        self._carries = carries
         self._process = secrets.randbits(24)
         self.rate_factor = RateFactor(run.recipe, len(run.fragments))
         self.came_late = shared_state.length.is_reached
@@ -103,14 +100,35 @@ class Snapshots:
         return max(due, held_back_until(counters, self._run.timing, shared_state.stop_round))
 
     def can_take(self, in_flight: int) -> bool:
-        """Whether the next round can be published early, which needs a step on its fragment."""
+        """Whether the next round can be published early, which needs a step on its fragment.
+
+        In a flush, a step that any fragment's ledger lacks will do: its round may come later.
+        """
         if self._shared_state.stands_by:
             return False
         counters = self._counters()
-        if self.is_flushing and self._carries:  # carried steps also count as training
-            bases = tuple(fragment.base_steps for fragment in self._counts.fragments)
-            counters = replace(counters, overwritten_at=bases)
+        if self.is_flushing:
+            step = self._counts.step
+            counters = replace(
+                counters, overwritten_at=(step - self._owes(),) * len(counters.overwritten_at)
+            )
         return self._counts.step >= due_at(counters, self._run.schedule, in_flight, closing=True)
+
+    def _owes(self) -> bool:
+        """Whether the ledger lacks something of this node that no round in flight brings."""
+        counts = self._counts
+        seen = self._shared_state.rounds_seen
+        sent = {
+            self._run.schedule.fragment(round_number)
+            for round_number, step in self._published
+            if round_number > seen and step == counts.step
+        }
+        is_untold = counts.trail.by_count and bool(self._shared_state.length.ledger.goals)
+        return (is_untold and not sent) or any(
+            counters.committed < counts.step
+            for index, counters in enumerate(counts.fragments)
+            if index not in sent
+        )
 
     def gap(self) -> int:
         """Return the steps from the last published round to the next one, at the current pace."""
@@ -150,12 +168,16 @@ class Snapshots:
         if self._counts.step in dict(self._published).values() and not self.is_flushing:
             metrics = self._sent_metrics  # each round of a step reports its loss
         self._sent_metrics = metrics
-        steps, tokens = self._counts.unmerged(fragment.index)
+        counts = self._counts
+        steps, tokens = counts.unmerged(fragment.index)
+        if self.is_flushing and not (steps and tokens):  # the round cannot close without a delta
+            steps, tokens = 1, 1
+        committed = counts.fragments[fragment.index].committed
         self._sending = Outgoing(
             round=round_number,
             fragment=fragment.index,
             local_step=self._counts.step,
-            recovered_at=self._counts.recovered_at,
+            adds=counts.trail.addition(committed, counts.step, counts.uncounted(fragment.index)),
             steps=steps,
             tokens=tokens,
             rounds_seen=shared_state.rounds_seen,
@@ -168,7 +190,7 @@ class Snapshots:
             metrics=metrics,
             rate_factor=self.rate_factor.applied(fragment.index, self._counts.step),
             loop=None if shared_state.loop == LoopState() else shared_state.loop,
-            counter=None if shared_state.loop is None else (self._process, self._counts.tokens),
+            counter=(self._process, counts.tokens),
         )
         self._metrics = dict[str, tuple[object, int]]()
         self.post()

@@ -87,7 +87,7 @@ class OutageWatch(WrappedMailbox):
         if self._began_at is None:
             self._began_at = now
             self._report_at = now
-            self._shared_state.has_had_fault = True
+            self._shared_state.is_in_outage = True
         if now >= self._report_at:
             seconds = now - self._began_at
             pause = min(max(2 * seconds, FIRST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
@@ -100,5 +100,6 @@ class OutageWatch(WrappedMailbox):
     def _note_success(self) -> None:
         if self._began_at is not None:
             self._emit(OutageEnded(seconds=self._clock.now() - self._began_at))
+        self._shared_state.is_in_outage = False
         self._began_at = None
         self._failing = ANY_CALL

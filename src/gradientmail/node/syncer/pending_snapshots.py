@@ -71,10 +71,9 @@ class PendingSnapshots:
                 continue
             if sent is None or sent.anchor is not anchor:
                 return None
-            if _is_of_other_process(own_part, sent):  # it was left behind before a restart
-                if not self._shared_state.counts.resumed_at:
-                    continue
-                self._shared_state.has_had_fault = True  # a checkpoint may hold the same steps
+            # A snapshot may be left from before a restart. A checkpoint may hold the same steps.
+            if _is_of_other_process(own_part, sent) and not self._shared_state.counts.resumed_at:
+                continue
             if (sent.round, sent.local_step) != (commit.round, own_part.local_step):
                 return None
             return Origin(anchor, stage(sent.copy.arrays), own_part.steps, own_part.tokens)

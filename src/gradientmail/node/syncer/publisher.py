@@ -253,9 +253,7 @@ class Publisher:
             work_seconds=self._context.measurements.worker.per_round if weighs_costs else None,
             remote=self._context.settings.is_remote,
             billed=bool(self._context.settings.is_billed),
-            recovered_at=outgoing.recovered_at,
-            resumed_at=self._shared_state.counts.resumed_at,
-            resumed_from=self._shared_state.counts.resumed_from,
+            adds=outgoing.adds,
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:

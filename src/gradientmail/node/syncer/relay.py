@@ -4,7 +4,7 @@ import math
 
 from gradientmail.events import StopRequested, TakenOut
 from gradientmail.exchange.records import LoopState
-from gradientmail.node.learner.shared_state import LoopReport, NextPublish, SharedState
+from gradientmail.node.learner.shared_state import NextPublish, SharedState
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.publisher import Publisher
 from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
@@ -33,7 +33,7 @@ class Relay:
         self._woken = woken
         self._snapshot_buffers = snapshot_buffers
         self._publisher = publisher
-        self._loops: dict[str, tuple[LoopState, int]] = {}
+        self._loops: dict[str, LoopState] = {}
         self._loops_read_to = -1
         self._update_shared_state(None)
 
@@ -88,34 +88,31 @@ class Relay:
         due_seconds = upcoming.step_seconds if has_bursts or is_quick else math.inf
         return NextPublish(after_arrivals, due_seconds, upcoming.step_seconds)
 
-    def _loop_reports(self) -> tuple[LoopReport, ...]:
+    def _loop_states(self) -> tuple[LoopState, ...]:
         """Return the newest state of each node's loop that the records have shown."""
-        context = self._context
-        history = context.poller.commit_log.history
+        history = self._context.poller.commit_log.history
         for number in sorted(number for number in history if number > self._loops_read_to):
             self._loops_read_to = number
             for part in history[number].participants:
                 self._loops.pop(part.learner, None)
                 if part.loop is not None:
-                    self._loops[part.learner] = part.loop, history[number].samples_so_far
-        present = context.poller.roster.present if self._loops else ()
-        return tuple(
-            LoopReport(learner, state, learner in present, learner == context.learner, samples)
-            for learner, (state, samples) in self._loops.items()
-        )
+                    self._loops[part.learner] = part.loop
+        return tuple(self._loops.values())
 
     def _update_shared_state(self, round_number: int | None) -> None:
         context = self._context
         shared_state = self._shared_state
         poller = context.poller
         context.measurements.stepped(shared_state.next_publish.step_seconds)
-        shared_state.max_wait = waits.leave(
-            context.measurements.slowest(), poller.roster.book.longest_timeout
-        )
+        durations = context.measurements.slowest()
+        shared_state.max_wait = waits.leave(durations, poller.roster.book.longest_timeout)
+        shared_state.usual_wait = waits.silence(durations)
+        shared_state.is_ending = poller.ending.is_due
+        shared_state.present = frozenset(poller.roster.present)
         shared_state.records = tuple(poller.commit_log.history.values())
         if error := poller.commit_log.newer_format():
             shared_state.fail(error)
-        shared_state.loops = self._loop_reports()
+        shared_state.loops = self._loop_states()
         if shared_state.stop_round != poller.stops.round:
             shared_state.stop_round = poller.stops.round
             context.emit(StopRequested(round=shared_state.stop_round))

@@ -18,6 +18,7 @@ from gradientmail.events.reporting import in_words, shown_address
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.mailbox.base import Cautious
 from gradientmail.node.learner.shared_state import SharedState, rounds_held
+from gradientmail.node.states import StopReason
 from gradientmail.node.syncer.aggregation.aggregator import Aggregator
 from gradientmail.node.syncer.commits.base import Commits
 from gradientmail.node.syncer.commits.thin import ThinCommits
@@ -120,13 +121,10 @@ class Syncer:
 
         return self.connection.tasks.start_finite(work())
 
-    def see_run_out(
-        self, *, stops_early: bool, ends_run: bool, ends_run_at: float | None = None
-    ) -> asyncio.Task[None]:
+    def see_run_out(self, reason: StopReason, *, ends_run: bool) -> asyncio.Task[None]:
         """Stop taking part in rounds. The task ends once this node knows the run's last round.
 
-        With ``ends_run_at``, it first waits for the other nodes, and ends a run that they leave at
-        this progress or later.
+        A node that is ``DONE`` first waits for the others to finish the run.
         """
 
         async def work() -> None:
@@ -136,10 +134,10 @@ class Syncer:
                 if ends_run:  # its request may still be on its way
                     await self.end_run()
                 await self.connection.give_up_lease()
-                if stops_early:
+                if reason is StopReason.EARLY:
                     await mark_early_stop(self.context)
-                if ends_run_at is not None and await await_others(self.context) >= ends_run_at:
-                    await self.end_run()
+                if reason is StopReason.DONE:
+                    await await_others(self.context)
                 if self.poller.ending.is_due:
                     await await_last_round(self.context)
             except Exception as error:  # the model holds a commit, and the program may save it

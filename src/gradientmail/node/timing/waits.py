@@ -137,6 +137,11 @@ def takeover(durations: RoundDurations) -> float:
     return max(30 * durations.slow_poll, closing + 2 * longest_grace(durations) + durations.stretch)
 
 
+def silence(durations: RoundDurations) -> float:
+    """How long a node that has nothing to train waits for a commit, before it takes over work."""
+    return max(2 * longest_grace(durations) + durations.stretch + durations.sync, 1.0)
+
+
 def leave(durations: RoundDurations, lease_timeout: float) -> float:
     """How long ``close`` waits for the next commit."""
     return lease_timeout + takeover(durations)

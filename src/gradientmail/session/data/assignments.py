@@ -16,6 +16,7 @@ from gradientmail.events import Callback, LoopCaution
 from gradientmail.session.data.grant_queue import GrantQueue, PositionRange
 from gradientmail.session.data.pairs import Pairing, has_drifted, is_mixture
 from gradientmail.session.data.recognizer import FoundCursor
+from gradientmail.utils.spans import Span, Spans, size_of
 
 
 class Assignment(NamedTuple):
@@ -23,8 +24,8 @@ class Assignment(NamedTuple):
 
     batch: Any
     """The batch's number, counted over all passes, or the indices of its examples."""
-    granted: int
-    """The number of granted positions that the batch consumes."""
+    spans: Spans = ()
+    """The positions that count as trained with it."""
 
 
 class StepCounter(NamedTuple):
@@ -110,15 +111,15 @@ class Assignments:
         """Return the node's batch number ``index``, waiting for a grant if necessary."""
         while index >= self._first_kept + len(self._kept):
             self._kept.append(next(self._more))
-            self._granted_ahead += self._kept[-1].granted
+            self._granted_ahead += size_of(self._kept[-1].spans)
         return self._kept[index - self._first_kept]
 
     def use(self, index: int) -> None:
         """Tell the coordinator that the next step trains on the first loader's batch ``index``."""
-        granted = self.at(index).granted
-        self._granted_ahead -= granted
+        spans = self.at(index).spans
+        self._granted_ahead -= size_of(spans)
         if self.grant_queue is not None:
-            self.grant_queue.train_on(granted, self._granted_ahead)
+            self.grant_queue.train_on(spans, self._granted_ahead)
         needed = 0 if self.is_in_first_step else min(bookmark.used for bookmark in self.bookmarks)
         while self._first_kept < needed:
             self._kept.popleft()
@@ -231,20 +232,25 @@ def numbered(
     """Yield an assignment for each batch whose first position is in ``pieces``.
 
     A batch has ``size`` positions and a pass has ``length``, so a pass's last batch may be short.
-    Only the first ``batches`` batches of each pass are read and numbered.
+    Only the first ``batches`` batches of each pass are read and numbered, and the last of them
+    stands for the rest of its pass. Positions of another node's batch count with the next one.
     """
     length = length or size
     batches = batches or math.ceil(length / size)
-    granted = 0
+    skipped = list[Span]()
+    previous = 0, 0
     for piece in pieces:
         position = piece.start
         while position < piece.stop:
             pass_number, place = divmod(position, length)
-            number, offset = divmod(place, size)
-            count = min(size - offset, length - place, piece.stop - position)
-            position += count
-            if piece.is_granted:
-                granted += count
-            if offset == 0 and number < batches:
-                yield Assignment(pass_number * batches + number, granted)
-                granted = 0
+            number = min(place // size, batches - 1)
+            start = pass_number * length + number * size
+            stop = (pass_number + 1) * length if number == batches - 1 else start + size
+            if position == start:
+                previous = start, stop
+                own = [previous] if piece.is_counted else []
+                yield Assignment(pass_number * batches + number, (*skipped, *own))
+                skipped.clear()
+            elif piece.is_counted and previous != (start, stop):
+                skipped.append((position, min(stop, piece.stop)))
+            position = stop

@@ -27,6 +27,8 @@ class ShardOptions:
     """If no node has read this data yet, the run starts after this many batches."""
     limit: int | None = None
     """The maximum number of batches in a pass."""
+    epochs: int = 0
+    """The job's passes over this loader, if it consists of whole ones that all lie ahead."""
     waiting: tuple[Pairing, ...] = ()
     """The sequential loaders with ``deal=False`` that have not started yet."""
 

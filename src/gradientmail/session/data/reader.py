@@ -146,7 +146,7 @@ class Reader:
 
     def open_undealt(self, numbers: Iterator[int], pairing: Pairing) -> Bookmark:
         """Start reading the batches with these ``numbers``, without a cursor."""
-        assignments = (Assignment(number, granted=0) for number in numbers)
+        assignments = (Assignment(number) for number in numbers)
         return self._enter(FoundCursor(name="", batch_size=1), None, assignments, pairing)
 
     def _enter(

@@ -15,17 +15,21 @@ from gradientmail.errors import ProtocolError
 from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
 from gradientmail.exchange.catalog import DataDescription
-from gradientmail.exchange.cursors import Chain, Cursor, Grant, Spans
+from gradientmail.exchange.cursors import Chain, Cursor, Grant
+from gradientmail.exchange.holdings import Goal
 from gradientmail.node.learner.shared_state import SharedState
+from gradientmail.node.learner.trail import Trail
 from gradientmail.node.syncer.syncer import Syncer
+from gradientmail.session.data import claims
 from gradientmail.session.data.account import Account, Moment
-from gradientmail.session.data.committed_steps import SILENT_PERIODS, CommittedSteps
-from gradientmail.session.data.grant_queue import GrantQueue, Source
-from gradientmail.session.data.order import POSITIONS, random_epoch
+from gradientmail.session.data.contents import digest
+from gradientmail.session.data.grant_queue import Bounds, GrantQueue, Source
+from gradientmail.session.data.order import random_epoch
 from gradientmail.session.data.recognizer import CursorQuery, FoundCursor, Recognizer
-from gradientmail.session.data.spans import claim, with_returned
 from gradientmail.upgrade import cursors as upgrade
+from gradientmail.upgrade.grants import uncommitted
 from gradientmail.utils.clock import Signal, wait_or_sleep
+from gradientmail.utils.spans import Spans, size_of, split, union, without
 
 IDLE_SECONDS = 5.0
 """The coordinator checks its accounts this often unless it is woken. A check makes no request."""
@@ -54,6 +58,9 @@ class ShardCoordinator:
         self._random = random
         self._notify = notify
         self._fragments = len(self._context.run.fragments)
+        self._trail = shared_state.counts.trail
+        self._job_cursor = ""
+        """The cursor of the data that this node has first read for whole epochs."""
         self._accounts: list[Account] = []
         self._loops = itertools.count()
         self._woken = Signal()
@@ -95,7 +102,13 @@ class ShardCoordinator:
 
     def open(self, source: Source) -> GrantQueue:
         """Start claiming positions of ``source`` for a loader. Call it on the training thread."""
-        grant_queue = GrantQueue(source, self._shared_state.counts, self._random, self._wake)
+        shared_state = self._shared_state
+        if source.job_positions:
+            self._job_cursor = self._job_cursor or source.name
+            self._trail.by_count |= source.name != self._job_cursor  # its data has changed
+        grant_queue = GrantQueue(source, shared_state, self._random, self._wake)
+        supplies = (one for one in shared_state.supplies if not one.is_released)
+        shared_state.supplies = (*supplies, grant_queue)
         chain = self._chain(source.name)
         self._accounts.append(Account(grant_queue, chain, next(self._loops), self._now()))
         self._wake()
@@ -118,8 +131,7 @@ class ShardCoordinator:
             queries = len(self._queries)  # first, loops that have ended write their last records
             async with self._turn:
                 for account in self._accounts.copy():
-                    account.settle(self._shared_state.counts, is_last=False)
-                    if account.is_due():
+                    if account.is_due(self._trail):
                         await self._serve(account)
             for _ in range(queries):
                 question, answers = self._queries.popleft()
@@ -136,9 +148,9 @@ class ShardCoordinator:
     async def close(self) -> None:
         """Return all uncommitted positions. If this is never called, other nodes reclaim them."""
         async with self._turn:
+            self._trail = Trail()  # no more commits will come
             for account in self._accounts.copy():
                 account.grant_queue.is_released = True
-                account.settle(self._shared_state.counts, is_last=True)
                 await self._serve(account)
 
     async def _serve(self, account: Account) -> None:
@@ -147,25 +159,26 @@ class ShardCoordinator:
         grant_queue = account.grant_queue
         try:
             if not account.granted and await self._comes_from_queue(grant_queue.source):
-                account.receive(((0, POSITIONS),))
-                grant_queue.marks = deque(maxlen=0)
+                grant_queue.go_alone()
                 self._accounts.remove(account)
                 return
-            commits = CommittedSteps(context.record, self._fragments, context.poller.next_round)
             rivals = 1
-            while not await self._try_to_write(account, commits):
+            while not await self._try_to_write(account):
                 rivals = min(4 * rivals, len(context.poller.roster.live))
                 share = self._random.random()
                 for _ in range(rivals):
-                    grant_queue.grants.put(None)
+                    grant_queue.bell.put(None)
                     await context.clock.sleep(share * self._usual_seconds())
         except Exception as error:  # the node reads on in an order of its own
             context.failures.failed("deal", error)
             grant_queue.has_failed = True
-            grant_queue.grants.put(None)
         else:
             context.failures.worked("deal")
             grant_queue.has_failed = False
+        finally:
+            grant_queue.take_overs.clear()
+            grant_queue.bell.put(None)
+            self._shared_state.notify_learner()
 
     async def _comes_from_queue(self, source: Source) -> bool:
         """Whether ``source`` is a stream that a shared queue already shards.
@@ -177,34 +190,140 @@ class ShardCoordinator:
     def _usual_seconds(self) -> float:
         return median_low(self._claim_seconds or [0.0])
 
-    async def _try_to_write(self, account: Account, commits: CommittedSteps) -> bool:
+    async def _try_to_write(self, account: Account) -> bool:
+        """Free what no node will train, claim more, and store that. False after a lost race."""
         context = self._context
-        source = account.grant_queue.source
+        grant_queue = account.grant_queue
+        source = grant_queue.source
         now = self._now()
-        cursor = await account.chain.newest(self._report)
-        if cursor is None:
-            first = random_epoch(source.length, self._random) if source.length else 0
-            cursor = Cursor(first + source.start)
-        live = len(context.poller.roster.present)
-        wanted, is_ending = account.wanted(now, self._usual_seconds(), max(live, 1))
-        cursor = await commits.revoke(cursor, await self._abandoned(cursor, is_ending=is_ending))
-        claimed, cursor = self._changed(
-            cursor, account, 0 if account.grant_queue.is_released else wanted
-        )
-        is_written = await account.chain.append(cursor)
+        stored = await account.chain.newest(self._report)
+        cursor = stored or self._new_cursor(source)
+        if cursor.start is None:
+            cursor = replace(cursor, start=min((cursor.end, *(at for at, _ in cursor.returned))))
+        cursor = await self._without(cursor, await self._abandoned(cursor, account))
+
+        is_released = grant_queue.is_released
+        kept = account.kept(self._trail)  # read first: the ledger is never older than the trail
+        done = self._done(account, kept)
+        cursor = self._with_stop(self._with_own_grant(cursor, account, kept, done), account, done)
+        live = max(len(context.poller.roster.present), 1)
+        wanted = 0 if is_released else account.wanted(now, self._usual_seconds(), live)
+        if grant_queue.take_overs and not claims.free(cursor, done):
+            trained = union(context.poller.ending.ledger.anywhere(source.name) + kept)
+            cursor = claims.relieve(cursor, trained, self._worth_taking(account, now))
+        least = max(grant_queue.reached, account.highest) if grant_queue.is_forward_only else 0
+        lost = account.held if account.others else ()
+        claimed, cursor = claims.claim(cursor, wanted, least, done, lost)
+        held = without(kept + claimed, done)
+        cursor = self._with_notes(self._with_own_grant(cursor, account, held, done), grant_queue)
+
+        is_written = cursor == stored or await account.chain.append(cursor)
         self._claim_seconds.append(min(context.clock.now() - now.seconds, IDLE_SECONDS))
         if is_written:
-            account.grant_queue.readers = max(len(cursor.grants), 1)
-            if any(grant.token != self._token for grant in cursor.grants):
-                self._shared_state.shares_data = True
-            account.receive(claimed)
-            if source.length:
-                passes = account.granted * account.grant_queue.readers / source.length
-                self._shared_state.passes = max(self._shared_state.passes, passes)
-            if not account.held:
+            account.held = held
+            account.has_closed = is_released
+            self._hand_out(account, cursor, claimed, done)
+            if is_released and not held:
                 self._accounts.remove(account)
-            await account.chain.sweep(cursor, self._fork_rounds())
+            if cursor != stored:
+                await account.chain.sweep(cursor, self._fork_rounds())
         return is_written
+
+    def _new_cursor(self, source: Source) -> Cursor:
+        """Begin a data set. It gets a goal if the job's epochs all lie ahead of it."""
+        first = random_epoch(source.length, self._random) if source.length else 0
+        ledger = self._context.poller.ending.ledger
+        is_fresh = bool(ledger.goals) or ledger.latest is None
+        has_goal = source.job_positions and is_fresh and not source.start and ledger.total
+        goal = None
+        if has_goal and (source.given_name or not source.is_stream):
+            name = digest(source.given_name)[:16] if source.given_name else ""
+            goal = Goal((first, first + source.job_positions), name, source.is_stream)
+        return Cursor(first + source.start, start=first + source.start, goal=goal)
+
+    def _done(self, account: Account, kept: Spans) -> Spans:
+        """Return the positions that every fragment holds."""
+        ledger = self._context.poller.ending.ledger
+        done = ledger.everywhere(account.grant_queue.cursor)
+        if ledger.knows_positions:
+            return done
+        grant_queue = account.grant_queue
+        return without(account.held, (*kept, *grant_queue.waiting.copy(), *grant_queue.taken))
+
+    def _with_own_grant(
+        self, cursor: Cursor, account: Account, spans: Spans, done: Spans
+    ) -> Cursor:
+        """Let the account's grant be ``spans``, and free the rest of it that is not ``done``."""
+        own = (self._token, account.loop)
+        others = tuple(grant for grant in cursor.grants if (grant.token, grant.loop) != own)
+        rest = without(claims.granted(cursor.grants), claims.granted(others))
+        # A slow node that is the only reader of endless data would get lost steps back for ever.
+        if not (others or cursor.stop or account.grant_queue.is_released):
+            rest = ()
+        spans = without(spans, done)
+        grant = Grant(self._context.learner, self._token, account.loop, spans)
+        cursor = replace(cursor, grants=(*others, grant) if spans else others)
+        return cursor.freeing(rest, spans + done)
+
+    def _with_stop(self, cursor: Cursor, account: Account, done: Spans) -> Cursor:
+        """Tell the cursor where the job ends: at its goal, or where its samples are complete."""
+        grant_queue = account.grant_queue
+        ledger = self._context.poller.ending.ledger
+        if grant_queue.is_forward_only or ledger.total is None or not ledger.knows_positions:
+            return replace(cursor, stop=None)
+        if cursor.goal and not (ledger.by_count or self._trail.by_count):
+            start, stop = cursor.goal.span
+            lost = without([(start, min(cursor.end, stop))], claims.granted(cursor.grants))
+            return replace(cursor, stop=stop).freeing(lost, done)
+        if not (grant_queue.stepped or cursor.goal or grant_queue.take_overs):
+            return cursor
+        if not grant_queue.samples_per_position:
+            return replace(cursor, stop=None)
+        positions = (ledger.total - ledger.samples) / grant_queue.samples_per_position
+        return replace(cursor, stop=claims.stop_by_count(cursor, done, positions))
+
+    def _worth_taking(self, account: Account, now: Moment) -> int:
+        """Return how many positions a live node must have left for this one to share them."""
+        grant_queue = account.grant_queue
+        per_second = grant_queue.trained / max(now.seconds - account.opened.seconds, 1e-9)
+        in_time = 2 * per_second * self._shared_state.usual_wait
+        return max(round(in_time), 2 * grant_queue.source.per_batch)
+
+    def _with_notes(self, cursor: Cursor, grant_queue: GrantQueue) -> Cursor:
+        """Add the round, and what the loader has learned about its data."""
+        return replace(
+            cursor,
+            round=max(self._context.poller.next_round, cursor.round),
+            last_pass=max(filter(None, (cursor.last_pass, grant_queue.last_pass)), default=None),
+            equal_passes=cursor.equal_passes or grant_queue.equal_passes,
+            apart=tuple(sorted((grant_queue.apart | dict(cursor.apart)).items())),
+        )
+
+    def _hand_out(self, account: Account, cursor: Cursor, claimed: Spans, done: Spans) -> None:
+        """Pass the positions of a stored claim to the loader."""
+        grant_queue = account.grant_queue
+        source = grant_queue.source
+        own = (self._token, account.loop)
+        account.others = tuple(one for one in cursor.grants if (one.token, one.loop) != own)
+        grant_queue.readers = len(account.others) + 1
+        if any(grant.token != self._token for grant in cursor.grants):
+            self._shared_state.shares_data = True
+        grant_queue.goal = cursor.goal
+        account.receive(claimed)
+        if cursor.stop is None:
+            grant_queue.bounds = None
+        else:
+            free = claims.free(cursor, done)
+            # In an outage, each reader goes on at a place of its own.
+            place = 1 + sum((one.token, one.loop) < own for one in account.others)
+            skipped = size_of(free) * place // (grant_queue.readers + 1) if account.others else 0
+            earlier, later = split(free, skipped)
+            spare = later + earlier + without(claims.granted(account.others), done)
+            span = cursor.start or 0, max(cursor.stop, (cursor.start or 0) + source.per_batch)
+            grant_queue.bounds = Bounds(span, spare, is_all_given=not free)
+        if source.length:
+            passes = account.granted * grant_queue.readers / source.length
+            self._shared_state.passes = max(self._shared_state.passes, passes)
 
     def _fork_rounds(self) -> list[int]:
         """Return the rounds for which a copy of the cursor is kept, so that forks can resume.
@@ -216,53 +335,39 @@ class ShardCoordinator:
         best = [latest.best.round] if latest and latest.best else []
         return [-1, *self._context.run.kept_rounds(last), *best, last - 2 * self._fragments]
 
-    def _changed(self, cursor: Cursor, account: Account, wanted: int) -> tuple[Spans, Cursor]:
-        """Return the newly claimed positions and the next cursor record.
-
-        It claims before it returns positions, so the node does not get the same ones back.
-        """
-        context = self._context
-        grant_queue = account.grant_queue
-        own = (self._token, account.loop)
-        grants = tuple(grant for grant in cursor.grants if (grant.token, grant.loop) != own)
-        least = max(grant_queue.reached, account.highest) if grant_queue.is_forward_only else 0
-        claimed, cursor = claim(cursor, wanted, least)
-        if grants != cursor.grants:  # otherwise another node has revoked this one's grant
-            # Dropped positions are returned only if other readers exist. A slow node that is the
-            # only reader would get them back, and never advance.
-            cursor = with_returned(cursor, account.unread + (account.dropped if grants else ()))
-        number = max(context.poller.next_round, cursor.round)
-        if account.held or claimed:
-            grants += (account.grant(context.learner, self._token, claimed, number),)
-        return claimed, replace(
-            cursor,
-            round=number,
-            grants=grants,
-            last_pass=max(filter(None, (cursor.last_pass, grant_queue.last_pass)), default=None),
-            equal_passes=cursor.equal_passes or grant_queue.equal_passes,
-            apart=tuple(sorted((grant_queue.apart | dict(cursor.apart)).items())),
-        )
-
-    async def _abandoned(self, cursor: Cursor, *, is_ending: bool) -> list[Grant]:
+    async def _abandoned(self, cursor: Cursor, account: Account) -> list[Grant]:
         """Return the grants of nodes that are gone.
 
-        Near the run's end, that includes silent nodes whose leases have not expired yet.
+        For a node without work, that includes silent nodes whose leases have not expired yet.
         """
         context = self._context
         poller = context.poller
         others = [grant for grant in cursor.grants if grant.token != self._token]
         if not all(poller.roster.lives(grant.learner) for grant in others):
             await poller.refresh_leases()  # it may have joined since the last listing
-        records = poller.commit_log.history.values()
-        heard = {part.learner for record in records for part in record.participants}
-        long_ago = poller.next_round - SILENT_PERIODS * self._fragments
+        silent = list[Grant]()
+        if take_overs := account.grant_queue.take_overs.copy():
+            records = poller.commit_log.history.values()
+            later = (record for record in records if record.round > take_overs[-1])
+            heard = {part.learner for record in later for part in record.participants}
+            silent = [grant for grant in account.others if grant.learner not in heard]
         return [
             grant
             for grant in others
             if grant.learner == context.learner  # an earlier process
             or not poller.roster.lives(grant.learner)
-            or (is_ending and grant.round < long_ago and grant.learner not in heard)
+            or grant in silent  # it has not claimed since this node's last look either
         ]
+
+    async def _without(self, cursor: Cursor, grants: list[Grant]) -> Cursor:
+        """Remove ``grants``, and free their positions. Claims leave out what the ledger has."""
+        context = self._context
+        for grant in grants:
+            rest = await uncommitted(
+                grant, context.record, self._fragments, context.poller.next_round
+            )
+            cursor = cursor.freeing(rest, ())
+        return replace(cursor, grants=tuple(kept for kept in cursor.grants if kept not in grants))
 
     def _report(self, error: ProtocolError) -> None:
         self._context.emit(CursorDamaged(error=str(error)))

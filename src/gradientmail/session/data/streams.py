@@ -122,6 +122,8 @@ class StreamShard(LoaderShard):
             start=self._options.done * size,
             is_stream=True,
             reached=self._passes.position * size,
+            job_positions=self._options.epochs * (self._pairing.batches or 0) * size,
+            given_name=self._options.name,
         )
         bookmark = reader.open(cursor, source, partial(numbered, size=size), self._pairing)
         self._has_equal_passes |= cursor.equal_passes

@@ -72,14 +72,15 @@ class JobWorker(ABC):
     def end_run(self, *, waits: bool = False) -> None:
         """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
 
-    def stop_early(self) -> None:
-        """Record that the script is stopping early, before it closes the session."""
+    def note_batches(self, batches: int) -> None:
+        """Note that the script has trained on some batches, with or without optimizer steps."""
 
-    def end_job(self) -> None:
-        """Make ``close`` end the run, unless a fault has kept many steps out of its commits."""
+    def end_by_count(self) -> None:
+        """Let the run end by its samples, since the script does not read whole, equal epochs."""
 
-    def await_others(self) -> None:
-        """Make ``close`` wait for the other nodes, and end the run if they nearly finish it."""
+    @abstractmethod
+    def await_end(self) -> bool:
+        """After a loop's last step, wait for the run's end. Return True if the run lacks steps."""
 
 
 def ask_store(worker: JobWorker, request: StoreRequest) -> str:

@@ -53,6 +53,8 @@ class JobProgress:
         self._share_at_join = self._reported(worker.run_state)
         self._own_steps = 0
         self._own_samples = 0.0
+        self._own_share = 0.0
+        """The fraction of the job that the node's own steps count as."""
         self._unconverted = 0.0
 
     # Length and unit
@@ -79,6 +81,14 @@ class JobProgress:
         if self.plan.count == "loop":
             return self.plan.samples
         return float(self.total_samples / (self.scale or 1))
+
+    @property
+    def is_whole_job(self) -> bool:
+        """Whether the node plans the run's length, so that it could train all of it alone."""
+        plan = self.plan
+        if not (plan.sets_length and self.count == plan.count and self.has_end(plan.steps)):
+            return False
+        return self.scale is None or plan.samples * self.scale >= self.total_samples
 
     def has_end(self, steps: float) -> bool:
         """Whether both the run and a plan of this many ``steps`` have a finite length.
@@ -114,6 +124,9 @@ class JobProgress:
 
     def update(self, own_steps: int, own_samples: float) -> None:
         """Record the steps and samples of this node, with all its ranks, since it joined."""
+        if self.length:
+            scale = self.worker.run_state.scale
+            self._own_share += scale * (own_samples - self._own_samples) / self.length
         self._own_steps = own_steps
         self._own_samples = own_samples
         self._step_samples = self._fixed_step_samples or own_samples / own_steps
@@ -133,7 +146,7 @@ class JobProgress:
 
     def share_at(self, run_state: RunState) -> float:
         """Return ``share`` for the state of the run that the caller has just read."""
-        alone = self._share_at_join + self._own_samples / self.length
+        alone = self._share_at_join + self._own_share
         return min(max(self._reported(run_state), alone), 1.0)
 
     def committed_share(self, run_state: RunState) -> float:

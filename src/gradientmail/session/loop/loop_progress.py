@@ -1,16 +1,11 @@
 """Reports a training loop's iterations to the run, and reads how many all nodes have made."""
 
-import math
-from dataclasses import replace
 from typing import NamedTuple
 
-from gradientmail.events import WaitingForOtherData
 from gradientmail.exchange.records import LoopState
-from gradientmail.node.outcome import NEARLY_ALL
 from gradientmail.node.states import StopReason
 from gradientmail.session.job.plan import JobPlan
-from gradientmail.session.job.progress import JobProgress
-from gradientmail.session.loop.own_data import OwnData, name_in_records
+from gradientmail.session.job.progress import DIGITS, JobProgress
 from gradientmail.session.loop.step_pattern import StepPattern
 from gradientmail.session.loop.timeline import LoopLength, Rest, Timeline
 
@@ -70,9 +65,6 @@ class LoopProgress:
         self.cap: tuple[float, int] | None = None
         """The fraction of its loader after which the script ends an epoch, and the first such."""
         self._may_hear_of_cap = length.unit != "iterations"
-        self._own_data: OwnData | None = None
-        if data.name and self.timeline.epochs:
-            self._own_data = OwnData(data.name, self.run_state.loops, self._job.share)
         self.is_shared = False
         """Whether another node has been live at the same time as this one."""
         self.done = 0
@@ -86,8 +78,8 @@ class LoopProgress:
         self._hear_of_cap(position=0)
         if length.unit == "epochs":
             self.start = self.timeline.start_of(length.span.start)
-        for report in self.run_state.loops:
-            pattern.adopt(report.state.accumulation, Rest(min(report.state.rest, max(Rest))))
+        for state in self.run_state.loops:
+            pattern.adopt(state.accumulation, Rest(min(state.rest, max(Rest))))
         one = self.timeline.start_of(1) if length.unit == "epochs" else 1
         run_start = self.timeline.iteration_at(self._job.first_share)
         self.origin = one if run_start and (length.span.start == 1 or run_start == one) else 0
@@ -116,10 +108,6 @@ class LoopProgress:
         job = self._job
         share = self._uncounted
         self._uncounted = 0.0
-        if (own_data := self._own_data) is not None:
-            own_share = share
-            share = own_data.share_of_run(own_share, self._run_share())
-            own_data.add(own_share)
         self._report_state()
         if reported_samples is not None:
             worker.note({"samples": reported_samples})
@@ -130,12 +118,6 @@ class LoopProgress:
         worker.step(samples if worker.is_main else 0)  # the first rank counts for all
         self.refresh(position)
         self._has_just_read = True
-
-    def _run_share(self) -> float:
-        """Return the run's progress, including all that the nodes' loops have reported."""
-        job = self._job
-        reported = max((report.run_samples for report in self.run_state.loops), default=0)
-        return max(job.share_at(self.run_state), reported / (job.total_samples or math.inf))
 
     @property
     def share(self) -> float:
@@ -149,42 +131,39 @@ class LoopProgress:
         self.is_ended = run_state.stop_reason is StopReason.ENDED
         if run_state.loops:
             self._hear_of_cap(position)
-        if self._own_data is not None:
-            self._own_data.update(run_state.loops, self._job.share_at(run_state))
         self.is_shared |= run_state.live > 1
         if self.is_shared:
             self.done = self._reported_iterations()
 
     def _reported_iterations(self) -> int:
-        own_data = self._own_data
         share = self._job.share_at(self.run_state)
         if self.is_ended:
             share = self._job.committed_share(self.run_state)
-        elif own_data is not None and own_data.is_one_of_several and not self.run_state.is_finished:
-            share = min(own_data.done, 1.0)
-        return self.timeline.iteration_at(share)
+        iterations = self.timeline.iteration_at(share)
+        is_open = self._job.total_samples and not self.run_state.is_finished
+        return min(iterations, self.timeline.stop - 1) if is_open else iterations
 
     def _report_state(self) -> None:
         """Let the node's snapshots carry what other nodes' loops cannot find out themselves."""
-        own_data = self._own_data
         pattern = self._pattern
         known = pattern.accumulation, pattern.rest, self.cap
-        if own_data is None and self._reported == known:
-            return
-        self._reported = () if own_data else known
-        state = LoopState(pattern.accumulation, pattern.rest.value, *(self.cap or (1.0, 0)))
-        if own_data is not None:
-            done = max(own_data.done, 0)
-            state = replace(state, data=own_data.name, done=done, own=max(own_data.own, 0))
-        self.worker.report_loop(state)
+        if self._reported != known:
+            self._reported = known
+            cap = self.cap or (1.0, 0)
+            self.worker.report_loop(LoopState(pattern.accumulation, pattern.rest.value, *cap))
 
     # The length of an epoch
 
-    def use_loader(self, batches: int, name: str, position: int) -> None:
-        """Let the epochs from ``position`` on be passes over a loader of this size and name."""
-        if self._own_data is not None and name_in_records(name) != self._own_data.name:
-            self._own_data = None  # the name belongs to an epoch's data, not to this node's
+    @property
+    def whole_epochs(self) -> int:
+        """The job's epochs, if it consists of whole ones; else 0."""
+        epochs = round(self.timeline.epochs * (1 - self._job.first_share), DIGITS)
+        return int(epochs) if epochs.is_integer() else 0
+
+    def use_loader(self, batches: int, position: int) -> None:
+        """Let the epochs from ``position`` on be passes over a loader of this size."""
         if batches != self._batches:
+            self.worker.end_by_count()
             self._batches = batches
             self._resize(self.timeline.epoch_of(position))
 
@@ -203,23 +182,15 @@ class LoopProgress:
         self.done = min(self.done, self._reported_iterations())
 
     def _hear_of_cap(self, position: int) -> None:
-        for report in self.run_state.loops:
-            if self._may_hear_of_cap and report.state.cap < 1:
-                self.set_cap(report.state.cap, report.state.capped_since, position)
+        for state in self.run_state.loops:
+            if self._may_hear_of_cap and state.cap < 1:
+                self.set_cap(state.cap, state.capped_since, position)
 
-    def finish(self) -> None:
-        """Count what is left before the session closes. End the run if it is about complete."""
-        worker = self.worker
-        if self._own_data and self._own_data.is_one_of_several and self._own_data.is_last:
-            self._own_data = None
-            self._uncounted = 1 - self._run_share()
+    def add_rest(self) -> None:
+        """Count all that the run lacks as done, since the script's last capped epoch has ended."""
+        self._uncounted = max(self._uncounted, 1 - (self.worker.run_state.progress or 1.0))
+
+    def count_rest(self) -> None:
+        """Count the iterations that no step has followed."""
         if self._uncounted * self._job_samples >= 0.5:
             self.count_step(self.timeline.stop)
-        run_state = worker.run_state
-        # If steps differ in size, the commits' sample count is an estimate, and may fall short.
-        is_complete = self._job.share_at(run_state) >= NEARLY_ALL or not self.is_shared
-        if not run_state.stopping and self._own_data and self._own_data.is_one_of_several:
-            worker.emit(WaitingForOtherData())
-            worker.await_others()
-        elif not run_state.stopping and self._steps and is_complete:
-            worker.end_job()

@@ -2,8 +2,4 @@
 
 
 class LoopStopped(SystemExit):
-    """A sharded loader has closed its session, because the node was asked to stop.
-
-    After a signal, the program exits with the usual status for it. After ``gradientmail stop`` the
-    status is 0, and the session's ``with`` block suppresses the exception.
-    """
+    """The loop has closed its session after a stop signal, and exits with the usual status."""

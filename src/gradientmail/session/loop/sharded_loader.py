@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
@@ -69,6 +70,7 @@ class BatchReader[T]:
         self.is_companion = False
         """Whether the script reads it beside the loader whose passes are the epochs."""
         self._loop = loop
+        self._epochs = 0
         self._loader_shard: LoaderShard | None = None
         self._batches: Iterator[T] = iter(())
         self._drawn = 0
@@ -87,8 +89,12 @@ class BatchReader[T]:
         self.length_reads += 1
         return len(self.loader)
 
-    def begin_pass(self, *, is_companion: bool = False) -> None:
-        """Restart the workers, so that they see the script's changes to its data set."""
+    def begin_pass(self, *, is_companion: bool = False, epochs: int = 0) -> None:
+        """Restart the workers, so that they see the script's changes to its data set.
+
+        ``epochs`` is as in ``ShardOptions``.
+        """
+        self._epochs = epochs
         self.is_companion |= is_companion
         if self._loader_shard is not None and self._loader_shard.is_dealt:
             self._batches = iter(())
@@ -146,7 +152,8 @@ class BatchReader[T]:
 
     def _open_shard(self) -> LoaderShard:
         if self._loader_shard is None:
-            self._loader_shard = open_shard(self._loop.worker, self.loader, self.options)
+            options = replace(self.options, epochs=self._epochs)
+            self._loader_shard = open_shard(self._loop.worker, self.loader, options)
         return self._loader_shard
 
     def _next_assigned(self) -> T:

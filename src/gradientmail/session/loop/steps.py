@@ -34,7 +34,7 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Ge
     loop.note_begun()
     clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
     last = clock.timeline.stop - 1
-    while clock.position <= last:
+    while clock.position <= last or clock.goes_on():
         if clock.progress.is_ended:
             clock.forfeit_to(last)
         step = clock.position
@@ -43,6 +43,8 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Ge
                 loop.leave()
             return
         is_complete = clock.progress.is_shared or clock.is_over
+        if step == last and is_complete and clock.goes_on() and last:
+            continue
         clock.begin_iteration()
         if step == last and is_complete:  # the script may save before this step, or after it
             loop.finish()

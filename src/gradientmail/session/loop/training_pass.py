@@ -38,7 +38,7 @@ class TrainingPass:
         self._real_steps = 0
         self._is_in_iteration = False
         self._length_reads = reader.length_reads
-        reader.begin_pass()
+        reader.begin_pass(epochs=clock.progress.whole_epochs)
         if self.is_missed:
             loop.script.schedulers.ignore_next_metric()
 
@@ -93,6 +93,16 @@ class TrainingPass:
         if pending:
             return clock.pattern.knows_accumulation and pending >= clock.pattern.accumulation
         return self.steps > 0 and not clock.is_stale
+
+    def extend(self) -> bool:
+        """If this pass ends the job, wait for the run. Return True if it needs one more step."""
+        if not (self.is_last and self.has_trained and self.clock.goes_on()):
+            return False
+        self.is_missed = False
+        self.is_shortened = True
+        self._real_iterations = min(self._real_iterations, self.batches - 1)
+        self.batches = max(self.batches, self._real_iterations + self.clock.pattern.accumulation)
+        return True
 
     def next_batch(self) -> Any:
         """Begin an iteration, and return its batch."""

@@ -13,7 +13,9 @@ from gradientmail.session.ranks.broadcast import StoreBroadcast
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Part
 
-type JointCall = Literal["Session", "step", "state_dict", "load_state_dict", "close", "align"]
+type JointCall = Literal[
+    "Session", "step", "state_dict", "load_state_dict", "end", "close", "align"
+]
 """A collective call, which all ranks must make together."""
 
 type Skip = tuple[int, tuple[Any, ...]]

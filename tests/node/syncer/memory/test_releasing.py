@@ -97,7 +97,10 @@ class Round:
             run=self.run,
             exchange=self.exchange,
             # A collector looks at what it is given.
-            poller=SimpleNamespace(commit_log=CommitLog(self.exchange, 1)),
+            poller=SimpleNamespace(
+                commit_log=CommitLog(self.exchange, 1),
+                ending=SimpleNamespace(ledger=self.run.ledger(())),
+            ),
             **dict.fromkeys(("measurements", "versions", "observe", "failures")),
             payloads=self.payloads,
             memory=Memory(take),

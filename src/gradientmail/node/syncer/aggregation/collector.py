@@ -13,6 +13,7 @@ from gradientmail.algorithm import guard
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.events import SnapshotRejected
 from gradientmail.exchange import layout
+from gradientmail.exchange.holdings import Holding
 from gradientmail.exchange.records import Direction, Participant, SnapshotRecord, Usual, expect_key
 from gradientmail.exchange.sealing import Payload
 from gradientmail.node.run import Fragment, payload_arrays
@@ -21,9 +22,6 @@ from gradientmail.node.syncer.context import Context
 from gradientmail.utils.daemon_calls import all_ended
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import SliceSpec
-
-MOST_COUNTED = 2**53
-"""A run's sample count is capped at this number, so that it always fits into a record."""
 
 
 def judge(
@@ -90,10 +88,11 @@ class Collector:
     def participants(self) -> tuple[Participant, ...]:
         """The accepted contributions, sorted by learner."""
         run = self._context.run
+        is_paced = len(self._context.poller.ending.ledger.goals) > 1
         participants = list[Participant]()
         for learner, record in sorted(self.accepted.items()):
             scale, direction = self._verdicts.get(learner, (1.0, None))
-            weight = run.weight(record.tokens, record.steps)
+            weight = run.weight(record.tokens, record.steps, is_paced=is_paced)
             length = self._lengths[learner] if run.rules.records_norms else None
             participant = Participant(
                 learner,
@@ -109,45 +108,26 @@ class Collector:
                 record.loop,
                 record.counter,
                 record.settings,
+                _addition_of(record).samples,
+                record.final,
+                is_paced,
             )
             participants.append(participant)
         return tuple(participants)
 
-    def total_samples(self) -> int | None:
-        """The run's total of samples, including this round; None if the last record has none.
+    def holding(self) -> Holding:
+        """What the fragment holds after this round. A delta that clipping drops adds nothing."""
+        merged = (part.learner for part in self.participants() if part.scale)
+        additions = {learner: _addition_of(self.accepted[learner]) for learner in merged}
+        return self._context.poller.ending.ledger.added(self.fragment.index, additions)
 
-        For each contributor, the total grows by the steps since its previous contribution,
-        multiplied by its current samples per step. A contributor that has resumed from a saved
-        state continues the count of the learner that saved it.
-
-        Only merged steps count. So a delta that outlier clipping drops adds nothing. A learner that
-        is too slow to be waited for misses most fragments, and adds only this fragment's share.
-        """
-        context = self._context
-        progress = context.poller.commit_log
-        total = context.run.manifest.samples if progress.latest is None else progress.latest.samples
-        if total is None:
-            return None
-        new_samples = self.new_samples()
-        period = progress.latest.period if progress.latest else None
-        too_slow = set(period.too_slow if period else ())
-        for part in filter(lambda part: part.scale, self.participants()):
-            if part.learner in too_slow:
-                total += part.tokens // len(context.run.fragments)
-            else:
-                total += new_samples[part.learner]
-        return min(total, MOST_COUNTED)
-
-    def new_samples(self) -> dict[str, int]:
-        """The samples that each contributor has trained on since its previous contribution."""
-        history = self._context.poller.commit_log.history
-        records = (history[number] for number in sorted(history))
-        last = {part.learner: part for record in records for part in record.participants}
-        newest = last | {part.learner: part for part in self.participants()}
-        return {
-            learner: _new_samples(snapshot, last.get(learner), newest.get(snapshot.resumed_from))
-            for learner, snapshot in self.accepted.items()
-        }
+    def total_samples(self) -> int:
+        """The samples that the nodes have shown so far, which every fragment is about to hold."""
+        ledger = self._context.poller.ending.ledger
+        expected = ledger.expected(self.participants())
+        expected[self.fragment.index] = self.holding().samples
+        before = ledger.latest.samples_so_far if ledger.latest else 0
+        return max(math.floor(min(expected)), before)
 
     async def take_new(self) -> bool:
         """Check the snapshots that polling has newly found; return whether there were any."""
@@ -283,32 +263,6 @@ class Collector:
         )
 
 
-def _new_samples(
-    snapshot: SnapshotRecord, own: Participant | None, former: Participant | None
-) -> int:
-    """Like ``_new_steps``, in samples. They are exact between two counters of one process."""
-    if own is not None and snapshot.recovered_at > own.local_step:  # the steps between are lost
-        steps = max(snapshot.local_step - snapshot.recovered_at, 0)
-        return snapshot.tokens * steps // snapshot.steps
-    if snapshot.counter and own and own.counter and snapshot.counter[0] == own.counter[0]:
-        return max(snapshot.counter[1] - own.counter[1], 0)
-    if snapshot.counter and own and own.counter and not snapshot.resumed_at:
-        return snapshot.tokens  # a restart from scratch, even if it has passed ``own``'s step
-    return snapshot.tokens * _new_steps(snapshot, own, former) // snapshot.steps
-
-
-def _new_steps(
-    snapshot: SnapshotRecord, own: Participant | None, former: Participant | None
-) -> int:
-    """Return the steps of ``snapshot`` that no round has counted yet.
-
-    ``own`` is its learner's last contribution, and ``former`` that of ``resumed_from``.
-    """
-    since_resuming = max(snapshot.local_step - snapshot.resumed_at, 0)
-    if own is not None and snapshot.local_step >= own.local_step:
-        return snapshot.local_step - own.local_step
-    if own is not None:  # it has restarted, from scratch or from a state that ``own`` has counted
-        return min(snapshot.steps, since_resuming)
-    if former is not None:
-        return max(snapshot.local_step - former.local_step, since_resuming)
-    return snapshot.steps
+def _addition_of(snapshot: SnapshotRecord) -> Holding:
+    """What a snapshot adds to the ledger. A published node reports only its samples."""
+    return snapshot.adds or Holding(snapshot.tokens)

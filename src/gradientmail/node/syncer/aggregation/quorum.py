@@ -141,7 +141,7 @@ class SnapshotWaiter:
         return QuorumFacts(
             accepted=len(collector.accepted),
             quorum_size=self._quorum_size,
-            have_all_reported=self._poller.roster.live <= collector.reported,
+            have_all_reported=self._training(collector) <= collector.reported,
             needs_last_commit=is_ahead
             and (self._is_new(collector.round) or bool(self._missing(collector))),
             is_sending_finals=not self._finals_sent.is_set(),
@@ -187,9 +187,18 @@ class SnapshotWaiter:
         """Whether this node has seen too few rounds to know the run's timing."""
         return round_number - self._first_round < waits.FIRST_ROUNDS
 
+    def _training(self, collector: Collector) -> set[str]:
+        """Return the live learners, but for those whose last steps this fragment already has."""
+        flushed = set[str]()
+        for record in self._poller.commit_log.history.values():
+            if record.fragment == collector.fragment.index:
+                flushed.update(part.learner for part in record.participants if part.final)
+            flushed.difference_update(one.learner for one in record.participants if not one.final)
+        return set(self._poller.roster.live - flushed)
+
     def _missing(self, collector: Collector) -> set[str]:
         """Return the learners that are worth waiting for and have not reported."""
-        return self._controller.expected(self._poller.roster.live - collector.reported)
+        return self._controller.expected(self._training(collector) - collector.reported)
 
     def _grace(self, collector: Collector) -> float:
         round_number = collector.round

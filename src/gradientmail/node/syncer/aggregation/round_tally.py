@@ -19,7 +19,12 @@ def tally_after(context: Context, collector: Collector) -> Tally | None:
     began_at = joined_at if previous is None else max(joined_at, previous.closed_at or 0.0)
     seconds = max((context.clock.wall() or 0.0) - began_at, 0.0)
 
-    new_samples = collector.new_samples()
+    records = context.poller.commit_log.history.values()
+    last = {part.learner: part for record in records for part in record.participants}
+    new_samples = {
+        part.learner: part.samples_since(last.get(part.learner))
+        for part in collector.participants()
+    }
     waited = 0.0
     for name, sheet in sheets.items():
         only_waits = snapshots[name].final and not new_samples[name]

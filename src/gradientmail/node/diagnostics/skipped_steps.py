@@ -1,0 +1,81 @@
+"""Fails a node whose optimizer skips every step, as a ``GradScaler`` does once the loss is NaN.
+
+Its weights stay finite, so nothing else notices, and the run would count steps that train nothing.
+"""
+
+import math
+import sys
+from typing import Any
+
+from gradientmail.errors import TrainingIncomplete
+
+FIRST_PATIENCE = 8
+MOST_SKIPPED = 32
+"""A ``GradScaler`` halves its scale at each skipped step, and has 2**16 at first."""
+
+
+class SkippedSteps:
+    """Counts the consecutive steps that have a gradient of NaN or infinity, and no update.
+
+    It looks at gradients only after some batches without an update, and stops at the first finite
+    one. Accumulation then makes it wait twice as long the next time.
+    """
+
+    def __init__(self, model: object) -> None:
+        """It does nothing unless ``model`` is a PyTorch module."""
+        torch = sys.modules.get("torch")
+        tensors = model.parameters() if torch and isinstance(model, torch.nn.Module) else ()
+        # A NaN spreads backwards, so the first parameter gets it from anywhere in the model.
+        self._first: Any = next((tensor for tensor in tensors if tensor.requires_grad), None)
+        self._patience = FIRST_PATIENCE
+        self._batches = 0
+        self._has_stepped = False
+        self._found_inf: Any = None
+        self._hook: Any = None
+        self._skipped = 0
+
+    def note_step(self, optimizer: object) -> None:
+        """Note a step. A ``GradScaler`` lets a fused optimizer make it, but without effect."""
+        self._has_stepped = True
+        self._found_inf = getattr(optimizer, "found_inf", None)
+        if self._hook is not None and not self._has_overflowed():
+            self.stop()
+
+    def count(self, batches: int) -> None:
+        """Count the script's batches or steps, and watch the gradients if they bring no update."""
+        self._batches += batches
+        if self._batches < self._patience or self._first is None:
+            return
+        is_stalled = not self._has_stepped or self._has_overflowed()
+        self._batches = 0
+        self._has_stepped = False
+        if is_stalled and self._hook is None and self._first.requires_grad:
+            self._hook = self._first.register_hook(self._check)
+
+    def stop(self) -> None:
+        """Stop watching the gradients."""
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+            self._skipped = 0
+            self._patience *= 2
+
+    def _has_overflowed(self) -> bool:
+        return self._found_inf is not None and bool(self._found_inf)
+
+    def _check(self, gradient: Any) -> None:
+        if _is_finite(gradient):
+            self.stop()
+            return
+        self._skipped += _is_finite(self._first.grad)  # otherwise this step was counted before
+        if self._skipped >= MOST_SKIPPED:
+            self.stop()
+            raise TrainingIncomplete(
+                f"the optimizer has skipped {MOST_SKIPPED} steps in a row, as a GradScaler does, "
+                "because their gradients were NaN or infinite. The run stays open. Lower the "
+                "learning rate or train in bfloat16, and restart the node"
+            )
+
+
+def _is_finite(gradient: Any) -> bool:
+    return gradient is None or math.isfinite(gradient.detach().float().sum())
