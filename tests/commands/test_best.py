@@ -50,7 +50,7 @@ def test_export_and_fork_give_the_state_of_the_lowest_loss(cli, options):
     status = cli("status run --json").json["status"]
     assert (status["best"]["round"], status["best"]["value"]) == (10, 0.5)
     assert 10 not in dict(status["kept"])
-    assert "round 10, the nearest commit to eval_loss 0.5" in cli("status run -v").out
+    assert "round 10, nearest to eval_loss 0.5" in cli("status run -v").out
 
     assert cli("export run best.safetensors --best").status == 0
     assert_equal(load_file("best.safetensors"), held[10])

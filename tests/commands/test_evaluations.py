@@ -112,7 +112,7 @@ def test_status_gives_the_age_and_passes_over_damage(cli):
     evaluate({3: 2.5}, ago=3 * 3600)
     for prefix in (layout.EVALUATIONS_ALL, layout.EVALUATIONS_NEWEST):
         plant(layout.new_evaluations_key(prefix), b'{"run":')
-    assert "eval_loss 2.5 (the commit at round 3, 3.0 h ago)" in cli("status run").out
+    assert "eval_loss 2.5 (the global weights at round 3, 3.0 h ago)" in cli("status run").out
     assert cli("report run").status == 0
 
 
@@ -124,8 +124,20 @@ def test_a_rare_metric_comes_after_the_training_loss(cli):
     assert text.index("rouge 31") < text.index("training loss") < text.index("grad_norm 0.7")
     cli("report run")
     data = data_of(page())
-    assert [name for name, _ in data["facts"][:2]] == ["rouge, the commit", "rounds"]
+    assert [name for name, _ in data["facts"][:2]] == ["training loss", "rouge, the global weights"]
     assert [name for name, _ in data["rare_metrics"]] == ["grad_norm"]
+
+
+def test_the_report_begins_with_the_runs_own_metric(cli):
+    algorithm = gm.DiLoCo(2, 1, overlap_steps=0, best_metric="ndcg", best_mode="max")
+    with gm.Session({"w": np.ones(3, np.float32)}, "run", algorithm=algorithm, **QUICK) as node:
+        node.step(samples=1, loss=1.0)
+        node.step(samples=1, loss=1.0)
+    node.log_evaluation({"accuracy": 0.5, "eval_loss": 0.5, "ndcg": 0.5})
+    cli("report run")
+    data = data_of(page())
+    assert [name for name, _ in data["facts"][:2]] == ["training loss", "ndcg, the global weights"]
+    assert [name for name, _ in data["evaluations"]] == ["ndcg", "eval_loss", "accuracy"]
 
 
 def test_a_kept_round_has_the_nearest_held_out_loss_or_else_a_wide_mean(cli):
@@ -162,8 +174,8 @@ def runs():
 def test_runs_are_compared_at_the_loss_that_all_have_reached(runs, cli):
     assert "eval_loss 2," in cli(f"report {runs}").err
     assert data_of(page())["table"][1:] == [
-        ["one", "1", "7 min", "1.00", "3,200", "2", "the commit"],
-        [MARKUP, "3", "2 min", "2.67", "3,600", "1", "the commit"],
+        ["one", "1", "7 min", "1.00", "3,200", "2", "the global weights"],
+        [MARKUP, "3", "2 min", "2.67", "3,600", "1", "the global weights"],
     ]
 
 

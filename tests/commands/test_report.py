@@ -172,7 +172,7 @@ def test_the_last_loss_is_that_of_status(cli):
     history(4, loss=float)
     cli("report run")
     facts = dict(data_of(Path("run.html").read_text("utf-8"))["facts"])
-    assert float(facts["last loss"]) == cli("status run --json").json["status"]["loss"] == 2.5
+    assert float(facts["training loss"]) == cli("status run --json").json["status"]["loss"] == 2.5
 
 
 def test_the_page_has_the_figures_of_the_records(cli):
@@ -233,7 +233,7 @@ def test_no_line_bridges_an_absence_and_the_last_commit_has_a_ring(cli, tmp_path
     lines = [["eval_loss", "#4477aa"], ["Training loss", "#4477aa"], ["Training loss", "#ee6677"]]
     assert [found["strokes"].count(line) for line in lines] == [2, 2, 1]
     assert found["rings"] == ["whole"]
-    assert "last commit: 2.25" in found["text"]
+    assert "last: 2.25" in found["text"]
 
 
 def test_no_line_passes_through_a_period_without_values(cli, tmp_path):

@@ -103,7 +103,7 @@ def test_requests_for_nodes_and_for_the_run_leave_each_other_alone(cli):
     assert (found["status"]["stop"], found["problems"]) == (["round", 99], [])
 
 
-@pytest.mark.parametrize("name", ["c", "../B", "''"])
+@pytest.mark.parametrize("name", ["c", "../B"])
 def test_an_unknown_name_lists_the_known_ones(name, cli):
     history(live="a")
     ended = cli(f"stop run --node {name}")

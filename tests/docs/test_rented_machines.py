@@ -29,7 +29,7 @@ def test_the_script_trains_and_the_commands_work(tmp_path, monkeypatch, capsys):
     commands = dict.fromkeys(map(str.strip, re.findall(pattern, page, re.MULTILINE)))
     assert [main(shlex.split(command)) for command in commands] == [0] * 5
     shown = capsys.readouterr().out
-    assert re.search(r"^held_out_loss .* \(the commit at", shown, re.MULTILINE)
+    assert re.search(r"^held_out_loss .* \(the global weights at", shown, re.MULTILINE)
     assert re.search(r"^a +finished", shown, re.MULTILINE)
     assert Path("run.html").exists()
 

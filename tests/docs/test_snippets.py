@@ -141,7 +141,9 @@ def test_only_one_section_has_a_pytorch_loop_without_an_optimizer():
 def test_status_shows_the_validation_loss_of_the_final_model(names, capsys):
     run("watching.md", "Tracking the validation loss", names)
     main(["status", names["mailbox"]])
-    shown = re.search(r"^held_out_loss (\S+) \(the commit", capsys.readouterr().out, re.MULTILINE)
+    shown = re.search(
+        r"^held_out_loss (\S+) \(the global weights", capsys.readouterr().out, re.MULTILINE
+    )
     expected = names["evaluate"](newest_commit(names))["held_out_loss"].item()
     assert float(shown[1]) == pytest.approx(expected, rel=1e-3)
 

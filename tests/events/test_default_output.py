@@ -51,7 +51,8 @@ def test_a_healthy_node_prints_only_a_few_lines(tmp_path, capsys, monkeypatch):
     *first, last = sorted(lines, key=lambda line: "left" in line)
     assert sorted(line.split()[1:3] for line in first) == [["a", "joined"], ["b", "is"]]
     assert str(tmp_path) in "".join(first)
-    assert [part for part in ("6 steps", "100%", "total_samples") if part not in last] == []
+    assert [part for part in ("6 steps", "100%") if part not in last] == []
+    assert len(last) < 100
     assert shown.out == ""
 
 
@@ -126,6 +127,19 @@ def test_in_a_terminal_a_line_takes_the_place_of_the_bar(capsys, monkeypatch):
     erase = "\r\x1b[K"
     expected = f"{erase}gradientmail: b left the run\n{erase}gradientmail: careful\n"
     assert capsys.readouterr().err == expected
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only there /dev/fd opens a file anew")
+@pytest.mark.usefixtures("untouched")
+def test_in_a_file_a_line_ends_the_bars_and_leaves_none_empty(tmp_path, monkeypatch):
+    with (tmp_path / "log").open("w") as log:
+        monkeypatch.setattr(sys, "stderr", log)
+        LOGGER.warning("one")
+        log.write("\r 10%")
+        LOGGER.warning("two")
+        LOGGER.warning("three")
+    expected = b"gradientmail: one\n\r 10%\ngradientmail: two\ngradientmail: three\n"
+    assert (tmp_path / "log").read_bytes() == expected
 
 
 def test_the_last_event_has_the_speed_of_the_run_beside_that_of_the_node(tmp_path):

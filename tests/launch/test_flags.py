@@ -55,8 +55,8 @@ def test_the_flags_choose_the_lines_whatever_the_tool_logs(
     for event in LINES:
         events.log_events(event)
     logger.warning("careful")
-    expected = "".join(f"\ngradientmail: {line}\n" for line in [*LINES[:count], "careful"])
-    assert capsys.readouterr().err == expected  # each begins by ending the line of a bar
+    expected = "".join(f"gradientmail: {line}\n" for line in [*LINES[:count], "careful"])
+    assert capsys.readouterr().err == expected
     assert [record for record in caplog.records if record.name == logger.name] == []
 
 

@@ -66,7 +66,7 @@ def test_a_command_without_a_trainer_fails_and_imports_nothing(capfd):
 @pytest.mark.parametrize(
     ("line", "status"),
     [
-        ("mailbox --node Bad_Name", 2),
+        ("mailbox --node=", 2),
         ("mailbox --set sync_every=-1", 2),
         ("mailbox --set total_samples=5", 2),
         ("mailbox --stop-timeout 0", 2),

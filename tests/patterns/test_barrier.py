@@ -113,7 +113,7 @@ def test_a_bad_name_is_refused(name: str) -> None:
         ({"timeout": -1}, ValueError, "timeout"),
         ({"timeout": float("nan")}, ValueError, "timeout"),
         ({"timeout": "1"}, TypeError, "timeout"),
-        ({"learner_id": "Not An Id"}, ValueError, "Not An Id"),
+        ({"learner_id": ""}, ValueError, "learner_id"),
         ({"poll_interval": 0}, ValueError, "poll_interval"),
         ({"mailbox": "ftp://x"}, ValueError, "ftp"),
     ],

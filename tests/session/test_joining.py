@@ -48,10 +48,8 @@ def finished(rounds: int = 3) -> MemoryMailbox:
 
 BAD_SESSIONS: list[tuple[dict[str, Any], type[Exception], str]] = [
     ({"algorithm": {"sync_every": 4}}, TypeError, "algorithm"),
-    ({"learner_id": "Not An Id"}, ValueError, "Not An Id"),
     ({"learner_id": ""}, ValueError, "learner_id"),
-    ({"learner_id": "x" * 65}, ValueError, "learner_id"),
-    ({"learner_id": 7}, ValueError, "learner_id"),
+    ({"learner_id": 0.5}, ValueError, "learner_id"),
     ({"poll_interval": 0}, ValueError, "poll_interval"),
     ({"poll_interval": -1.0}, ValueError, "poll_interval"),
     ({"poll_interval": float("inf")}, ValueError, "poll_interval"),
@@ -604,6 +602,18 @@ def test_the_default_id_is_host_and_process() -> None:
     with session(MemoryMailbox(), learner_id=None) as joined:
         assert re.fullmatch(r"[a-z0-9-]{1,64}", joined.learner_id)
         assert joined.learner_id.endswith(f"-{os.getpid()}")
+
+
+def test_any_host_name_or_task_id_names_a_node() -> None:
+    def id_of(name):
+        with session(MemoryMailbox(), learner_id=name) as joined:
+            return joined.learner_id
+
+    plain = ["gpu-a100-01.cluster.local", "4711_0", "Node1", 0]
+    assert list(map(id_of, plain)) == ["gpu-a100-01-cluster-local", "4711-0", "node1", "0"]
+    unusual = ["x" * 64 + "1", "x" * 64 + "2", "узел", "тест", "узел"]
+    ids = list(map(id_of, unusual))
+    assert (len(set(ids)), ids[2]) == (4, ids[4])
 
 
 def test_beats_come_at_half_the_lease_timeout_at_least() -> None:

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from gradientmail.events.base import Callback, Event, OfLearner, counted
@@ -175,7 +175,7 @@ class EventLog:
         if _terminal.level is not None:
             if (STORY if is_shown else event.level) >= _terminal.level:
                 text = str(event) if _terminal.level <= logging.INFO else _brief(event)
-                write_line(text + note, beside_bar=True)
+                write_line(text + note)
             return
         if is_shown and _is_logging_untouched():
             write_line(_brief(event))
@@ -195,6 +195,10 @@ class EventLog:
 
 def _brief(event: Event) -> str:
     """Return the event's message without the details that only ``-v`` and the log show."""
+    if isinstance(event, Closed):
+        speedup = f"; speedup in steps {event.speedup.factor:.2f}" if event.speedup else ""
+        reason = "" if event.reason == "finished" else event.reason
+        return f"{replace(event, reason=reason, samples_per_second=None, speedup=None)}{speedup}"
     return event.summary if isinstance(event, TrainingProgress) else str(event)
 
 
@@ -213,7 +217,7 @@ def _log_or_print(record: logging.LogRecord) -> bool:
     """Whether a record goes on to the program's handlers. If not, print it like the other lines."""
     if _terminal.level is None and logger.hasHandlers():
         return True
-    write_line(logging.Formatter().format(record), beside_bar=_terminal.level is not None)
+    write_line(logging.Formatter().format(record))
     return False
 
 

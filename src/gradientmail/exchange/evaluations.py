@@ -52,7 +52,7 @@ class Evaluation:
     @property
     def source(self) -> str:
         """Whose model was measured, in words."""
-        known = {"commit": "the commit", "node": f"the model of {self.learner}"}
+        known = {"commit": "the global weights", "node": f"the model of {self.learner}"}
         return known.get(self.model, f"reported by {self.learner}")
 
 

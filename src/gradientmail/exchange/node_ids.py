@@ -1,11 +1,13 @@
 """Makes and checks the ids of nodes, which users and the wire format call ``learner_id``."""
 
+import hashlib
 import os
 import re
 import socket
 from functools import cache
 
 NODE_ID = re.compile(r"[a-z0-9-]{1,64}")
+_PLAIN_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _MERGER = "merge--"
 
 
@@ -23,6 +25,22 @@ def check_learner_id(learner: str) -> str:
             f"learner_id {learner!r} is not 1 to 64 characters of a-z, 0-9 and '-'; choose another"
         )
     return learner
+
+
+def learner_id_of(name: str | int) -> str:
+    """Return the id for a name that a user has given, such as a host name or a task's id.
+
+    ``Node1.local`` becomes ``node1-local``. A name that is longer than an id, or has more unusual
+    characters, also gets a hash, so that it stays distinct. Raises ``ValueError`` if it is empty.
+    """
+    if not isinstance(name, str | int) or isinstance(name, bool) or name == "":
+        raise ValueError(f"a node's name (learner_id) must be a string or a number, not {name!r}")
+    text = str(name)
+    learner = re.sub(r"[^a-z0-9]", "-", text.lower())
+    if _PLAIN_NAME.fullmatch(text):
+        return learner
+    digest = hashlib.sha256(os.fsencode(text)).hexdigest()[:8]
+    return f"{learner[:55].strip('-') or 'node'}-{digest}"
 
 
 def merger_id() -> str:

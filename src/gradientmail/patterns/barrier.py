@@ -106,7 +106,7 @@ class Barrier:
         """Check the arguments; nothing is read or written."""
         self._address = mailbox
         self._mailbox = store_in_use(mailbox) or reopened(store_at(mailbox))
-        self._learner = node_ids.check_learner_id(learner_id)
+        self._learner = node_ids.learner_id_of(learner_id)
         self._poll_interval = seconds_of("poll_interval", poll_interval)
         self._follows_sessions = poll_interval is POLL_SECONDS  # a given 1.0 is another object
         self._has_worked = False

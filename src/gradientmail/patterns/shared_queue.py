@@ -86,7 +86,7 @@ def shared_queue[V, T](
         layout.unit_key(unit)  # raises for a wrong id
     if not callable(load):
         raise TypeError(f"load must be a function of one unit's value, not {load!r}")
-    learner = node_ids.check_learner_id(learner_id)
+    learner = node_ids.learner_id_of(learner_id)
     store = store_in_use(mailbox) or reopened(store_at(mailbox))
     return SharedQueue(dict(units), store, learner, load, count_of("prefetch", prefetch), mailbox)
 

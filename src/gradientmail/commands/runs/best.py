@@ -38,6 +38,6 @@ def in_words(best: Best) -> str:
     loss = f"{best.name} {shown_value(best.value)}"
     if best.model == "commit" and best.measured == best.round:
         return f"{state}, with {loss}"
-    model = "the commit" if best.model == "commit" else f"{best.learner}'s local model"
+    model = "the global weights" if best.model == "commit" else f"{best.learner}'s local model"
     when = f"at round {best.measured}" if best.measured >= 0 else "before the first round"
-    return f"{state}, the nearest commit to {loss} of {model} {when}"
+    return f"{state}, nearest to {loss} of {model} {when}"

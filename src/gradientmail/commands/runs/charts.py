@@ -129,7 +129,8 @@ def run_data(history: History) -> dict[str, object]:
 
 def _facts(history: History, learners: int) -> list[tuple[str, str]]:
     records = history.records
-    headlines = list(filter(is_headline, newest_values(history.evaluations)))[:2]
+    metric = _own_metric(history)
+    headlines = [found for found in newest_values(history.evaluations) if found.name == metric]
     times = [record.closed_at for record in records if record.closed_at is not None]
     seconds = times[-1] - times[0] if times else 0.0
     time_label = "time" if len(times) == len(records) else "recorded time"
@@ -140,12 +141,12 @@ def _facts(history: History, learners: int) -> list[tuple[str, str]]:
     downloaded = rounds_per_record * sum(down for _, down in traffic)
     best = best_of(history.run, records[-1] if records else None, history.evaluations)
     facts = [
+        ("training loss", "-" if last_loss is None else shown_value(last_loss)),
         *((f"{found.name}, {found.source}", shown_value(found.value)) for found in headlines),
         *([(f"best: {in_words(best)}", shown_value(best.value))] if best else []),
         ("rounds", f"{history.rounds:,}"),
         ("nodes", f"{learners:,}"),
         (time_label, shown_seconds(seconds) if times else "-"),
-        ("last loss", "-" if last_loss is None else shown_value(last_loss)),
         ("traffic", shown_bytes(round(uploaded + downloaded))),
     ]
     if is_on_a_disk(history.url):
@@ -196,14 +197,26 @@ def _dollars(history: History, seconds: float) -> float:
 # Metrics
 
 
+def _own_metric(history: History) -> str | None:
+    """The metric that selects the run's best model, or else its first evaluation metric."""
+    latest = history.records[-1] if history.records else None
+    if best := best_of(history.run, latest, history.evaluations):
+        return best.name
+    names = (found.name for found in history.evaluations if is_headline(found))
+    return history.run.algorithm.best_metric or min(names, key=held_out_first, default=None)
+
+
 def _evaluation_charts(history: History) -> tuple[list[object], list[object]]:
-    """The charts that come before the training loss, and those of the other rare metrics."""
+    """The charts of evaluations, the run's own metric first, and those of other rare metrics."""
     by_name: dict[str, list[Evaluation]] = {}
     for evaluation in history.evaluations:
         if evaluation.value is not None:
             by_name.setdefault(evaluation.name, []).append(evaluation)
     headlines = {evaluation.name for evaluation in filter(is_headline, history.evaluations)}
-    names = sorted(by_name, key=lambda name: (name not in headlines, held_out_first(name)))
+    own = _own_metric(history)
+    names = sorted(
+        by_name, key=lambda name: (name != own, name not in headlines, held_out_first(name))
+    )
     before: list[object] = []
     after: list[object] = []
     for name in names[:MOST_METRICS]:

@@ -16,7 +16,7 @@ from gradientmail.exchange.records import RoundRecord
 
 LOSS_MEANS = 20
 """The training loss is noisy, so a run gets at most this many means of it."""
-MODELS_IN_WORDS = {"commit": "the commit", "node": "the nodes' models"}
+MODELS_IN_WORDS = {"commit": "the global weights", "node": "the nodes' models"}
 
 
 class Point(NamedTuple):

@@ -9,6 +9,7 @@ from typing import Any, Self
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import Event, log_events
 from gradientmail.events.reporting import EventEmitter, checked
+from gradientmail.exchange.node_ids import learner_id_of
 from gradientmail.integrations.common.counting import Count, counter_for
 from gradientmail.integrations.common.planned_session import TotalSamples, with_total
 from gradientmail.mailbox.base import Mailbox
@@ -70,7 +71,8 @@ class CallbackOptions:
     @property
     def name(self) -> str:
         """The node's ``learner_id``; empty if it gets a new one at each start."""
-        return self.session.get("learner_id") or ""
+        name = self.session.get("learner_id")
+        return "" if name is None else learner_id_of(name)
 
     @property
     def place(self) -> tuple[object, str]:

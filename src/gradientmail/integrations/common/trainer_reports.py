@@ -32,4 +32,4 @@ def show_progress(event: Event) -> None:
     if isinstance(event, TrainingProgress) and event.done:
         is_told = is_printing() or logger.isEnabledFor(logging.INFO)
         if not is_told:
-            write_line(event.summary, beside_bar=True)
+            write_line(event.summary)

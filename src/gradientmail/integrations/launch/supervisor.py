@@ -138,10 +138,10 @@ class _Command:
             self._awaits_trainer = False
         elif is_stepping:
             self._awaits_trainer = False
-            write_line(TRAINS_ALONE, beside_bar=True)
+            write_line(TRAINS_ALONE)
         elif time.monotonic() > self._loaded_by:
             self._loaded_by = math.inf
-            write_line(MAY_TRAIN_ALONE, beside_bar=True)
+            write_line(MAY_TRAIN_ALONE)
 
     def _stop_next_processes(self) -> None:
         """Signal the trainers first, and all other processes once the trainers have left the run.

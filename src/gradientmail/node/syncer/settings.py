@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Annotated, Any, NamedTuple, Self, get_args, get_origin
 
 from gradientmail.backend.base import Backend
-from gradientmail.exchange.node_ids import check_learner_id, default_learner_id
+from gradientmail.exchange.node_ids import default_learner_id, learner_id_of
 from gradientmail.node.syncer.memory.scratch.budget import Where
 from gradientmail.utils.checks import count_of, expanded, seconds_of, share_of
 
@@ -36,7 +36,7 @@ def _optional(check: ArgumentCheck, default: object = None) -> ArgumentCheck:
 
 
 def _learner_id(_name: str, value: str | None) -> str:
-    return default_learner_id() if value is None else check_learner_id(value)
+    return default_learner_id() if value is None else learner_id_of(value)
 
 
 def _quick_poll(_name: str, poll_interval: object) -> float | None:
