@@ -185,13 +185,16 @@ class Fleet:
             gm.align(model, self.folder / "run")
         return held(arrays_of(model))
 
-    def command(self, *arguments):
-        with redirect_stdout(StringIO()) as output:
-            return main([*arguments, str(self.folder / "run")]), output.getvalue()
 
-    def is_finished(self):
-        status = json.loads(self.command("status", "--json")[1])["status"]
-        return status is not None and status["phase"] == "finished"
+def command(run, *arguments):
+    """The exit status and the output of a subcommand."""
+    with redirect_stdout(StringIO()) as output:
+        return main([*arguments, str(run)]), output.getvalue()
+
+
+def is_finished(run):
+    status = json.loads(command(run, "status", "--json")[1])["status"]
+    return status is not None and status["phase"] == "finished"
 
 
 def check(driver, folder, seed, plan=None):
@@ -209,7 +212,7 @@ def check(driver, folder, seed, plan=None):
         fleet.recover(float("inf"))
 
         in_run = fleet.in_run()
-        assert not fleet.is_finished() or in_run == everything
+        assert not is_finished(folder / "run") or in_run == everything
         has_long_outage = sum(one.seconds for one in strikes if one.kind == "outage") > 2
         for life, node in fleet.lives.items():
             if node in fleet.struck:
@@ -224,10 +227,10 @@ def check(driver, folder, seed, plan=None):
                 kept = in_run.union(*(held(load_file(file)) for file in files))
                 assert len(set(fleet.read(life)) - kept) <= 0.05 * EXAMPLES
 
-        if not fleet.is_finished():  # another node completes the job
+        if not is_finished(folder / "run"):  # another node completes the job
             assert fleet.start("z").wait() == 0
-            assert fleet.is_finished()
+            assert is_finished(folder / "run")
             assert fleet.in_run() == everything
-        status, report = fleet.command("verify")
+        status, report = command(folder / "run", "verify")
         assert status == 0, report
         return len(fleet.read()) / EXAMPLES - 1

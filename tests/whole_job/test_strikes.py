@@ -19,3 +19,11 @@ def test_a_run_is_finished_only_with_every_example(driver, seed, tmp_path):
 @pytest.mark.parametrize("driver", [oracle.batches, *full_size(oracle.epochs)])
 def test_a_calm_run_repeats_next_to_nothing(driver, tmp_path):
     assert oracle.check(driver, tmp_path, 0, plan=({"a": 2, "b": 3}, [])) < 0.03
+
+
+@pytest.mark.full_size
+@pytest.mark.parametrize(("kind", "node"), [("kill", "a"), ("kill", "b"), ("restart", "a")])
+def test_a_kill_costs_few_repeats(kind, node, tmp_path):
+    """One of the two nodes is the aggregator."""
+    strikes = [oracle.Strike(0.5, 0.0, kind, node, 0.0)]
+    assert oracle.check(oracle.epochs, tmp_path, 0, plan=({"a": 2, "b": 2}, strikes)) < 0.25
