@@ -138,7 +138,8 @@ def test_lightning_finishes_the_run_from_a_checkpoint_that_is_ahead_of_it(name, 
     algorithm = gm.DiLoCo.auto(sync_every=10, sync_warmup=0, fragments=1, overlap_steps=3)
     lightning(WithAdam(dies_at=13, algorithm=algorithm, learner_id=name), after_saving)
     assert progress() == 10 / 36
-    assert lightning(WithAdam(algorithm=algorithm, learner_id=name)).adam_steps == [*range(12, 36)]
+    second = lightning(WithAdam(algorithm=algorithm, learner_id=name))
+    assert second.adam_steps == [*range(12, 38)], "the commit has replaced two steps"
     assert progress() == 1
 
 

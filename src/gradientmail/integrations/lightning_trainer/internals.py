@@ -140,6 +140,20 @@ def is_last_batch(trainer: Any) -> bool:
     )
 
 
+def is_before_limit(trainer: Any) -> bool:
+    """Whether the batch that begins belongs to the last step that the trainer's limits allow."""
+    last_step = 0 <= trainer.max_steps <= trainer.global_step + len(trainer.optimizers)
+    return not trainer.should_stop and (last_step or is_last_batch(trainer))
+
+
+def raise_limits(trainer: Any, steps: int, epochs: int) -> None:
+    """Add to those of ``max_steps`` and ``max_epochs`` that are set."""
+    if trainer.max_steps >= 0:
+        trainer.fit_loop.epoch_loop.max_steps += steps * len(trainer.optimizers)
+    if trainer.max_epochs >= 0:
+        trainer.fit_loop.max_epochs += epochs
+
+
 def is_inside_epoch(trainer: Any) -> bool:
     """Whether the training has stopped before the last batch of its epoch."""
     return _has_stopped(trainer) and not trainer.fit_loop.epoch_loop._num_ready_batches_reached()

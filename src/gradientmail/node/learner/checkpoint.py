@@ -95,7 +95,7 @@ class Checkpoint:
             "step_seconds": learner.step_time.seconds,
             "in_flight": list(learner.snapshots.in_flight()),
             "fragments": rows,
-            "trail": [list(footprint) for footprint in counts.trail.footprints],
+            "trail": [list(one) for one in counts.trail.footprints if one.step <= counts.step],
             "parameters": self._whole_copies(moved),
         }
 
