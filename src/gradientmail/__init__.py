@@ -8,7 +8,10 @@ frameworks, call ``session.step(samples=...)`` after every optimizer step.
 
 from lazy_loader import attach_stub
 
-_import_name, __dir__, __all__ = attach_stub(__name__, __file__)
+_import_name, __dir__, _names = attach_stub(__name__, __file__)
+# A star import must not replace a script's own ``mailbox`` or ``backend`` by a subpackage.
+_SUBPACKAGES = ("backend", "errors", "mailbox", "patterns", "training_files", "verification")
+__all__ = [name for name in _names if name not in _SUBPACKAGES]
 
 
 def __getattr__(name: str) -> object:

@@ -10,6 +10,7 @@ import pytest
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_size
 from gradientmail.algorithm.diloco import shortest_period
+from gradientmail.algorithm.resolved import read_options
 
 
 def chosen(parameters, width=4, **options):
@@ -100,3 +101,11 @@ def test_a_given_value_is_compared_even_if_it_is_the_default(name, of_run, defau
     assert join(**{name: of_run}) == join() == of_run
     with pytest.raises(gm.RunConfigMismatch, match=name):
         join(**{name: default})
+
+
+@pytest.mark.parametrize("tensors", [1, 3, 9])
+@pytest.mark.parametrize("options", [{}, {"in_flight": 12}, {"fragments": 12}])
+def test_options_that_a_small_model_caps_agree_with_their_own_run(options, tensors):
+    wanted = gm.DiLoCo.auto(**options)
+    run = read_options(for_size(wanted, nbytes=100, tensors=tensors).to_json())
+    assert run.conflicts(wanted, tensors) == []

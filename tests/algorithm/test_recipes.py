@@ -338,6 +338,21 @@ def test_a_given_outer_lr_holds_even_if_it_is_the_default(is_fine_tuning, recipe
     assert (type(given), given.outer_lr(first)) == (recipe, 0.7)
 
 
+@pytest.mark.parametrize(("lr", "is_followed"), [(0.5, False), (1.0, True)])
+def test_a_lone_node_ignores_its_commits_only_if_they_are_copies_of_its_model(lr, is_followed):
+    options = {"outer_lr": lr, "outer_momentum": 0.0, "rate_factor": "measured"}
+    job = Job(down_a_slope, nodes=1, **options)
+    assert {record.alone for record in job.records} == {is_followed}
+    assert job.descended == pytest.approx(48 * lr, rel=0.15)
+
+
+def test_a_measured_run_has_its_momentum_without_a_warmup():
+    options = gm.DiLoCo(rate_factor="measured", momentum_warmup=0, **TIMING)
+    job = Job(down_a_slope, noise=0.001, algorithm=options)
+    assert job.records[2].momentum > 0.5
+    assert job.violations() == ()
+
+
 @pytest.mark.parametrize(
     "options",
     [

@@ -28,3 +28,8 @@ def test_the_comparison_notices_a_changed_interface():
 
     found = [lacking(described(before), described(now)) for now in (more, reordered, demanding)]
     assert found == [None, "its arguments have another order or default", "it needs a new argument"]
+
+
+def test_a_star_import_leaves_a_scripts_mailbox_and_backend_alone():
+    assert {"Session", "events"} <= set(gm.__all__)
+    assert {"backend", "errors", "mailbox", "patterns"}.isdisjoint(gm.__all__)

@@ -10,6 +10,7 @@ from tests.recordings import GOLDEN
 
 import gradientmail as gm
 from gradientmail.algorithm.diloco import given
+from gradientmail.upgrade.options import PICKLED
 
 
 class Other:
@@ -47,3 +48,17 @@ def test_options_that_a_release_wrote_as_json_ask_for_the_same(release):
     assert len(loaded) >= 7
     for found, expected in zip(loaded[:11], values(), strict=False):
         assert found == expected
+
+
+def test_a_sessions_pickled_options_still_leave_the_outer_lr_to_the_run():
+    of_run = gm.DiLoCo.auto(fragments=8)
+    state = {name: getattr(of_run, name, True) for name in PICKLED} | {"automatic": ("sync_every",)}
+    loaded = object.__new__(gm.DiLoCo)
+    loaded.__setstate__(list(state.values()))
+    assert loaded.automatic == ("sync_every", "outer_lr")
+
+
+def test_a_plain_run_that_was_given_recipes_opens():
+    momentum = {"limit": 0.9, "warmup": 60, "needs": "version 0.10.0 or newer"}
+    row = {"sync_every": 4, "fragments": 2, "outer_momentum": momentum, "recipes": True, "rules": 2}
+    assert gm.DiLoCo.from_json(row) == gm.DiLoCo(4, 2)

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from gradientmail.algorithm.diloco import DiLoCo, is_published
+from gradientmail.algorithm.rate_factor import MEASURED
 
 STEPS_TO_FOLLOW = 48
 """A run of unknown length is expected to go on for this many steps."""
@@ -24,7 +25,8 @@ class Rules:
 def rules_of(options: DiLoCo) -> Rules:
     """Return the switches of a run with these options."""
     if is_published(options):
-        return Rules(keep_every=options.keep_every or 0)
+        is_measured = options.rate_factor == MEASURED  # its recipe caps the momentum by the norms
+        return Rules(keep_every=options.keep_every or 0, records_norms=is_measured)
     return Rules(
         keep_every=options.keep_every,
         records_norms=True,

@@ -52,7 +52,7 @@ def pickled_options(state: Sequence[Any] | Mapping[str, Any]) -> Mapping[str, An
     """Return the fields of a pickled ``DiLoCo`` by name."""
     if isinstance(state, Mapping):
         return state
-    return _as_request(dict(zip(PICKLED, state, strict=False)))
+    return _with_automatic(dict(zip(PICKLED, state, strict=False)))
 
 
 def stored_options(stored: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -74,26 +74,31 @@ def stored_options(stored: Mapping[str, Any]) -> Mapping[str, Any]:
     rules = options.pop("rules") if options.get("rules") in (2, 3) else None
     if rules is None and options != stored and options.get("momentum_warmup"):
         options.setdefault("keep_every", 0)  # before 0.2.0, a run kept no older models
-    if rules == 3 and isinstance(automatic := options.setdefault("automatic", []), list):
-        is_request = "automatic" in automatic
-        return _as_request(options) if is_request else _as_automatic_run(options)
-    return options
+    if rules == 3:
+        options.setdefault("automatic", [])
+    return _with_automatic(options)
 
 
-def _as_request(options: dict[str, Any]) -> dict[str, Any]:
-    """Translate options that a user has made, and that no run has resolved yet."""
+def _with_automatic(options: dict[str, Any]) -> dict[str, Any]:
+    """Replace ``recipes``, and let ``automatic`` name all that is left open."""
     if options.pop("recipes", None) is False:
         options["raises_rate"] = options.get("raises_rate") or False
-    if options.get("automatic") is not None and "automatic" in options["automatic"]:
-        listed = [name for name in options["automatic"] if name != "automatic"]
-        left_open = [name for name, usual in UNLISTED.items() if options.get(name, usual) == usual]
-        options["automatic"] = (*listed, *left_open)
-    return options
+    listed = options.get("automatic")
+    if not isinstance(listed, (list, tuple)):
+        return options
+    is_request = "automatic" in listed
+    automatic = _open_in_request(options) if is_request else _open_in_run(options)
+    return options | {"automatic": tuple(automatic)}
 
 
-def _as_automatic_run(options: dict[str, Any]) -> dict[str, Any]:
-    """Translate a run of ``DiLoCo.auto``. Only their values told which options it still chose."""
-    options.pop("recipes", None)
+def _open_in_request(options: Mapping[str, Any]) -> list[str]:
+    """Name what a user has left open in options that no run has resolved yet."""
+    listed = [name for name in options["automatic"] if name != "automatic"]
+    return listed + [name for name, usual in UNLISTED.items() if options.get(name, usual) == usual]
+
+
+def _open_in_run(options: Mapping[str, Any]) -> list[str]:
+    """Name the options that a run of ``DiLoCo.auto`` still chose. Only their values told that."""
     automatic = list[str]()
     fragments = options.get("fragments")
     usual_period = max(16, fragments) if isinstance(fragments, int) else None
@@ -101,4 +106,4 @@ def _as_automatic_run(options: dict[str, Any]) -> dict[str, Any]:
         automatic.append("sync_every")
     if options.get("outer_lr") == 0.7:
         automatic.append("outer_lr")
-    return options | {"automatic": automatic}
+    return automatic

@@ -68,9 +68,10 @@ class Pretraining(Recipe):
     def choose(self, history: History, merged: Sequence[DeltaCounts]) -> Choice:
         """A fragment's gain may fall behind the others', but not run ahead of them.
 
-        The last rounds take the plain mean, since a longer step needs training to pay off.
+        The last rounds take the plain mean, since a longer step needs training to pay off. A
+        lone node's commits are copies of its model, unless the run was given another η than 1.
         """
-        if history.is_alone:
+        if history.is_alone and (self.chooses_lr or self.options.outer_lr == 1):
             return Choice(alone=True)
         gains = [fragment.next_gain for fragment in history.fragments]
         largest = 1.0 if history.is_ending else gain.largest([part.tokens for part in merged])
