@@ -45,9 +45,6 @@ class RunConfigMismatch(ProtocolError):
 class SchemaMismatch(ProtocolError):
     """The run under this mailbox trains a model with other parameters."""
 
-    averaged: frozenset[str] = frozenset()
-    """The buffers that the run exchanges."""
-
 
 class PayloadCorrupt(ProtocolError):
     """A payload's bytes do not match the record that refers to it. The message names the key."""

@@ -89,14 +89,6 @@ def test_a_file_has_tied_parameters_and_shared_modules_under_each_name(cli):
     assert_holds("out/model.safetensors", model.named_parameters())
 
 
-@pytest.mark.parametrize("buffers", ["local", "average"])
-def test_export_and_align_name_missing_statistics(buffers, cli, caplog):
-    gm.Session(nn.BatchNorm1d(4), "run", buffers=buffers, callbacks=()).close()
-    gm.align(nn.BatchNorm1d(4), "run", buffers=buffers)
-    for said in (caplog.text, cli("export run m.safetensors").err):
-        assert ("running_mean" in said) == ("statistics" in said) == (buffers == "local")
-
-
 def test_an_earlier_round_can_be_exported_while_it_is_kept(newest, cli):
     assert cli("export run m.safetensors --round 10").status == 0
     found = load_file("m.safetensors")
@@ -208,7 +200,7 @@ def partly_frozen():
 def test_untrained_tensors_are_named_or_copied(cli):
     whole = partly_frozen()
     assert "0.bias, 0.weight" in cli("export run part").err
-    assert "1.running_mean, 1.running_var" in cli("export run out --like base").err
+    assert cli("export run out --like base").err == ""
     assert_holds("out/model.safetensors", whole)
 
 

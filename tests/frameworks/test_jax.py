@@ -171,7 +171,9 @@ def test_losses_are_summed_in_float32():
 def test_buffers_get_the_commit_without_carried_steps():
     tree = gm.Tree({"w": jnp.full(1, 5.0), "mean": jnp.full(1, 5.0)}, buffers="mean")
     commit, origin = ({n: np.full(1, x, np.float32) for n in tree.value} for x in (2, 3))
-    JaxBackend().bind_with_buffers(tree).carry_over(commit, origin, 0.5)
+    parameters = JaxBackend().bind(tree)
+    parameters.select(parameters.defaults)
+    parameters.carry_over(commit, origin, 0.5)
     assert tree.value == {"w": 3, "mean": 2}
 
 
@@ -292,7 +294,7 @@ def test_only_the_parameters_of_a_train_state_travel():
     tree = gm.Tree({"state": state, "batch_stats": {"mean": jnp.ones(2)}, **rest})
     assert names_of(tree) == ["state.params.b", "state.params.w"]
     parameters = JaxBackend().bind(tree)
-    assert (parameters.local_buffers, parameters.fingerprints()) == (("batch_stats.mean",), {})
+    assert (parameters.defaults, parameters.fingerprints()) == ({"batch_stats.mean"}, {})
 
 
 def test_equinox_trains():

@@ -72,7 +72,7 @@ def test_frozen_layers_are_compared_and_have_no_buffers():
         model = new_model(seed)
         model.layers[0].trainable = model.layers[1].trainable = False
         gm.Session(model, "run", callbacks=[events.append]).close()
-    (warning,) = of_kind(events, gm.events.UntrainedPartsDiffer | gm.events.BuffersStayLocal)
+    (warning,) = of_kind(events, gm.events.UntrainedPartsDiffer)
     assert warning.parts == ("layers.1.Dense.kernel",)
 
 

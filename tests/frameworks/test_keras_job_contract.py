@@ -1,10 +1,12 @@
 """The contract of jobs in Keras, and the restarts that a finished run must not refuse."""
 
 import keras
+import numpy as np
 import pytest
 from keras.callbacks import LambdaCallback
 from tests.frameworks.kit import X, Y, same
-from tests.session.job.contract import EXAMPLES, RUN, JobContract, Script
+from tests.session.job.contract import EXAMPLES, RUN, WAITING, JobContract, Script
+from tests.session.job.state_contract import EPOCHS, StateContract
 
 import gradientmail as gm
 from gradientmail.integrations.keras import GradientMailCallback
@@ -51,6 +53,61 @@ class TestKeras(JobContract):
             callbacks.insert(0, ours)
         model = linear_model(keras.optimizers.SGD(rate, script.momentum))
         return fit(model, *callbacks, epochs=script.epochs, batch_size=script.batch_size)
+
+
+class Taught(keras.Layer):
+    def build(self, shape):
+        self.student = self.add_weight(shape[1:], "ones", name="student")
+        self.teacher = self.add_weight(shape[1:], "zeros", trainable=False, name="teacher")
+        self.calls = self.add_weight((), "zeros", "int32", trainable=False, name="calls")
+
+    def call(self, rows, training=False):
+        if training:
+            self.teacher.assign(0.9 * self.teacher + 0.1 * keras.ops.stop_gradient(self.student))
+            self.calls.assign(self.calls + 1)
+        return keras.ops.sum(rows * self.student, 1, keepdims=True)
+
+
+class TestState(StateContract):
+    def fresh(self):
+        model = keras.Sequential([keras.Input((4,)), keras.layers.BatchNormalization(), Taught()])
+        model.compile("sgd", "mse")
+        return model
+
+    def fit(self, model, options, after_step):
+        observer = LambdaCallback(on_train_batch_begin=lambda *_, **__: after_step())
+        fit(model, planning(batch_size=4, **options), observer, epochs=EPOCHS)
+
+    def state_of(self, model):
+        return dict(enumerate(model.get_weights()))
+
+
+def test_the_optimizers_average_follows_the_run_and_survives_a_nan():
+    def averaging():
+        return keras.optimizers.SGD(0.1, use_ema=True, ema_momentum=0.999)
+
+    def spoil(batch, **_):
+        if batch == 3:
+            observer.model.layers[-1].bias.assign([float("nan")])
+
+    (start := linear_model("sgd")).set_weights([np.full((4, 1), 5.0), np.zeros(1)])
+    algorithm = gm.DiLoCo.auto(**WAITING)
+    gm.Session(start, RUN, algorithm=algorithm).close()
+    observer = LambdaCallback(on_train_batch_begin=spoil)
+    callback = GradientMailCallback(RUN, poll_interval=0.01)
+    kernel, _ = fit(linear_model(averaging()), callback, observer, epochs=1)
+    assert 1.5 < kernel.mean() < 5  # the weights of step 3, not zeros or the node's own
+
+
+def test_a_constraint_holds_for_loaded_weights():
+    def model_with(constraint):
+        dense = keras.layers.Dense(1, kernel_constraint=constraint)
+        return keras.Sequential([keras.Input((2,)), dense])
+
+    (free := model_with(None)).set_weights([np.array([[-1.0], [2.0]]), np.zeros(1)])
+    gm.Session(free, RUN).close()
+    gm.align(bounded := model_with(keras.constraints.NonNeg()), RUN)
+    assert bounded.get_weights()[0].tolist() == [[0], [2]]
 
 
 def planning(**options):

@@ -6,7 +6,9 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from tests.integrations.kit import rows
 from tests.integrations.modules import QUIET, Module
 from tests.integrations.test_transformers import trainer_with
-from tests.session.job.contract import EXAMPLES, JobContract
+from tests.session.job import taught
+from tests.session.job.contract import EXAMPLES, RUN, JobContract
+from tests.session.job.state_contract import EPOCHS, StateContract
 from torch.optim.lr_scheduler import LinearLR
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
@@ -74,3 +76,40 @@ class TestLightning(JobContract):
         trainer = L.Trainer(callbacks=callbacks, max_epochs=script.epochs, **QUIET)
         trainer.fit(module, DataLoader(rows(EXAMPLES), script.batch_size))
         return arrays_of(module)
+
+
+class TestStateInTransformers(StateContract):
+    fresh = taught.Taught
+
+    def fit(self, model, options, after_step):
+        class Observer(TrainerCallback):
+            def on_optimizer_step(self, *_, **__):
+                after_step()
+
+        trainer_with(
+            transformers.GradientMailCallback(RUN, total_samples="trainer", **options),
+            Observer(),
+            model=model,
+            data=[{"rows": row} for row in taught.ROWS],
+            output_dir=options["learner_id"],
+            max_steps=-1,
+            num_train_epochs=EPOCHS,
+            per_device_train_batch_size=4,
+        ).train()
+
+
+class TestStateInLightning(StateContract):
+    class fresh(taught.Taught, L.LightningModule):
+        def training_step(self, rows):
+            self.after_step()
+            return self(rows)["loss"]
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.01)
+
+    def fit(self, model, options, after_step):
+        model.after_step = after_step
+        callback = lightning.GradientMailCallback(RUN, total_samples="trainer", **options)
+        saving = ModelCheckpoint(options["learner_id"])
+        trainer = L.Trainer(callbacks=[callback, saving], max_epochs=EPOCHS, **QUIET)
+        trainer.fit(model, DataLoader(taught.ROWS, 4))

@@ -4,6 +4,7 @@
 """
 
 import itertools
+import json
 import logging
 import math
 import os
@@ -356,13 +357,15 @@ def test_the_ranks_of_a_node_end_their_epochs_together(tmp_path, monkeypatch):
     assert on_ranks(2, late_ranks, tmp_path, cases) == [[[4, 16, 28]] * 2] * 2
 
 
-def test_a_trainer_names_the_weights_of_a_loss_that_are_not_exchanged():
-    events = []
+def test_the_weights_of_a_trainers_loss_are_in_the_run():
     script = Script()
-    callback = test_transformers.GradientMailCallback(RUN, callbacks=[events.append])
+    callback = test_transformers.GradientMailCallback(RUN)
     trainer = test_transformers.trainer_with(callback, model=script, data=table(4), max_steps=2)
     trainer.loss = torch.nn.ModuleDict({"model": script, "classifier": torch.nn.Linear(2, 3)})
     trainer.optimizer = torch.optim.SGD(trainer.loss.parameters())
     trainer.train()
-    [event] = kit.of_kind(events, gm.events.ParametersStayLocal)
-    assert event.tensors == ("loss.classifier.weight", "loss.classifier.bias")
+    schema = json.loads(Path(RUN, "manifest.json").read_text())["schema"]
+    assert [spec["shape"] for spec in schema if spec["name"].startswith("_outside.")] == [
+        [3, 2],
+        [3],
+    ]

@@ -961,12 +961,6 @@ def test_align_does_not_wait_for_a_deleted_folder_that_a_session_has_open(tmp_pa
         (tmp_path / "away").rename(tmp_path / "run")
 
 
-def test_a_lazy_buffer_is_named_if_buffers_are_averaged() -> None:
-    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.LazyBatchNorm1d(affine=False))
-    with pytest.raises(ValueError, match="has no shape yet; run the model once"):
-        gm.Session(model, gm.MemoryMailbox(), buffers="average")
-
-
 @pytest.mark.parametrize(("meanwhile", "dropped"), [(50, [(52, 60)]), (1, [])])
 def test_a_session_warns_if_most_of_its_steps_are_in_no_commit(meanwhile, dropped):
     class Held(WrappedMailbox):

@@ -111,9 +111,10 @@ def test_buffers_are_left_local_or_averaged() -> None:
         {"w": [1.0, 2.0], "mean": [3.0], "n": [1 / 3]}, dtypes={"n": "BF16"}, buffers=("mean",)
     )
     local = VectorBackend().bind(model)
-    averaged = VectorBackend().bind_with_buffers(model)
+    averaged = VectorBackend().bind(model)
+    averaged.select(averaged.buffers)
     assert [(spec.name, spec.dtype) for spec in local.schema] == [("n", "BF16"), ("w", "F32")]
-    assert (local.averaged, local.local_buffers) == (frozenset(), ("mean",))
+    assert local.averaged == frozenset()
     assert [spec.name for spec in averaged.schema] == ["mean", "n", "w"]
-    assert (averaged.averaged, averaged.local_buffers) == ({"mean"}, ())
+    assert averaged.averaged == {"mean"}
     assert model.numbers()["n"] == [0.333984375]

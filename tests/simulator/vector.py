@@ -7,7 +7,7 @@ backends. Sums and products are computed in float64 and rounded once, as the con
 
 import math
 from array import array
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from types import MappingProxyType
 from typing import override
 
@@ -74,12 +74,17 @@ def _row(values: Iterable[float], dtype: str) -> Row:
 class VectorParameters(Parameters):
     """The parameters of one ``Vector``."""
 
-    def __init__(self, model: Vector, *, averaged: frozenset[str] = frozenset()) -> None:
-        """Bind the parameters of ``model``, and those of its buffers that ``averaged`` names."""
-        local = model.buffers - averaged
+    def __init__(self, model: Vector) -> None:
+        self._model = model
+        self.buffers = model.buffers
+        self.select(())
+
+    @override
+    def select(self, names: Container[str]) -> None:
+        model = self._model
+        self.averaged = frozenset(name for name in model.buffers if name in names)
+        local = model.buffers - self.averaged
         self._values = {name: row for name, row in model.values.items() if name not in local}
-        self.averaged = averaged
-        self.local_buffers = tuple(sorted(local))
         self.schema: Schema = tuple(
             TensorSpec(name, model.dtypes[name], (len(row),))
             for name, row in sorted(self._values.items())
@@ -121,11 +126,6 @@ class VectorBackend(Backend):
     @override
     def bind(self, model: object) -> Parameters:
         return VectorParameters(_checked(model))
-
-    @override
-    def bind_with_buffers(self, model: object) -> Parameters:
-        vector = _checked(model)
-        return VectorParameters(vector, averaged=vector.buffers)
 
     @override
     def array(self, buffer: memoryview, dtype: str, shape: tuple[int, ...]) -> Array:

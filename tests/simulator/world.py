@@ -24,7 +24,7 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
 from gradientmail.events import Event
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node.arguments import bound
+from gradientmail.node.arguments import Binding, bound
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import Outgoing, SharedState
@@ -119,7 +119,9 @@ class SimulatedNode:
         """Join the run as ``Session()`` does, with the same errors."""
         model = self.training.model
         hashing = self.hashing or self.offload
-        buffers = "average" if self.training.average_buffers else "local"
+        binding = Binding(
+            "average" if self.training.average_buffers else None, follows_copies=False
+        )
         if isinstance(model, Vector):
             backend = VectorBackend()
         else:
@@ -134,8 +136,9 @@ class SimulatedNode:
         # A learner that blocks would stop the only thread, so ``train`` waits instead.
         learner = partial(Learner, now=self._now, cpu_time=lambda: 0.0, blocks=False)
         self.life = await joiner.join(
-            bound(backend, model, buffers),
+            bound(backend, model, binding),
             self.algorithm,
+            binding=binding,
             counting=Counting(optimizer=self.training.optimizer),
             make_learner=learner,
         )

@@ -2,13 +2,14 @@
 
 import math
 from abc import abstractmethod
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Container, Mapping
 
 import numpy as np
 
 from gradientmail.backend.base import Array, Parameters
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.chunks import DTYPES, Values, quiet
+from gradientmail.backend.state import Checksum, State, checksum_of, dtype_name
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate
 
@@ -20,21 +21,32 @@ _DTYPES = {"float32": "F32", "float16": "F16", "bfloat16": "BF16"}
 class AssignedParameters(Parameters):
     """The base of ``Parameters`` for models whose arrays are replaced, not written in place.
 
-    Each floating-point array of the model is trained, a buffer or frozen.
+    Each floating-point array of the model is trained, a buffer or frozen. A new run averages all
+    buffers, which are the statistics of norm layers unless the user names others.
     """
 
     takes_slices = True
 
-    def __init__(
-        self, arrays: Arrays, trained: Collection[str], buffers: Collection[str], *, averaged: bool
-    ) -> None:
+    def __init__(self, arrays: Arrays, trained: Collection[str], buffers: Collection[str]) -> None:
         """Raise ``ValueError`` if one of the model's ``arrays`` cannot be exchanged."""
-        self.averaged = frozenset(buffers if averaged else ())
-        self.local_buffers = () if averaged else tuple(sorted(buffers))
+        self._trained = {name: spec_of(name, arrays[name]) for name in trained}
+        usable = (name for name in buffers if str(arrays[name].dtype) in _DTYPES)
+        self._buffers = {name: spec_of(name, arrays[name]) for name in usable}
         self._frozen = arrays.keys() - {*trained, *buffers}
-        exchanged = sorted(self.averaged.union(trained))
-        self._specs = {name: spec_of(name, arrays[name]) for name in exchanged}
+        self.buffers = frozenset(self._buffers)
+        self.defaults = self.buffers
+        self.select(())
+
+    def select(self, names: Container[str]) -> None:
+        """Average just the buffers in ``names``."""
+        self.averaged = frozenset(name for name in self._buffers if name in names)
+        specs = self._trained | {name: self._buffers[name] for name in self.averaged}
+        self._specs = dict(sorted(specs.items()))
         self.schema = tuple(self._specs.values())
+
+    @abstractmethod
+    def _state(self) -> Arrays:
+        """The model's current arrays of any dtype, except those that belong to the node."""
 
     @abstractmethod
     def _read(self, names: Collection[str]) -> Arrays:
@@ -72,6 +84,20 @@ class AssignedParameters(Parameters):
     def frozen_weights(self) -> int:
         """The number of elements in the frozen arrays."""
         return sum(math.prod(array.shape) for array in self._read(self._frozen).values())
+
+    def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
+        """The checksums of the state. The arrays pass through the host one at a time."""
+        return {
+            name: checksum_of(self._to_numpy(array))
+            for name, array in self._state().items()
+            if name not in self._specs and dtype_name(array.dtype)
+            if names is None or name in names
+        }
+
+    def read_state(self, names: Collection[str]) -> State:
+        """Copy the named arrays to the host."""
+        arrays = self._state()
+        return {name: np.array(self._to_numpy(arrays[name])) for name in names}
 
     def stage(self, arrays: Arrays) -> Arrays:
         """Copy ``arrays``, since JAX may keep using the host memory that it is given."""

@@ -12,10 +12,11 @@ calls over the node's threads. Sums are float64. Equal inputs give equal bytes.
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from functools import cache
 from typing import Any
 
+from gradientmail.backend.state import Checksum, State
 from gradientmail.utils.buffers import HOST, BufferPool
 from gradientmail.utils.schema import Schema
 
@@ -47,8 +48,10 @@ class Parameters(ABC):
     keeps those objects alive, so that the ids stay unique."""
     averaged: frozenset[str] = frozenset()
     """The names of the buffers in ``schema``. Buffers are averaged, not trained."""
-    local_buffers: tuple[str, ...] = ()
-    """Names of floating-point buffers that are saved in checkpoints but not exchanged."""
+    buffers: frozenset[str] = frozenset()
+    """The names of the finite floating-point buffers, which ``select`` can add to ``schema``."""
+    defaults: frozenset[str] = frozenset()
+    """What a new run selects: norm statistics, and the parameters trained outside the model."""
     takes_slices: bool = False
     """Whether the names of arrays may also be those of slices, which ``slices.locate`` resolves.
 
@@ -88,15 +91,14 @@ class Parameters(ABC):
         """Switch to the tensors and names of the oldest runs; return whether they differ."""
         return False
 
-    def defer_buffers(self) -> None:  # noqa: B027
-        """Let ``average_only`` choose any buffers, or none, if the backend supports that."""
+    def select(self, names: Container[str]) -> None:  # noqa: B027 - optional
+        """Let ``schema`` have just those buffers and outside parameters that are in ``names``."""
 
-    def average_only(self, names: frozenset[str]) -> None:
-        """Average only the buffers in ``names``.
+    def add_optimizers(self, optimizers: Sequence[Any], *, follows_copies: bool) -> None:  # noqa: B027
+        """Before loading any weights, note the model's optimizers, as far as they are known.
 
-        Do nothing if the model lacks one of them, or if the backend does not support this.
+        With ``follows_copies``, their copies of the weights move along with each load.
         """
-        del names
 
     @abstractmethod
     def capture(self, arrays: Mapping[str, Array]) -> Callable[[], None]:
@@ -108,7 +110,8 @@ class Parameters(ABC):
         """
 
     def snapshot(self, arrays: Mapping[str, Array], sums: Sums) -> tuple[Callable[[], None], Sums]:
-        """Call ``capture``; return its result, and ``sums`` in a form that any thread can read."""
+        """``check`` and ``capture``; also return ``sums`` in a form that any thread can read."""
+        self.check()
         ready = self.capture(arrays)
         return ready, {name: (self.readable(total), count) for name, (total, count) in sums.items()}
 
@@ -152,6 +155,11 @@ class Parameters(ABC):
         number = float(value.item() if hasattr(value, "item") else value)
         return number if total is None else total + number
 
+    def readable_series(self, totals: Sequence[Any]) -> Callable[[], list[float]]:
+        """Return a function with which any thread can read all ``totals``. It may block."""
+        readable = list(map(self.readable, totals))
+        return lambda: list(map(float, readable))
+
     def readable(self, total: Any) -> Any:
         """Return ``total`` in a form that any thread can pass to ``float``, which may block."""
         return total
@@ -159,6 +167,29 @@ class Parameters(ABC):
     @abstractmethod
     def not_finite(self) -> list[str]:
         """Names of the parameters that hold a NaN or an infinity. Training thread."""
+
+    def reset_optimizers(self) -> bool:
+        """After a NaN, reset what is spoiled in the model's optimizers; False if none is known."""
+        return False
+
+    # The model's state: all of its tensors that are not in ``schema``. Training thread.
+
+    def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
+        """The checksum of each tensor of the state, or of those among ``names``."""
+        del names
+        return {}
+
+    def read_state(self, names: Collection[str]) -> State:
+        """Copy the named tensors to the host."""
+        del names
+        return {}
+
+    def write_state(self, state: State) -> None:  # noqa: B027 - optional
+        """Load the tensors of ``state`` that the model has."""
+
+    def sample(self, name: str) -> Any:
+        """Some elements of a parameter as a NumPy array, or None. It needs no other rank."""
+        return self.read_state([name]).get(name)
 
 
 class Backend(ABC):
@@ -171,17 +202,10 @@ class Backend(ABC):
 
     @abstractmethod
     def bind(self, model: object) -> Parameters:
-        """The exchanged parameters of ``model``.
+        """The trainable parameters of ``model``.
 
         Raises ``ValueError`` or ``TypeError`` with a message that says what is wrong.
         """
-
-    def bind_with_buffers(self, model: object) -> Parameters:
-        """Like ``bind``, but also bind the floating-point buffers, listed in ``averaged``."""
-        raise ValueError(
-            f'buffers="average" is for PyTorch, JAX and Keras models; the {self.name} backend '
-            f"finds no buffers in a {type(model).__name__}. Omit the option"
-        )
 
     def pool(self) -> BufferPool:
         """Host memory for fast copies to and from the bound model's device."""
@@ -392,6 +416,14 @@ class Backend(ABC):
         decoded = blank()
         self.decode(data, dtype, scale, decoded)
         self.add(base, decoded, out)
+
+
+def trainable_changed(what: str) -> ValueError:
+    """The error for a model whose trainable parameters have changed. ``what`` says how."""
+    return ValueError(
+        f"{what} since the session began. All nodes of a run exchange the same tensors: change "
+        "the model before or after the session"
+    )
 
 
 def fp32_factors(scale: float) -> list[float]:

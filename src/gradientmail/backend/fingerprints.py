@@ -9,7 +9,6 @@ Manifests store a tensor's *entries*, so their form must not change:
     name[+]   for a large tensor, a hash of scattered elements and of the last ones
     name[~]   for floats, the dtype and a hash of the elements' signs
     name[=]   for a further name of a tied tensor, its first name
-    name[s]   empty; the only entry of a running statistic that stays on each node
 
 Only the entries that both sides have are compared.
 """
@@ -30,7 +29,6 @@ GOLDEN = 0x9E3779B97F4A7C15
 END = "[+]"
 SKETCH = "[~]"
 ALIAS = "[=]"
-STATISTIC = "[s]"
 
 
 def sampled(count: int) -> list[int]:

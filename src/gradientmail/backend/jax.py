@@ -24,10 +24,11 @@ except ModuleNotFoundError as error:
 import numpy as np
 
 from gradientmail.backend.assigned import Arrays, AssignedParameters, spec_of
-from gradientmail.backend.base import Array
+from gradientmail.backend.base import Array, trainable_changed
 from gradientmail.backend.numpy.backend import HostArithmetic
 from gradientmail.backend.numpy.chunks import Values
 from gradientmail.backend.pieces import Piece
+from gradientmail.backend.state import State
 from gradientmail.backend.tree import Cell, Tree
 from gradientmail.utils.slices import locate
 
@@ -36,6 +37,8 @@ _trace_state = getattr(core, "get_opaque_trace_state", None) or jax.core.get_opa
 
 UNTRAINED_STEPS = 3
 """If the model gets no new array in this many first steps, the loop trains a copy of it."""
+_LOCAL_VARIABLES = {"RngState", "Cache", "Intermediate", "Perturbation", "OptState", "MetricState"}
+"""The kinds of NNX variables that are no part of a model."""
 _LOOP_ADVICE = (
     "Train the session's own model: tree.value = train_step(tree.value, ...), then "
     "session.step(...). If you split an NNX module, give the session gm.Tree(state)"
@@ -49,17 +52,13 @@ class JaxBackend(HostArithmetic):
 
     def bind(self, model: object) -> "JaxParameters":
         """The trained arrays of ``model``."""
-        return JaxParameters(model, averaged=False)
-
-    def bind_with_buffers(self, model: object) -> "JaxParameters":
-        """The trained arrays and the buffers of ``model``."""
-        return JaxParameters(model, averaged=True)
+        return JaxParameters(model)
 
 
 class JaxParameters(AssignedParameters):
     """Reads and writes a pytree's arrays. NNX variables are set in place, other leaves replaced."""
 
-    def __init__(self, model: object, *, averaged: bool) -> None:
+    def __init__(self, model: object) -> None:
         """Raise ``TypeError`` or ``ValueError`` if the model cannot be exchanged."""
         tree = Tree(model) if _is_nnx(model, "Module") else model
         if not isinstance(tree, Tree):
@@ -75,29 +74,59 @@ class JaxParameters(AssignedParameters):
         self._written = WeakValueDictionary[str, Any]()
         self._steps = 0
         self._is_trained = False
-        arrays: dict[str, Array] = {}
-        trained: list[str] = []
-        buffers: list[str] = []
-        for path, leaf in jax.tree.leaves_with_path(self._root(), _is_leaf):
-            array = _array_of(leaf)
-            if not _is_float(array):
-                continue
-            name = _name(path)
-            is_parameter = not _is_nnx(leaf, "Variable") or _is_nnx(leaf, "Param")
-            is_statistic = _is_nnx(leaf, "BatchStat") or "batch_stats" in name
-            if _matches(tree.buffers, name, leaf, default=is_statistic):
-                buffers.append(name)
-            elif _matches(tree.trained, name, leaf, default=is_parameter):
-                trained.append(name)
-            elif not is_parameter:  # a cache or a metric is no constant
-                continue
-            arrays[name] = array
+        self._filters = tree.trained, tree.buffers
+        self._kinds: dict[str, str] = {}
+        self._is_training = True
+        leaves = self._leaves()
+        trained = self._of_kind("trained")
         if not trained:
             raise ValueError(
                 f"the model has no floating-point array to train, with trained={tree.trained!r}"
             )
-        super().__init__(arrays, trained, buffers, averaged=averaged)
+        names = self._of_kind("trained", "buffer", "frozen")
+        arrays = {name: _array_of(leaves[self._leaf_indices[name]]) for name in names}
+        super().__init__(arrays, trained, self._of_kind("buffer"))
         self._read(arrays)
+
+    def _kind(self, name: str, leaf: Any) -> str:
+        """Return what a leaf is to the run; nothing if it belongs to the node.
+
+        That is a cache, a metric, an optimizer's state or a random key. In a plain pytree, scalars
+        and uint32 are taken for the loop's counters and keys.
+        """
+        array = _array_of(leaf)
+        is_variable = _is_nnx(leaf, "Variable")
+        if _is_float(array):
+            trained, buffers = self._filters
+            is_parameter = not is_variable or _is_nnx(leaf, "Param")
+            is_statistic = _is_nnx(leaf, "BatchStat") or "batch_stats" in name
+            if _matches(buffers, name, leaf, default=is_statistic):
+                return "buffer"
+            if _matches(trained, name, leaf, default=is_parameter):
+                return "trained"
+            if is_parameter:
+                return "frozen"
+        if not isinstance(array, jax.Array | np.ndarray):
+            return ""
+        if is_variable:
+            kinds = {kind.__name__ for kind in type(leaf).__mro__}
+            return "state" if kinds.isdisjoint(_LOCAL_VARIABLES) else ""
+        is_counter = not array.ndim and array.dtype != bool
+        return "" if is_counter or array.dtype == np.uint32 else "state"
+
+    def _of_kind(self, *kinds: str) -> list[str]:
+        return [name for name, kind in self._kinds.items() if kind in kinds]
+
+    def check(self) -> None:
+        """Raise ``ValueError`` if the model has changed, or has a new array to train."""
+        super().check()
+        for name in self._of_kind("trained") if self._is_training else ():
+            if name not in self._specs:
+                raise trainable_changed(f"the parameter {name!r} was added")
+
+    def end_training(self) -> None:
+        """From now on, the model may get new arrays."""
+        self._is_training = False
 
     def release_model(self) -> None:
         """Drop the model."""
@@ -124,6 +153,7 @@ class JaxParameters(AssignedParameters):
             if twice:
                 raise ValueError(f"two leaves are both called {twice[0]!r}; rename one")
             self._leaf_indices = {name: index for index, name in enumerate(names)}
+            self._kinds = dict(zip(names, map(self._kind, names, leaves), strict=True))
             self._structure = structure
         return leaves
 
@@ -157,6 +187,8 @@ class JaxParameters(AssignedParameters):
         return {name: self._array(leaves, name) for name in names}
 
     def _to_numpy(self, array: Array) -> Values:
+        if isinstance(array, np.ndarray):
+            return array
         return np.asarray(jax.device_put(array, may_alias=False))  # an array caches its host copy
 
     def finish_steps(self) -> None:
@@ -200,6 +232,30 @@ class JaxParameters(AssignedParameters):
             self._written[tensor] = new
             index = self._leaf_indices[tensor]
             leaves[index] = _leaf_with(leaves[index], new)
+        self._replace(leaves)
+
+    def _state(self) -> Arrays:
+        leaves = self._leaves()
+        names = self._of_kind("trained", "buffer", "frozen", "state")
+        arrays = {name: _array_of(leaves[self._leaf_indices[name]]) for name in names}
+        return {name: array for name, array in arrays.items() if hasattr(array, "dtype")}
+
+    def write_state(self, state: State) -> None:
+        """Replace the arrays of the state, each on the devices of the old one."""
+        arrays = self._state()
+        leaves = self._leaves()
+        for name in arrays.keys() & state.keys():
+            old = arrays[name]
+            new = np.array(state[name], old.dtype)
+            if isinstance(old, jax.Array):
+                new = old.at[...].set(new) if old.weak_type else new
+                with jax.default_device(next(iter(old.devices()))):
+                    new = jax.device_put(new, old.sharding if old.committed else None)
+            index = self._leaf_indices[name]
+            leaves[index] = _leaf_with(leaves[index], new)
+        self._replace(leaves)
+
+    def _replace(self, leaves: list[Any]) -> None:
         if self._module is None:
             self._cell.value = jax.tree.unflatten(self._structure, leaves)
             self._cell.is_unread = True

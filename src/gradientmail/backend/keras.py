@@ -6,8 +6,8 @@ position and the class of their layer, as in ``layers.2.Dense.kernel``.
 
 import math
 import re
-from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.errors import MissingExtra
@@ -18,9 +18,12 @@ try:
 except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
+import numpy as np
+
 from gradientmail.backend.assigned import Arrays, AssignedParameters
-from gradientmail.backend.base import Array
+from gradientmail.backend.base import Array, trainable_changed
 from gradientmail.backend.numpy.chunks import Values
+from gradientmail.backend.state import State
 
 _ON_JAX = keras.backend.backend() == "jax"
 # On PyTorch a model is a torch.nn.Module too, whose session's state must hold tensors.
@@ -38,17 +41,13 @@ class KerasBackend(Arithmetic):
 
     def bind(self, model: object) -> "KerasParameters":
         """The trainable weights of ``model``."""
-        return KerasParameters(model, averaged=False)
-
-    def bind_with_buffers(self, model: object) -> "KerasParameters":
-        """The trainable weights of ``model``, and the ``moving_*`` weights of trainable layers."""
-        return KerasParameters(model, averaged=True)
+        return KerasParameters(model)
 
 
 class KerasParameters(AssignedParameters):
     """Reads and writes the weights of a Keras model or layer, except for seeds and metrics."""
 
-    def __init__(self, model: object, *, averaged: bool) -> None:
+    def __init__(self, model: object) -> None:
         """Raise ``TypeError`` or ``ValueError`` if the model cannot be exchanged."""
         if not isinstance(model, keras.Layer):
             raise TypeError(f"a model is a keras.Model, not a {type(model).__qualname__}")
@@ -60,18 +59,20 @@ class KerasParameters(AssignedParameters):
                 "the model has no trainable weight. Build it first: give it a keras.Input, or call "
                 "it on a batch. To load a run for inference, call align before freezing the model"
             )
+        self._follows_copies = False
         self._weights: dict[str, Any] = {}
         trained: list[str] = []
         buffers: list[str] = []
         for name, layer, weight in _named(model):
             if id(weight) in self.identity:
                 trained.append(name)
-            elif "float" not in weight.dtype:
-                continue
             elif layer.trainable and weight.name.startswith("moving_"):
                 buffers.append(name)
             self._weights[name] = weight
-        super().__init__(self._weights, trained, buffers, averaged=averaged)
+        super().__init__(self._floats(), trained, buffers)
+
+    def _floats(self) -> Arrays:
+        return {name: weight for name, weight in self._weights.items() if "float" in weight.dtype}
 
     def bind_as_before(self) -> bool:
         """On PyTorch, use the module's names, as the oldest runs do."""
@@ -83,7 +84,7 @@ class KerasParameters(AssignedParameters):
             trained = [
                 name for name, weight in self._weights.items() if id(weight) in self.identity
             ]
-            super().__init__(self._weights, trained, (), averaged=False)
+            super().__init__(self._floats(), trained, ())
         return _ON_TORCH
 
     def end_training(self) -> None:
@@ -96,15 +97,18 @@ class KerasParameters(AssignedParameters):
         self._weights = {}
 
     def _read(self, names: Collection[str]) -> Arrays:
-        # On JAX, ``fit`` takes the values out of the weights, and would ignore an assignment.
-        if hasattr(self._model, "jax_state_sync"):
-            self._model.jax_state_sync()
+        _sync(self._model)
         if self._is_training and set(map(id, self._model.trainable_weights)) != self.identity:
-            raise ValueError(
-                "weights were added, frozen or unfrozen since the session began. All nodes of a "
-                "run exchange the same weights: build and change the model before the session"
-            )
+            raise trainable_changed("weights were added, frozen or unfrozen")
         return {name: self._weights[name] for name in names}
+
+    def _state(self) -> Arrays:
+        return self._read(self._weights)
+
+    def write_state(self, state: State) -> None:
+        """Assign the weights of the state."""
+        for name, weight in self._read(self._weights.keys() & state.keys()).items():
+            weight.assign(np.array(state[name], weight.dtype))
 
     def _to_numpy(self, array: Array) -> Values:
         return _on_host(array.value)
@@ -130,15 +134,78 @@ class KerasParameters(AssignedParameters):
         return arrays if _ON_TORCH else super().stage(arrays)
 
     def _write(self, staged: Arrays, origin: Arrays, share: float) -> None:
-        for name, weight, rows in self._located(staged):
+        located = self._located(staged)
+        averages = _averages(self._model) if self._follows_copies else {}
+        for name, weight, rows in located:
+            old = _values(weight, None)
             new = staged[name]
             if name in origin:
                 new = _fp32(new) + share * (_fp32(_values(weight, rows)) - _fp32(origin[name]))
             new = ops.cast(ops.convert_to_tensor(new), weight.dtype)
             if rows is not None:
                 corner = [rows.start] + [0] * (len(weight.shape) - 1)
-                new = ops.slice_update(_values(weight, None), corner, new)
+                new = ops.slice_update(old, corner, new)
+            if weight.constraint is not None and ops.any(ops.not_equal(new, old)):
+                new = weight.constraint(new)  # the outer momentum may have left its bounds
+            if (average := averages.get(id(weight))) is not None:
+                lag = _values(average, None) - old
+                average.assign(new + ops.where(ops.isfinite(lag), lag, ops.zeros_like(lag)))
             weight.assign(new)
+
+    # The optimizer
+
+    def add_optimizers(self, optimizers: Sequence[Any], *, follows_copies: bool) -> None:
+        """Note whether the moving average of the model's own optimizer is to follow each load."""
+        del optimizers
+        self._follows_copies = follows_copies
+
+    def reset_optimizers(self) -> bool:
+        """Set the optimizer's spoiled variables to zero, and a spoiled average to its weight."""
+        optimizer = _optimizer(self._model)
+        averages = _averages(self._model)
+        weights = (weight for weight in self._model.trainable_weights if id(weight) in averages)
+        averaged = {id(averages[id(weight)]): weight for weight in weights}
+        for variable in getattr(optimizer, "variables", ()):
+            if not ops.all(ops.isfinite(variable)):
+                fresh = averaged.get(id(variable), ops.zeros(variable.shape, variable.dtype))
+                variable.assign(ops.copy(fresh))  # JAX refuses to donate a shared buffer
+        return bool(getattr(optimizer, "built", False))
+
+
+def advance_averages(model: Any, steps: float) -> None:
+    """Update the moving averages of ``use_ema`` as if the weights stood still for ``steps``."""
+    averages = _averages(model)
+    if averages:
+        _sync(model)
+        kept = _optimizer(model).ema_momentum ** steps
+        for weight in model.trainable_weights:
+            if (average := averages.get(id(weight))) is not None:
+                values = _values(weight, None)
+                average.assign(values + kept * (_values(average, None) - values))
+
+
+def _sync(model: Any) -> None:
+    """On JAX, ``fit`` takes the values out of the weights, and would ignore an assignment."""
+    if _ON_JAX and isinstance(model, keras.Model):
+        (getattr(model, "state_sync", None) or model.jax_state_sync)()
+
+
+def _optimizer(model: Any) -> Any:
+    """The optimizer of ``compile``, without the wrapper that scales the loss; or None."""
+    optimizer = getattr(model, "optimizer", None)
+    return getattr(optimizer, "inner_optimizer", optimizer)
+
+
+def _averages(model: Any) -> dict[int, Any]:
+    """The moving average that ``use_ema`` keeps of each weight, by the weight's ``id``."""
+    optimizer = _optimizer(model)
+    if not getattr(optimizer, "use_ema", False):
+        return {}
+    averages = defaultdict[str, list[Any]](list)  # the paths of weights need not be unique
+    for variable in optimizer.variables:
+        averages[variable.name].append(variable)
+    names = ((one, one.path.replace("/", "_") + "_average") for one in model.trainable_weights)
+    return {id(weight): averages[name].pop(0) for weight, name in names if averages[name]}
 
 
 def _values(weight: Any, rows: slice | None) -> Array:

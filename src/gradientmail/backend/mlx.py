@@ -10,15 +10,17 @@ computes in MLX. It evaluates arrays before it passes them to another thread, an
 receives are plain copies from the host.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
-from gradientmail.backend.base import Array, Parameters
+from gradientmail.backend.base import Array, Parameters, trainable_changed
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.backend import HostArithmetic
+from gradientmail.backend.numpy.chunks import Values
+from gradientmail.backend.state import Checksum, State, array_over, checksum_of, dtype_name
 from gradientmail.errors import MissingExtra
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate
@@ -57,40 +59,74 @@ class MlxBackend(HostArithmetic):
 
 
 class MlxParameters(Parameters):
-    """Reads and writes the parameters of an MLX module that were trainable when it was bound.
-
-    A later ``freeze`` or ``unfreeze`` does not change which ones are exchanged.
-    """
+    """Reads and writes an MLX module's trainable parameters, its statistics, and its state."""
 
     takes_slices = True
 
     def __init__(self, model: nn.Module) -> None:
         """Check the parameters. Raises ``ValueError`` if one cannot be exchanged."""
         self._model = model
-        self.local_buffers = tuple(sorted(_statistics(model)))
+        self._is_training = True
+        self.buffers = frozenset(_statistics(model))
+        self.defaults = self.buffers
+        self._paths = {name: path for name, (path, _) in self._all_arrays().items()}
         trainable = list(self._unique_arrays(model.trainable_parameters()))
-        _check_ties(
-            (path, array) for path, array in trainable if _name(path) not in self.local_buffers
-        )
-        self._trainable = {_name(path): path for path, _ in trainable}
-        """Each trainable array's path. After ``unfreeze``, batch norm's statistics count too."""
-        self._select(self._trainable.keys() - set(self.local_buffers))
-        if not self.schema:
+        self._trained = self._trained_now()
+        _check_ties((path, array) for path, array in trainable if _name(path) in self._trained)
+        if not self._trained:
             raise ValueError(
                 "the model has no trainable parameter: it has no arrays, or all are frozen. "
                 "To load a run for inference, call align before freezing the model"
             )
+        self._paths |= {_name(path): path for path, _ in trainable}
+        self.select(())
 
-    def _select(self, names: Iterable[str]) -> None:
-        self._specs = {name: _spec(name, self._at(self._trainable[name])) for name in sorted(names)}
+    def _trained_now(self) -> set[str]:
+        """The trainable arrays, without the statistics that ``unfreeze`` adds to them."""
+        trainable = self._unique_arrays(self._model.trainable_parameters())
+        return {_name(path) for path, _ in trainable} - self.buffers
+
+    def _all_arrays(self) -> dict[str, tuple[Path, Any]]:
+        arrays = self._unique_arrays(self._model.parameters())
+        return {_name(path): (path, array) for path, array in arrays}
+
+    def select(self, names: Container[str]) -> None:
+        """Average just the statistics in ``names``."""
+        usable = self.buffers & self._paths.keys()
+        self.averaged = frozenset(name for name in usable if name in names)
+        chosen = sorted(self._trained | self.averaged)
+        self._specs = {name: _spec(name, self._at(self._paths[name])) for name in chosen}
         self.schema = tuple(self._specs.values())
 
-    def bind_as_before(self) -> bool:
-        """Exchange unfrozen statistics, as the oldest runs do; return whether there are any."""
-        before = self.schema
-        self._select(self._trainable)
-        self.local_buffers = tuple(name for name in self.local_buffers if name not in self._specs)
-        return self.schema != before
+    def check(self) -> None:
+        """Raise ``ValueError`` if other parameters are trainable now."""
+        for name in sorted(self._trained_now() ^ self._trained) if self._is_training else ():
+            how = "frozen or removed" if name in self._trained else "added or unfrozen"
+            raise trainable_changed(f"the parameter {name!r} was {how}")
+
+    def end_training(self) -> None:
+        """From now on, parameters may be frozen, unfrozen or added."""
+        self._is_training = False
+
+    def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
+        """The checksums of the frozen arrays, which NumPy reads where they are."""
+        return {
+            name: checksum_of(_on_host(array))
+            for name, (_, array) in self._all_arrays().items()
+            if name not in self._specs and (names is None or name in names)
+        }
+
+    def read_state(self, names: Collection[str]) -> State:
+        """Copy the named arrays."""
+        arrays = self._all_arrays()
+        return {name: _on_host(arrays[name][1]).copy() for name in names}
+
+    def write_state(self, state: State) -> None:
+        """Replace the arrays of the state."""
+        arrays = self._all_arrays()
+        for name in arrays.keys() & state.keys():
+            (*above, key), old = arrays[name]
+            self._at(above)[key] = mx.array(state[name].astype(dtype_name(old.dtype)))
 
     def release_model(self) -> None:
         """Drop the model."""
@@ -111,7 +147,7 @@ class MlxParameters(Parameters):
         entries: dict[str, str] = {}
         for path, array in self._unique_arrays(self._model.parameters()):
             name = _name(path)
-            if not array.ndim or name in self._specs or name in self.local_buffers:
+            if not array.ndim or name in self._specs or name in self.buffers:
                 continue
             entries[name] = ""
             if array.dtype != mx.complex64:
@@ -159,11 +195,12 @@ class MlxParameters(Parameters):
     def carry_over(
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
-        """Replace each parameter θ with ``Θ + share·(θ − origin)``."""
+        """Replace each parameter θ with ``Θ + share·(θ − origin)``, and each statistic with Θ."""
         new = {
-            name: _moved(staged[name], self._values(name), origin[name], share) for name in staged
+            name: _moved(staged[name], self._values(name), origin[name], share)
+            for name in staged.keys() - self.averaged
         }
-        self._put(new)
+        self._put({**staged, **new})
         return True
 
     def add_number(self, total: Any, value: Any) -> Any:
@@ -198,7 +235,7 @@ class MlxParameters(Parameters):
                 new[tensor] = mx.concatenate([old[: rows.start], values, old[rows.stop :]])
         mx.async_eval(list(new.values()))  # another thread may read the model afterwards
         for name, array in new.items():
-            *above, key = self._trainable[name]
+            *above, key = self._paths[name]
             self._at(above)[key] = array
 
     def not_finite(self) -> list[str]:
@@ -220,7 +257,7 @@ class MlxParameters(Parameters):
         """
         spec = self._specs[name]
         try:
-            array = self._at(self._trainable[name])
+            array = self._at(self._paths[name])
         except (KeyError, IndexError, TypeError):  # a module or a list was replaced
             array = None
         if isinstance(array, mx.array):
@@ -255,6 +292,13 @@ def _statistics(model: nn.Module) -> Iterator[str]:
         if isinstance(module, nn.BatchNorm):
             kept = [key for key in ("running_mean", "running_var") if key in module]
             yield from (f"{name}.{key}" if name else key for key in kept)
+
+
+def _on_host(array: Any) -> Values:
+    """View an array in NumPy, which has no buffer format for bfloat16."""
+    array = mx.contiguous(array)
+    _evaluate([array])
+    return array_over(array, dtype_name(array.dtype), array.shape)
 
 
 def _sample(array: Any) -> list[int]:

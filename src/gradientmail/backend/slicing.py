@@ -1,9 +1,10 @@
 """Lets a backend that knows only whole tensors take part in a run that has slices."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from typing import Any, override
 
 from gradientmail.backend.base import Array, Backend, Parameters, Sums
+from gradientmail.backend.state import Checksum, State
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import SliceSpec, byte_offset, whole_of, whole_schema
 
@@ -51,7 +52,6 @@ class _HostSlicing(Parameters):
         self.schema = model.schema
         self.identity = model.identity
         self.averaged = model.averaged
-        self.local_buffers = model.local_buffers
 
     @override
     def capture(self, arrays: Arrays) -> Callable[[], None]:
@@ -123,3 +123,15 @@ class _HostSlicing(Parameters):
     @override
     def not_finite(self) -> list[str]:
         return self._model.not_finite()
+
+    @override
+    def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
+        return self._model.checksums(names)
+
+    @override
+    def read_state(self, names: Collection[str]) -> State:
+        return self._model.read_state(names)
+
+    @override
+    def write_state(self, state: State) -> None:
+        self._model.write_state(state)

@@ -19,15 +19,15 @@ class Tree[T]:
     """Holds a JAX pytree, so that a session can replace its arrays.
 
     Read ``value`` before each training step, and assign the result to it. The floating-point arrays
-    are exchanged under their dotted paths, such as ``layers.0.weight``. Other leaves and optax's
-    state stay local.
+    are exchanged under their dotted paths, such as ``layers.0.weight``. Other arrays are copied
+    from one node if they change. Integer scalars, random keys and optax's state stay local.
 
     Args:
         value: any pytree, such as a dict, an Equinox module or a ``TrainState``. Or a Flax NNX
             module, which needs a ``Tree`` only for the filters.
         trained: the arrays to exchange: a regular expression that is searched in their names, or
             an NNX filter. Default: all but the buffers; of NNX variables, each ``nnx.Param``.
-        buffers: a filter of the same kind, for the statistics that ``buffers="average"`` averages.
+        buffers: a filter of the same kind, for the statistics that the nodes average.
             Default: ``"batch_stats"``; of NNX variables, each ``nnx.BatchStat``.
 
     """

@@ -9,8 +9,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from gradientmail.backend.fingerprints import ALIAS, STATISTIC, of_kind
-from gradientmail.backend.statistics import missing_statistics
+from gradientmail.backend.fingerprints import ALIAS, of_kind
 from gradientmail.commands.base import (
     FINE,
     URL_HELP,
@@ -24,13 +23,15 @@ from gradientmail.commands.base import (
 )
 from gradientmail.commands.models import target
 from gradientmail.commands.models.commits import CommittedModel
+from gradientmail.commands.models.contents import Contents
 from gradientmail.commands.models.fingerprints import differs
 from gradientmail.commands.models.like import ADAPTER_FOLDER, Like, WeightFile, has_lora, read_like
 from gradientmail.commands.models.parts import ADAPTER_CONFIG, MODULE_LISTS
 from gradientmail.commands.models.tensor_match import untrained_of
 from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
 from gradientmail.events.base import counted, shown_names
-from gradientmail.exchange.records import Manifest
+from gradientmail.node.stored_state import StoredState
+from gradientmail.upgrade.statistics import missing_statistics
 from gradientmail.utils.safetensors_file import SavedTensor, TensorEntry, sharded, writing
 
 
@@ -69,34 +70,36 @@ async def run(arguments: argparse.Namespace) -> int:
     """Write the files. None appears before all are complete."""
     exchange = await open_exchange(arguments.url)
     found = await find_run(exchange, arguments.url)
+    best = await read_best(exchange, found) if arguments.best else None
+    commits = CommittedModel(exchange, found, best.round if best else arguments.round)
+    await commits.find()
+    state = await commits.state()
+    contents = Contents.of(found.manifest, state)
     out = arguments.out
     is_one_file = out.suffix == ".safetensors"
     folder = out.parent if is_one_file else out
     if arguments.like is None:
-        like = _without_like(found.manifest, out, folder)
+        like = _without_like(contents, out, folder)
     else:
-        like = read_like(arguments.like, found.manifest)
+        like = read_like(arguments.like, contents)
     target.check_target(out, folder, arguments.like)
     if is_one_file and len(like.weights) > 1:
         raise ValueError(f"{arguments.like} has several files of weights: export into a folder")
     changes = None if is_one_file else target.changes_to(folder, like)
 
-    best = await read_best(exchange, found) if arguments.best else None
-    commits = CommittedModel(exchange, found, best.round if best else arguments.round)
-    await commits.find()
     with cancelled_by_signals(), _staging(out, folder) as staging:
         if changes is None:
-            tensors = _entries(like.weights[0], found.manifest)
-            files = {staging / out.name: tensors + _tied_copies(found.manifest, tensors)}
+            tensors = _entries(like.weights[0], contents)
+            files = {staging / out.name: tensors + _tied_copies(contents, tensors)}
             old_weights = {out}
         else:
-            files = _lay_out(staging, like, changes, found.manifest)
+            files = _lay_out(staging, like, changes, contents)
             old_weights = {
                 path
                 for file in like.weights
                 for path in target.weight_files(folder / file.folder, file.stem)
             }
-        await _write(files, commits, like, found.manifest)
+        await _write(files, commits, state, like, contents)
         backups = target.move_in(staging, folder, old_weights)
 
     tensors = [tensor for entries in files.values() for tensor in entries]
@@ -120,22 +123,22 @@ async def run(arguments: argparse.Namespace) -> int:
     return FINE
 
 
-def _without_like(manifest: Manifest, out: Path, folder: Path) -> Like:
+def _without_like(contents: Contents, out: Path, folder: Path) -> Like:
     replaced = target.weight_files(out, "model") if out == folder else [out]
-    target.check_nothing_is_lost(manifest, replaced)
-    statistics = of_kind(manifest.untrained, STATISTIC)
-    warnings = [str(missing_statistics(statistics, "the export lacks"))] if statistics else []
-    if has_lora(spec.name for spec in manifest.model_schema):
+    target.check_nothing_is_lost(contents, replaced)
+    held = {spec.name for spec in contents.schema}
+    warnings = list(map(str, missing_statistics(contents.untrained, held)))
+    if has_lora(spec.name for spec in contents.schema):
         warnings.append(f"the export is a bare adapter, which PEFT cannot load. {ADAPTER_FOLDER}")
-    elif frozen := shown_names(untrained_of(manifest)):
+    elif frozen := shown_names(untrained_of(contents)):
         lack = f"the export lacks the untrained {frozen}"
         warnings.append(f"{lack}. If loading does not rebuild them, copy them with --like")
-    names = {spec.name: spec.name for spec in manifest.model_schema}
+    names = {spec.name: spec.name for spec in contents.schema}
     return Like([WeightFile(Path(), "model", names)], warnings=warnings)
 
 
 def _lay_out(
-    staging: Path, like: Like, changes: target.Changes, manifest: Manifest
+    staging: Path, like: Like, changes: target.Changes, contents: Contents
 ) -> dict[Path, list[TensorEntry]]:
     """Copy configuration and tokenizer into ``staging``, and return the files of weights to add."""
     for name, source in changes.copied.items():
@@ -144,15 +147,15 @@ def _lay_out(
     files: dict[Path, list[TensorEntry]] = {}
     for file in like.weights:
         (staging / file.folder).mkdir(parents=True, exist_ok=True)
-        files |= sharded(staging / file.folder, file.stem, _entries(file, manifest))
+        files |= sharded(staging / file.folder, file.stem, _entries(file, contents))
     return files
 
 
-def _entries(file: WeightFile, manifest: Manifest) -> list[TensorEntry]:
+def _entries(file: WeightFile, contents: Contents) -> list[TensorEntry]:
     """The tensors of a file. Each is a copy of its source, as names may repeat between files."""
     trained = [
         TensorEntry(file.names[spec.name], spec.dtype, spec.shape, spec.nbytes, copy_of=spec.name)
-        for spec in manifest.model_schema
+        for spec in contents.schema
         if spec.name in file.names
     ]
     return trained + [replace(saved.tensor, copy_of=_source(saved)) for saved in file.copied]
@@ -162,12 +165,12 @@ def _source(saved: SavedTensor) -> str:
     return f"{saved.path}:{saved.tensor.name}"
 
 
-def _tied_copies(manifest: Manifest, tensors: list[TensorEntry]) -> list[TensorEntry]:
+def _tied_copies(contents: Contents, tensors: list[TensorEntry]) -> list[TensorEntry]:
     """The tied tensors under their other names, which ``load_state_dict`` needs."""
     known = {tensor.name: tensor for tensor in tensors}
     return [
         replace(known[first], name=name)
-        for name, first in of_kind(manifest.untrained, ALIAS).items()
+        for name, first in of_kind(contents.untrained, ALIAS).items()
         if first in known and name not in known
     ]
 
@@ -189,13 +192,20 @@ def _staging(out: Path, folder: Path) -> Generator[Path]:
 
 
 async def _write(
-    files: dict[Path, list[TensorEntry]], commits: CommittedModel, like: Like, manifest: Manifest
+    files: dict[Path, list[TensorEntry]],
+    commits: CommittedModel,
+    state: StoredState | None,
+    like: Like,
+    contents: Contents,
 ) -> None:
     """Write the run's tensors, and those of ``like``. Warn if these are of another model."""
-    fingerprints = dict(manifest.untrained)
+    fingerprints = dict(contents.untrained)
     differing: list[str] = []
     with writing(files, {"format": "pt", target.ROUND_KEY: str(commits.round)}) as write:
         await commits.read(write)
+        for spec in contents.schema:
+            if state is not None and spec.name in state.digests:
+                write(spec.name, state.payload.data(spec.name), 0)
         for file in like.weights:
             names_in_run = {exported: name for name, exported in file.names.items()}
             for saved in file.copied:
@@ -207,6 +217,6 @@ async def _write(
     if differing:
         warn(
             f"the untrained {shown_names(sorted(differing))} of --like had different values when "
-            "the run was created. If training does not change them, pass the run's starting "
+            "the run was created. Pass the run's starting "
             "model, including its randomly initialized parts"
         )

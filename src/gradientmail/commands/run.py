@@ -124,9 +124,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--buffers",
         choices=("local", "average"),
-        default="local",
-        help="whether buffers such as batch norm statistics stay local (the default) or are "
-        "averaged across nodes",
+        help="leave buffers on each node, or average all of them. By default, norm statistics are "
+        "averaged, and other buffers that training changes are copied from one node",
     )
     parser.add_argument(
         "--stop-timeout",

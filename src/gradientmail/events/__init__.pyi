@@ -12,7 +12,6 @@ from .data import DataDiffers as DataDiffers
 from .lifecycle import (
     Aligned as Aligned,
     BestMetricChosen as BestMetricChosen,
-    BuffersStayLocal as BuffersStayLocal,
     Closed as Closed,
     Closing as Closing,
     ClosingWaits as ClosingWaits,
@@ -46,7 +45,6 @@ from .lifecycle import (
 from .loops import (
     AverageNotUpdated as AverageNotUpdated,
     NodeStoppedEarly as NodeStoppedEarly,
-    OptimizerKeepsWeights as OptimizerKeepsWeights,
     StoppedEarly as StoppedEarly,
     WaitingForOtherData as WaitingForOtherData,
 )
@@ -72,7 +70,6 @@ from .problems import (
     ParametersNotFinite as ParametersNotFinite,
     ParametersOutOfRange as ParametersOutOfRange,
     ParametersStandStill as ParametersStandStill,
-    ParametersStayLocal as ParametersStayLocal,
     RoundWaits as RoundWaits,
     StateRestored as StateRestored,
     StepsDropped as StepsDropped,

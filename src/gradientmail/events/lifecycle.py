@@ -139,26 +139,6 @@ class Joined(Event):
         return f"{self.learner} joined{run} {when}"
 
 
-@event_class(WARNING)
-class BuffersStayLocal(Event):
-    """The model has floating-point buffers, such as batch norm's, that are not exchanged."""
-
-    buffers: tuple[str, ...]
-    infinite: bool = False
-    """True if ``buffers="average"`` was given, but they are infinite or not in the run."""
-
-    def __str__(self) -> str:
-        fix = as_user_writes(
-            'start a new run with buffers="average" on every node (not available with MLX)'
-        )
-        if self.infinite:
-            fix = "start a new run from a model in which they exist and are finite"
-        return (
-            f"not exchanged between nodes: {counted(len(self.buffers), 'floating-point buffer')} "
-            f"({shown_names(self.buffers)}). If training changes them, as with batch norm, {fix}"
-        )
-
-
 @event_class(DEBUG)
 class SnapshotPublished(Event):
     """This node has uploaded its delta (pseudo-gradient) for one round."""

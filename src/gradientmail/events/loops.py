@@ -19,22 +19,6 @@ class AverageNotUpdated(Event):
         )
 
 
-@event_class(WARNING)
-class OptimizerKeepsWeights(Event):
-    """The optimizer pulls the model towards its own copy of the weights, which gets no commits."""
-
-    optimizer: str
-    """The name of its class."""
-
-    def __str__(self) -> str:
-        return (
-            f"the optimizer, a {self.optimizer}, moves the model towards its own copy of the "
-            "weights, as schedule-free optimizers and Lookahead do. That copy never gets the other "
-            "nodes' updates, so this node would pull the run back. With several nodes, use an "
-            "optimizer without such a copy, such as AdamW with a learning-rate schedule"
-        )
-
-
 @event_class(INFO)
 class StoppedEarly(Event):
     """The script has left its loop before the end, as early stopping does."""

@@ -4,7 +4,7 @@ FLAGS = {
     'deal="name"': "--deal NAME",
     "resume=False": "--no-resume",
     "deal=False": "--no-deal",
-    'buffers="average"': "--buffers average",
+    'buffers="local"': "--buffers local",
     'scratch="folder"': "--set scratch=FOLDER",
     "max_requests_per_minute=N": "--set max_requests_per_minute=N",
     "DiLoCo.auto(best_metric=NAME)": "--set best_metric=NAME",

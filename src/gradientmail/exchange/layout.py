@@ -47,6 +47,7 @@ BLOBS = "blobs/"
 BLOBS_INIT = "blobs/init/"
 BLOBS_ROUNDS = "blobs/rounds/"
 BLOBS_SNAPSHOTS = "blobs/snapshots/"
+BLOBS_STATES = "blobs/states/"
 STARTS = "starts/"
 SCALE = "starts/scale.json"
 JOBS = "starts/jobs/"
@@ -117,6 +118,7 @@ _CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_TEN_DIGITS}\.js
 _INIT_BLOB = re.compile(rf"blobs/init/{_THREE_DIGITS}/{_BLOB_NAME}")
 _ROUND_BLOB = re.compile(rf"blobs/rounds/{_TEN_DIGITS}/{_BLOB_NAME}")
 _SNAPSHOT_BLOB = re.compile(rf"blobs/snapshots/{_TEN_DIGITS}/{_LEARNER}/{_BLOB_NAME}")
+_STATE_BLOB = re.compile(rf"blobs/states/{_TEN_DIGITS}/{_BLOB_NAME}")
 _READER = rf"({NODE_ID.pattern}(?:_[0-9a-f]+)?)"
 _GENERATION = r"(0|[1-9][0-9]{0,8})"
 _MARKER = re.compile(rf"queue/open/{_READER}/{_GENERATION}(-free)?/([^/]+)")
@@ -403,9 +405,9 @@ def is_evaluations_key(key: str) -> bool:
 class BlobKey:
     """The parts of a payload's key."""
 
-    kind: Literal["init", "round", "snapshot"]
+    kind: Literal["init", "round", "snapshot", "state"]
     index: int
-    """The fragment of an ``init`` payload, the round of the others."""
+    """The fragment of an ``init`` payload, the number of a ``state``, the round of the others."""
     learner: str | None
     """The author of a ``snapshot`` payload; None for the other kinds."""
     sha256: str
@@ -433,6 +435,11 @@ def snapshot_blob_key(round_number: int, learner: str, sha256: str, ext: str) ->
     return folder + _blob_name(sha256, ext)
 
 
+def state_blob_key(number: int, sha256: str, ext: str) -> str:
+    """The key of a copy of the model's state that is, or may become, version ``number``."""
+    return f"{BLOBS_STATES}{_ten_digits(number, 'state')}/{_blob_name(sha256, ext)}"
+
+
 def parse_blob_key(key: str) -> BlobKey | None:
     """The parts of a payload's key."""
     if match := _INIT_BLOB.fullmatch(key):
@@ -444,6 +451,9 @@ def parse_blob_key(key: str) -> BlobKey | None:
     if match := _SNAPSHOT_BLOB.fullmatch(key):
         round_number, learner, sha256, ext = match.groups()
         return BlobKey("snapshot", int(round_number), learner, sha256, ext)
+    if match := _STATE_BLOB.fullmatch(key):
+        number, sha256, ext = match.groups()
+        return BlobKey("state", int(number), learner=None, sha256=sha256, ext=ext)
     return None
 
 

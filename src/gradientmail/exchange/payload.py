@@ -15,7 +15,7 @@ from gradientmail.utils.buffers import Take
 from gradientmail.utils.safetensors_file import LENGTH_BYTES, METADATA, Slot, header_of, read_header
 from gradientmail.utils.schema import BITS, TensorSpec
 
-_FILE_ORDER = ("F32", "BF16", "F16", "F8_E8M0", "F8_E4M3", "F4")
+_FILE_ORDER = tuple(BITS)
 """The safetensors library sorts a file's tensors by dtype, in this order."""
 
 CACHE_LINE = 64

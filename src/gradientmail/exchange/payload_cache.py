@@ -20,6 +20,8 @@ from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.download import Download, downloading
 from gradientmail.utils.buffers import Take, show
 from gradientmail.utils.clock import Offload
+from gradientmail.utils.safetensors_file import MOST_HEADER, read_header
+from gradientmail.utils.schema import STATE_DTYPES, TensorSpec
 
 type _Downloading = Awaitable[Buffer | None]
 
@@ -150,6 +152,24 @@ class PayloadCache:
             if stored is not None:
                 payload = await self._open(stored, ref, payload_layout, download.take or self.take)
         return payload
+
+    async def fetch_state(self, ref: Ref) -> Payload | None:
+        """Like ``fetch``, for a model's state, whose tensors only its own header lists."""
+        if (payload := self.held(ref)) is not None:
+            return payload
+        try:
+            with downloading(Download()):
+                data = await get_at_most(self.mailbox, ref.key, ref.size)
+            if data is None:
+                return None
+            stored = memoryview(data).cast("B")
+            slots, _ = read_header(lambda nbytes: stored[:nbytes], stored.nbytes, MOST_HEADER)
+            if unknown := {slot.dtype for slot in slots.values()} - {*STATE_DTYPES.values()}:
+                raise ValueError(f"no state has the dtype {min(unknown)[:16]!r}")
+            listed = PayloadLayout(TensorSpec(name, x.dtype, x.shape) for name, x in slots.items())
+        except (ProtocolError, ValueError) as error:
+            raise PayloadCorrupt(f"{ref.key}: {error}") from None
+        return await self._open(stored, ref, listed, self.take)
 
     async def recognize(self, unsealed: PayloadBuffer, keys: Iterable[str]) -> Payload | None:
         """Hold a complete payload that is in memory, if one of ``keys`` has its hash."""

@@ -28,7 +28,7 @@ try:
 except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
-from gradientmail.backend.keras import refuse_replicas
+from gradientmail.backend.keras import advance_averages, refuse_replicas
 from gradientmail.events import JobCaution
 from gradientmail.integrations.common import planned_session
 from gradientmail.mailbox.base import Mailbox
@@ -95,6 +95,8 @@ class _Fit:
     """The session that receives validation results, the last of them after ``close``."""
     step_samples: int = 0
     """The samples in a full step; 0 before the first batch."""
+    averaged_samples: int = 0
+    """The run's samples that the optimizer's moving average has been updated for."""
     has_joined: bool = False
     has_ended: bool = False
     """Whether this node has left because the run is over."""
@@ -220,12 +222,12 @@ class GradientMailCallback(keras.callbacks.Callback):
             self._mailbox,
             options,
             plan,
-            reset_state=self._reset_not_finite,
             describe=lambda _: self._job(plan),
         )
         self.session = session
         fit.session = session
         fit.has_joined = True
+        fit.averaged_samples = session.samples_seen
         state = self._state
         self._state = dict[str, Any]()
         try:
@@ -281,12 +283,6 @@ class GradientMailCallback(keras.callbacks.Callback):
         """Return the model's optimizer, without the wrapper that scales the loss."""
         return getattr(self.model.optimizer, "inner_optimizer", self.model.optimizer)
 
-    def _reset_not_finite(self) -> None:
-        """After a NaN, set the optimizer's variables that are not finite to zero."""
-        for variable in self._optimizer().variables:
-            if not keras.ops.all(keras.ops.isfinite(variable)):
-                variable.assign(keras.ops.zeros(variable.shape, variable.dtype))
-
     # Training
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
@@ -329,8 +325,18 @@ class GradientMailCallback(keras.callbacks.Callback):
             for left in range(steps, 0, -1):
                 samples = max(fit.samples // left, 1)
                 fit.samples -= samples
+                fit.averaged_samples += samples
                 session.count_step(samples, loss)
             self._set_rate(session)
+            self._advance_average(session)
+
+    def _advance_average(self, session: planned_session.PlannedSession) -> None:
+        """Let the moving average of ``use_ema`` have the steps that other nodes have made."""
+        fit = self._fit
+        owed = session.samples_seen - fit.averaged_samples
+        if owed > 0 and fit.step_samples and self._options.get("follow_copies", True):
+            fit.averaged_samples += owed
+            advance_averages(self.model, owed / fit.step_samples)
 
     def _count(self, batches: int) -> None:
         epoch = self._epoch
@@ -423,6 +429,8 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     def on_train_end(self, logs: Any = None) -> None:
         """Leave the run. Weights that were just replaced, as by ``use_ema``, are not published."""
+        if self._fit.final_weights and getattr(self._optimizer(), "use_ema", False):
+            self.model.set_weights(self._fit.final_weights)  # the average has only idle steps
         self._fit = _Fit()
         is_early = self.model.stop_training  # by a callback after this one
         self._leave(publish=self._checksum() == self._epoch.checksum, is_early=is_early)
@@ -446,6 +454,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             return
         fit.has_ended = session.stopping
         self._leave(publish=True, is_early=is_early)
+        self._advance_average(session)
         fit.commit_checksum = self._checksum() if session.holds_commit else None
         job = session.job
         if job.worker.run_state.is_finished and job.has_end(fit.steps) and not epoch.is_last:

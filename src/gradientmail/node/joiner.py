@@ -13,9 +13,7 @@ from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.fine_tuning import is_fine_tuning
 from gradientmail.backend.base import Array, Backend, Parameters
-from gradientmail.backend.fingerprints import STATISTIC
 from gradientmail.backend.slicing import taking_slices
-from gradientmail.backend.statistics import local_statistics
 from gradientmail.events import (
     Event,
     JobClassified,
@@ -33,6 +31,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.description import description_of
 from gradientmail.node import diagnostics
 from gradientmail.node.arguments import (
+    Binding,
     check_finite,
     in_the_runs_names,
     options_for,
@@ -71,6 +70,7 @@ from gradientmail.node.syncer.run_creation import (
 )
 from gradientmail.node.syncer.run_discovery import download_versions, useful_keys
 from gradientmail.node.syncer.settings import Settings
+from gradientmail.node.syncer.state_transfers import download_state
 from gradientmail.node.syncer.syncer import Syncer, TrainingSyncer
 from gradientmail.node.syncer.versions import Versions
 from gradientmail.utils.clock import inline
@@ -133,6 +133,7 @@ class Joiner:
         parameters: Parameters,
         wanted: DiLoCo | None,
         *,
+        binding: Binding = Binding(),  # noqa: B008 - immutable
         counting: Counting | None = None,
         close_other_sessions: Callable[[], object] = _do_nothing,
         make_learner: Callable[..., Learner] = Learner,
@@ -146,6 +147,8 @@ class Joiner:
         def matching(manifest: Manifest) -> Run:
             return in_the_runs_names(
                 parameters,
+                manifest,
+                binding.buffers,
                 lambda: matching_run(manifest, parameters.schema, wanted, parameters.averaged),
             )
 
@@ -167,8 +170,17 @@ class Joiner:
                 for warning in cost_warnings(self._store, run):
                     self._emit(warning)
 
+        undone = None
+        if binding.follows_copies:
+            from gradientmail.node.learner.undone_weights import UndoneWeights  # needs NumPy
+
+            undone = UndoneWeights(parameters, self._shared_state.fail)
         parameters = taking_slices(parameters, self._backend, run.specs)
         context = await self._read_run(run, parameters)
+        self._shared_state.keeps_state_local = binding.buffers == "local"
+        if not self._shared_state.keeps_state_local:
+            downloading = download_state(run.manifest, context.poller.commit_log, self._payloads)
+            self._shared_state.state = await self._on_loop(downloading)
         close_other_sessions()
         await self._on_loop(self.connection.hold_lease())
         await self._on_loop(context.poller.ending.poll())
@@ -188,6 +200,9 @@ class Joiner:
             carry=self._settings.carry,
             poll_interval=self._settings.shortest_poll,
         )
+        if undone is not None:
+            undone.observe(0)
+            learner.undone_weights = undone
         checkpoint = Checkpoint(run, learner, self._shared_state.anchors, parameters, self._backend)
         return RunningNode(syncer, learner, self._shared_state, checkpoint, self._executors)
 
@@ -298,14 +313,12 @@ class Joiner:
             kind = is_fine_tuning(self._backend, arrays, parameters.frozen_weights())
         job = JobKind(bool(kind), counting.shares_steps, counting.optimizer, counting.total)
         algorithm = options_for(parameters, wanted, job)
-        untrained = {name + STATISTIC: "" for name in local_statistics(parameters)}
-        untrained |= parameters.fingerprints()
         return Draft(
             parameters.schema,
             algorithm,
             buffers,
             parameters.averaged,
-            untrained,
+            parameters.fingerprints(),
             counting,
             kind,
             overriding(wanted, job),

@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from gradientmail.backend.fingerprints import ALIAS, of_kind
+from gradientmail.backend.state import State
 from gradientmail.errors import RunLost, TrainingIncomplete
 from gradientmail.events import Callback, WeightsRescued
 from gradientmail.events.reporting import in_words
@@ -21,6 +22,7 @@ from gradientmail.node.outcome import Holdings, Outcome
 from gradientmail.node.run import arrays_over
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.utils.safetensors_file import TensorEntry, writing
+from gradientmail.utils.schema import STATE_DTYPES
 from gradientmail.utils.slices import byte_offset, whole_of
 
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108
@@ -57,6 +59,7 @@ class Rescue:
         """``checkpoint`` gives access to the run and to the model's parameters."""
         self._run = checkpoint.run
         self._parameters = checkpoint.parameters
+        self._read_state = checkpoint.learner.model_state.whole
         self._backend = checkpoint.backend
         self._settings = settings
         self._emit = emit
@@ -92,7 +95,8 @@ class Rescue:
         return error
 
     def _write(self, folder: Path, name: str) -> Path:
-        tensors = self._tensors()
+        state = self._read_state()
+        tensors = self._tensors(state)
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < sum(tensor.nbytes for tensor in tensors):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(folder))
@@ -101,16 +105,21 @@ class Rescue:
             with writing({partial: tensors}, {"format": "pt"}) as write:
                 for tensor, data, start in self._contents():
                     write(tensor, data, start)
+                for tensor, values in state.items():
+                    write(tensor, memoryview(values.ravel().view("u1")), 0)
             return partial.replace(_reserved(folder.absolute(), name))
         finally:
             partial.unlink(missing_ok=True)
 
-    def _tensors(self) -> list[TensorEntry]:
+    def _tensors(self, state: State) -> list[TensorEntry]:
         """Return the model's tensors, and tied ones again under their other names."""
         entries = {
             spec.name: TensorEntry(spec.name, spec.dtype, spec.shape, spec.nbytes)
             for spec in self._run.schema
         }
+        for name, values in state.items():
+            dtype = STATE_DTYPES[values.dtype.name]
+            entries[name] = TensorEntry(name, dtype, values.shape, values.nbytes)
         for name, first in of_kind(self._run.manifest.untrained, ALIAS).items():
             if first in entries and name not in entries:
                 entries[name] = replace(entries[first], name=name, copy_of=first)

@@ -220,7 +220,7 @@ class RunningNode:
         failed = None
         max_wait = self.limited(self.shared_state.max_wait)
         try:
-            failed = await self._executors.call(self.syncer.fetcher.bring_newest(), max_wait)
+            failed = await self._executors.call(self.syncer.bring_newest(), max_wait)
         except TimeoutError:
             error = f"they did not arrive within {max_wait:g} s"
             warn(TaskFailed(task="fetch", error=error, repeated=False))
@@ -270,6 +270,7 @@ class RunningNode:
         now = self._executors.clock.now
         shared_state.is_copying = False  # a signal handler may have interrupted a step
         learner.snapshots.post()
+        learner.model_state.look_again()
         patience.begin(anew=not shared_state.is_in_outage)
         has_warned = False
         began = now()
@@ -300,5 +301,5 @@ class RunningNode:
                 event = ClosingWaits(rounds=rounds, at_most_seconds=max_wait, unreadable=unreadable)
                 shared_state.emit(event)
             await wait(0.05 if learner.signal else 0.5)
-            patience.tick(is_excused=learner.job_end.lacks_quorum())
+            patience.tick(is_excused=learner.job_end.is_excused())
             learner.take_news()

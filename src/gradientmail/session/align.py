@@ -1,14 +1,14 @@
 """``align``: loads the newest committed parameters of a run without taking part in it."""
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Literal
 
 from gradientmail.backend import backend_for
-from gradientmail.backend.base import Backend, Parameters
+from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
-from gradientmail.backend.statistics import local_statistics, missing_statistics
 from gradientmail.errors import ProtocolError
-from gradientmail.events import BuffersStayLocal, log_events
+from gradientmail.events import log_events
 from gradientmail.events.reporting import shown_address
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import BLOBS
@@ -18,6 +18,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.mailbox.description import description_of
 from gradientmail.node.arguments import (
+    Binding,
     bound,
     in_the_runs_names,
     reopened,
@@ -25,14 +26,17 @@ from gradientmail.node.arguments import (
     store_in_use,
 )
 from gradientmail.node.diagnostics.model import model_warnings
-from gradientmail.node.learner.shared_state import rounds_held
+from gradientmail.node.learner.shared_state import Version, rounds_held
 from gradientmail.node.run import matching_run, payload_arrays
+from gradientmail.node.stored_state import state_at
 from gradientmail.node.syncer.commit_reader import CommitReader
 from gradientmail.node.syncer.memory.base import Memory
 from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.node.syncer.run_discovery import download_versions, find_manifest
+from gradientmail.node.syncer.state_transfers import download_state
 from gradientmail.session.ranks.process_group import connect
 from gradientmail.utils import open_sessions
+from gradientmail.utils.schema import OUTSIDE
 from gradientmail.utils.systems import require_posix
 
 
@@ -48,8 +52,8 @@ def align(
     Writes nothing to the mailbox. Returns the number of the newest committed round. Before the
     first commit, it loads the run's initial parameters and returns −1.
 
-    A PyTorch model also gets the buffers that the run averages. For other models, pass the
-    ``buffers`` of the run's sessions.
+    The model also gets the buffers and frozen parameters that training has changed, unless you pass
+    ``buffers="local"``.
 
     With ``group`` or a sharded model, all ranks must call it. Only the first reads the mailbox.
 
@@ -74,13 +78,14 @@ def align_to(
 ) -> int:
     """Like ``align``, but load the state after a round that the run keeps; None is the newest."""
     require_posix()
-    leader, follower = connect(model, group, buffers)
+    binding = Binding(buffers, follows_copies=False)
+    leader, follower = connect(model, group, binding)
 
     def load() -> int:
         store = reopened(store_in_use(mailbox) or store_at(mailbox, create=False), create=False)
         if leader is None:
             backend = backend_for(model)
-            parameters = bound(backend, model, buffers)
+            parameters = bound(backend, model, binding)
         else:
             backend, parameters = leader.bind()
         try:
@@ -111,42 +116,51 @@ def _load(
         manifest = store.call(find_manifest(exchange))
         if manifest is None:
             raise _no_run(mailbox)
+        outside = [spec for spec in manifest.model_schema if spec.name.startswith(OUTSIDE)]
         run = in_the_runs_names(
-            parameters, lambda: matching_run(manifest, parameters.schema, None, parameters.averaged)
+            parameters,
+            manifest,
+            buffers,
+            lambda: matching_run(
+                manifest, (*parameters.schema, *outside), None, parameters.averaged
+            ),
         )
         exchange.run_id = manifest.run_id
         progress = CommitLog(exchange, len(run.fragments))
         store.call(progress.find_end())
         payloads = PayloadCache(store.mailbox, offload=store.hash, take=backend.pool().take)
         commit_reader = CommitReader(run, exchange, payloads, backend.background(), store.hash)
-        if kept_round is not None:
-            parameters = taking_slices(parameters, backend, run.specs)
-            count = len(run.fragments)
-            for number in range(kept_round + 1 - count, kept_round + 1):
-                record = store.call(exchange.round(number)) if number >= 0 else None
-                payload = store.call(commit_reader.read(run.fragments[number % count], record))
-                parameters.apply(parameters.stage(payload_arrays(backend, payload)))
-            return kept_round
-        versions = store.call(
-            download_versions(
-                commit_reader,
-                progress,
-                backend,
-                Memory(payloads.take),
-                clock=store.clock,
-                emit=log_events,
+        sliced = taking_slices(parameters, backend, run.specs)
+
+        def write(arrays: Mapping[str, Array]) -> None:
+            own = {name: array for name, array in arrays.items() if not name.startswith(OUTSIDE)}
+            sliced.apply(sliced.stage(own))
+
+        if kept_round is None:
+            memory = Memory(payloads.take)
+            downloading = download_versions(
+                commit_reader, progress, backend, memory, clock=store.clock, emit=log_events
             )
-        )
-        for event in model_warnings(parameters, run, buffers):
-            names = local_statistics(parameters) if isinstance(event, BuffersStayLocal) else ()
-            if names:
-                log_events(missing_statistics(names, "align cannot load"))
-            else:
-                log_events(event)
-        parameters = taking_slices(parameters, backend, run.specs)
+            versions = store.call(downloading)
+            loaded = rounds_held(versions)
+            getting = download_state(manifest, progress, payloads)
+        else:
+            versions = list[Version]()
+            loaded = kept_round
+            getting = state_at(exchange, manifest, payloads, kept_round)
+        state = store.call(getting)
         for version in versions:
-            parameters.apply(parameters.stage(version.arrays))
-        return rounds_held(versions)
+            write(version.arrays)
+        count = len(run.fragments)
+        for number in range(loaded + 1 - count, loaded + 1) if not versions else ():
+            record = store.call(exchange.round(number)) if number >= 0 else None
+            payload = store.call(commit_reader.read(run.fragments[number % count], record))
+            write(payload_arrays(backend, payload))
+        arrays = state.arrays() if state and buffers != "local" else {}
+        parameters.write_state(arrays)
+        for event in model_warnings(parameters, run, arrays):
+            log_events(event)
+        return loaded
     finally:
         store.stop()
 

@@ -6,10 +6,9 @@
 import gc
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from types import MappingProxyType
 from typing import NamedTuple, NoReturn
 
 from gradientmail.algorithm.auto import OptimizerKind
@@ -43,12 +42,11 @@ class Driver(NamedTuple):
 
     plan: JobPlan | None = None
     """The plan of a run that this session creates."""
-    names: Mapping[int, str] = MappingProxyType({})
-    """As in ``SessionArguments``."""
+    optimizers: Sequence[object] = ()
     optimizer_kind: OptimizerKind | None = None
     """Set by a driver that applies ``momentum_power``."""
     reset_state: Callable[[], None] | None = None
-    """Resets the optimizer's state after a NaN."""
+    """After a NaN, resets what the driver keeps besides the model and the ``optimizers``."""
     group: object = None
     """The process group to use unless the user has passed one."""
 
@@ -291,15 +289,16 @@ def _with_driver(arguments: SessionArguments, driver: Driver) -> SessionArgument
     if driver.plan is not None:
         counting = driver.plan.counting(arguments.algorithm)
     counting = replace(counting, optimizer=driver.optimizer_kind)
-    arguments = replace(arguments, counting=counting, names=driver.names)
+    binding = arguments.binding._replace(optimizers=tuple(driver.optimizers))
+    arguments = replace(arguments, counting=counting, binding=binding)
     if driver.reset_state is None or not arguments.options["recover_from_nan"]:
         return arguments
     callbacks = (on_nan(driver.reset_state), *arguments.callbacks)
-    return replace(arguments, callbacks=callbacks, resets_state=True)
+    return replace(arguments, callbacks=callbacks)
 
 
 def _worker_for(arguments: SessionArguments, group: object) -> Worker:
-    leader, follower = connect(arguments.model, group, arguments.buffers, arguments.callbacks)
+    leader, follower = connect(arguments.model, group, arguments.binding, arguments.callbacks)
     if leader is not None:
         return LeaderWorker(arguments, leader)
     return MainWorker(arguments) if follower is None else FollowerWorker(arguments, follower)

@@ -17,7 +17,6 @@ from gradientmail.exchange.records import LoopState
 from gradientmail.exchange.speedups import speedup_of
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
-    average_statistics,
     bound,
     check_algorithm,
     for_store,
@@ -112,6 +111,7 @@ class MainWorker(Worker):
         joining = joiner.join(
             self.parameters,
             arguments.algorithm,
+            binding=arguments.binding,
             counting=arguments.counting,
             close_other_sessions=partial(open_sessions.give_way_to, self.identity),
         )
@@ -135,14 +135,12 @@ class MainWorker(Worker):
             has_resumed=lambda: self._has_resumed,
             has_ranks=self._leader is not None,
         )
-        if joiner.has_created and run.averaged and arguments.buffers is None:
+        if joiner.has_created and run.averaged and arguments.binding.buffers is None:
             logger.info('the new run averages the statistics of batch norm, unless buffers="local"')
-        for event in model_warnings(self.parameters, run, arguments.buffers):
+        for event in model_warnings(self.parameters, run, node.learner.model_state.names):
             node.shared_state.emit(event)
         self._optimizers = OptimizerWatch(
             self.identity,
-            arguments.names,
-            node.shared_state.emit,
             self.data_services.first_batches,
             SkippedSteps(arguments.model),
             self._replica_check(),
@@ -172,12 +170,12 @@ class MainWorker(Worker):
         self.store = store
         if leader is None:
             backend = backend_for(arguments.model)
-            self.parameters = bound(backend, arguments.model, arguments.buffers)
+            self.parameters = bound(backend, arguments.model, arguments.binding)
             suggest_group(arguments.model, emit)
         else:
             backend, self.parameters = leader.bind()
-        if arguments.buffers is None:
-            average_statistics(self.parameters)
+        if arguments.binding.buffers is None and _is_for_published_nodes(arguments):
+            self.parameters.select(())
         if not settings.stage_on_device:
             self.parameters.spare_device()
         self.identity |= self.parameters.identity
@@ -186,7 +184,7 @@ class MainWorker(Worker):
         if settings.recover_from_nan:
             emit_here = NanCounter(
                 emit_here,
-                resets_state=arguments.resets_state,
+                reset=self.parameters.reset_optimizers,
                 merged_steps=lambda: self.shared_state.counts.merged(),  # noqa: PLW0108
                 give_up=lambda: self.shared_state.fail(self._fail(Outcome.DIVERGED)),
             )
@@ -596,3 +594,11 @@ class MainWorker(Worker):
         else:  # the training thread may be in a step
             self.shared_state.fail(SessionClosed(CLOSED))
         self._pool.trim()
+
+
+def _is_for_published_nodes(arguments: SessionArguments) -> bool:
+    """Whether the published implementation could join a new run, if that averages no buffers."""
+    algorithm = arguments.algorithm
+    if algorithm is None or algorithm.automatic is not None or arguments.binding.optimizers:
+        return False
+    return "format" not in algorithm.to_json()

@@ -4,6 +4,7 @@ The node has restored its parameters from the last commits by then: see ``Aligne
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 
 from gradientmail.events import Callback, Event, ParametersNotFinite
@@ -29,13 +30,13 @@ class NanCounter:
         self,
         emit: Callback,
         *,
-        resets_state: bool,
+        reset: Callable[[], bool],
         merged_steps: Callable[[], int],
         give_up: Callable[[], None],
     ) -> None:
-        """``resets_state`` says whether one of the callbacks behind ``emit`` is from ``on_nan``."""
+        """``reset`` resets the optimizers, and returns whether the session knows any."""
         self._emit = emit
-        self._resets_state = resets_state
+        self._reset = reset
         self._merged_steps = merged_steps
         self._give_up = give_up
         self._merged = 0
@@ -44,7 +45,8 @@ class NanCounter:
     def __call__(self, event: Event) -> None:
         """Emit ``event``, and count it if it reports a NaN."""
         if isinstance(event, ParametersNotFinite):
-            event = replace(event, resets_state=self._resets_state)
+            with suppress(Exception):  # the event then tells the user to do it
+                event = replace(event, resets_state=self._reset())
             merged = self._merged_steps()
             self._recoveries = 1 if merged > self._merged else self._recoveries + 1
             self._merged = merged

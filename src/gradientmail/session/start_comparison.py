@@ -52,12 +52,12 @@ class StartComparison:
             return not has_resumed or syncer.poller.roster.lives(other)
 
         async def work() -> None:
-            losses = await self._thread.offload(lambda: [float(loss) for loss in described.losses])
+            losses = await self._thread.offload(described.losses)
             finite = tuple(filter(math.isfinite, losses))
             own = Start(
                 syncer.settings.learner, described.digest, finite, described.examples, cursor
             )
-            if described.losses:
+            if losses:
                 self._short = own if len(finite) == FEW_LOSSES else None
             self._warn(await compare(syncer.exchange, own, counts))
 

@@ -16,6 +16,7 @@ from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import Callback
 from gradientmail.exchange.evaluations import Evaluation
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.arguments import Binding
 from gradientmail.node.causes import Cause
 from gradientmail.node.states import StopReason
 from gradientmail.node.syncer.run_creation import Counting
@@ -36,16 +37,11 @@ class SessionArguments:
     model: object
     mailbox: Mailbox | str | Path
     algorithm: DiLoCo | None
-    buffers: str | None
-    """None follows an existing run, and lets a new one average batch norm's statistics."""
+    binding: Binding
     counting: Counting
-    names: Mapping[int, str]
-    """By ``id``, the names that a trainer has for parameters outside the model."""
     callbacks: tuple[Callback, ...]
     options: Mapping[str, object]
     """The arguments that become the node's ``Settings``, by name."""
-    resets_state: bool = False
-    """Whether one of the ``callbacks`` resets the optimizer's state after a NaN."""
 
 
 class Ending(NamedTuple):

@@ -7,6 +7,7 @@ module knows an older form, or names a release.
 * ``records`` reads the objects in a mailbox.
 * ``cursors`` finds the data positions of a run of 0.5.0.
 * ``grants`` finds those of a run that has no ledger.
+* ``statistics`` names the buffers that a run has left on its nodes.
 * ``checkpoints`` reads a session's state, the trainers' checkpoints, and pickled callbacks.
 
 Two translations need the live model, so the backends implement them, as ``bind_as_before``. Runs of

@@ -7,8 +7,28 @@ import re
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 
-BITS = {"F32": 32, "F16": 16, "BF16": 16, "F8_E4M3": 8, "F8_E8M0": 8, "F4": 4}
-"""Bits per element, by the safetensors name of the format."""
+BITS = {
+    **dict.fromkeys(("U64", "I64", "F64", "C64"), 64),
+    **dict.fromkeys(("F32", "U32", "I32"), 32),
+    **dict.fromkeys(("BF16", "F16", "U16", "I16"), 16),
+    **dict.fromkeys(("F8_E8M0", "F8_E4M3", "F8_E5M2", "I8", "U8"), 8),
+    "F4": 4,
+    "BOOL": 8,
+}
+"""Bits per element, by the safetensors name of the format, in the order of that library's files."""
+STATE_DTYPES = {
+    **{f"float{bits}": f"F{bits}" for bits in (16, 32, 64)},
+    **{f"int{bits}": f"I{bits}" for bits in (8, 16, 32, 64)},
+    **{f"uint{bits}": f"U{bits}" for bits in (8, 16, 32, 64)},
+    "bfloat16": "BF16",
+    "float8_e4m3fn": "F8_E4M3",
+    "float8_e5m2": "F8_E5M2",
+    "complex64": "C64",
+    "bool": "BOOL",
+}
+"""The formats that a model's state can have, by NumPy's names."""
+OUTSIDE = "_outside."
+"""A parameter that an optimizer trains outside the model is named by this and its number."""
 
 BLOCK = 32
 """In an ``F4`` tensor, this many elements share one scale."""

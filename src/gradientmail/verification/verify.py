@@ -7,17 +7,19 @@ from collections.abc import AsyncGenerator, Buffer, Callable, Container, Mapping
 from contextlib import aclosing
 
 from gradientmail.backend.base import Backend
-from gradientmail.errors import ProtocolError
+from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import RoundRecord, expect_key
+from gradientmail.exchange.records import RoundRecord, StateRecord, expect_key
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.run import Run, read_run
+from gradientmail.node.stored_state import read_state
 from gradientmail.node.syncer.retention import Retention
 from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
     FrozenMailbox,
     all_keys,
+    payloads_in,
     read_concurrently,
     read_round,
     read_snapshot,
@@ -251,6 +253,7 @@ class Verification:
                         self.suspects.add(record.key)
             await commits.check_kept(fragment, last)
         await self._check_snapshots(run, commits, keys, last)
+        damaged_states = await self._check_states(run, last)
         await self._check_end(run, keys, records, last)
         last = await self._newest_from(last)  # nodes may have committed and deleted since
         # Going back after damage leaves the payloads of up to P rounds without a record.
@@ -270,7 +273,22 @@ class Verification:
             doubtful = [violation for violation in doubtful if violation.key not in gone]
             doubtful += leftover_violations(stale, last, len(run.fragments))
         self._violations += doubtful
+        if damaged_states:
+            kept = await Retention(run, last, self._exchange.readable_round).states() or ()
+            self._violations += [damaged_states[state] for state in kept if state in damaged_states]
         return commits.counts
+
+    async def _check_states(self, run: Run, last: int) -> dict[StateRecord, Violation]:
+        """Return the kept versions of the model's state that cannot be read."""
+        damaged: dict[StateRecord, Violation] = {}
+        payloads = payloads_in(self._exchange.mailbox)
+        for state in await Retention(run, last, self._exchange.readable_round).states() or ():
+            try:
+                if self._only is None or state.payload.key in self._only:
+                    await read_state(payloads, state)
+            except PayloadCorrupt as error:
+                damaged[state] = Violation("payloads", state.payload.key, str(error))
+        return damaged
 
     async def _check_end(
         self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int

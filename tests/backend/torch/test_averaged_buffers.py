@@ -88,7 +88,7 @@ def test_a_buffer_that_is_not_finite_is_not_published(caplog):
 
 
 @pytest.mark.parametrize(("first", "later", "kept"), [(torch.inf, 2.0, 2.0), (3.0, torch.inf, 3.0)])
-def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kept, caplog):
+def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kept):
     def model(least):
         made = torch.nn.BatchNorm1d(2)
         made.register_buffer("least", torch.tensor(least))
@@ -99,11 +99,9 @@ def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kep
     restarted = model(later)
     aligned = model(later)
     join(model(first), box).close()
-    caplog.clear()
     with join(restarted, box) as session:
         restarted.running_var += 1
         session.step(samples=1)
-    assert ("(least)" in caplog.text) == (first == torch.inf)
     gm.align(aligned, box, buffers="average")
     assert (restarted.least, aligned.least) == (kept, kept)
     assert aligned.running_var.tolist() == [2, 2]
@@ -170,18 +168,14 @@ def test_verify_accepts_the_mean_of_this_and_of_earlier_versions(is_mean, monkey
     assert (report.violations, report.recomputed) == ((), 3)
 
 
-@pytest.mark.parametrize("buffers", ["local", "average"])
-def test_a_repair_names_the_buffers_that_it_cannot_restore(buffers, caplog):
+@pytest.mark.parametrize("buffers", ["local", "average", None])
+def test_a_repair_leaves_no_nan_in_the_statistics(buffers):
     model = torch.nn.BatchNorm1d(2)
-    algorithm = gm.DiLoCo(1, 1, overlap_steps=0)
-    options = {"algorithm": algorithm, "buffers": buffers, "poll_interval": 0.01}
-    with gm.Session(model, gm.MemoryMailbox(), **options) as session:
+    with join(model, gm.MemoryMailbox(), buffers) as session:
         model(torch.full((3, 2), torch.nan))
         model.weight.data.fill_(torch.nan)
         session.step(samples=1)
-    (line,) = (line for line in caplog.messages if "values were restored" in line)
-    is_named = "nor the buffers running_mean, running_var" in line
-    assert is_named == model.running_mean.isnan().any() == (buffers == "local")
+    assert model.running_mean.tolist() == [0, 0]
 
 
 @pytest.mark.parametrize("norm", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
@@ -205,21 +199,26 @@ def test_only_pytorchs_spectral_vectors_are_normalized_and_export_agrees(norm, t
             assert tensors[name].tolist() == pytest.approx([3 if name == "own_u" else 0.5] * 4)
 
 
-def test_a_mask_stays_local_and_only_one_of_infinities_alone_is_named():
-    model = nn.BatchNorm1d(2)
-    heard = []
-    model.register_buffer("mask", torch.tensor([0, -torch.inf]))
-    model.register_buffer("least", torch.tensor(torch.inf))
-    gm.Session(model, gm.MemoryMailbox(), buffers="average", callbacks=[heard.append]).close()
-    assert model.mask.tolist() == [0, -torch.inf]
-    assert [e.buffers for e in heard if isinstance(e, gm.events.BuffersStayLocal)] == [("least",)]
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_what_cannot_be_averaged_is_copied(dtype):
+    def make():
+        model = nn.BatchNorm1d(2)
+        model.register_buffer("mask", torch.tensor([0, -torch.inf], dtype=dtype))
+        model.register_buffer("least", torch.tensor(torch.inf, dtype=dtype))
+        model.register_buffer("sparse", torch.eye(2).to_sparse())
+        return model
+
+    box = gm.MemoryMailbox()
+    with join(model := make(), box) as session:
+        model.least.fill_(3)
+        model.mask[0] = 1
+        session.step(samples=1)
+    gm.align(aligned := make(), box)
+    assert (aligned.least, aligned.mask.tolist()) == (3, [1, -torch.inf])
 
 
-@pytest.mark.parametrize(
-    "buffer", [torch.zeros(2).double(), torch.eye(2).to_sparse(), torch.tensor(torch.nan)]
-)
-def test_a_buffer_that_cannot_be_averaged_is_refused_with_the_way_out(buffer):
+def test_a_buffer_with_a_nan_is_refused_with_the_way_out():
     model = nn.Linear(2, 2)
-    model.register_buffer("odd", buffer)
+    model.register_buffer("odd", torch.tensor(torch.nan))
     with pytest.raises(ValueError, match=r"odd.*persistent=False"):
         join(model, gm.MemoryMailbox())

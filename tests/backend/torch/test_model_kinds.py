@@ -265,23 +265,17 @@ class Normed(nn.Module):
 FLOATING = ("mean", "norm.running_mean", "norm.running_var")
 
 
-def test_buffers_stay_local_and_an_event_says_so_once() -> None:
+def test_local_buffers_are_not_in_the_run() -> None:
     box = gm.MemoryMailbox()
     model = Normed()
-    heard = Events()
-    with session(box, model, callbacks=[heard]) as joined:
+    with session(box, model, buffers="local") as joined:
         train(joined, stepper(model), 4)
-    (event,) = heard.of(events.BuffersStayLocal)
-    assert event.buffers == FLOATING
-    assert 'buffers="average"' in str(event)
     assert "averaged" not in manifest(box)
     assert set(names(box)).isdisjoint(FLOATING)
     other = Normed(1)
     gm.align(other, mailbox=box)
     assert torch.equal(other.norm.running_var, torch.ones(8))
-    silent = Events()
-    session(gm.MemoryMailbox(), net(), callbacks=[silent]).close()
-    assert silent.of(events.BuffersStayLocal) == []
+    assert other.mean == 0
 
 
 def test_averaged_buffers_are_part_of_the_run() -> None:
@@ -298,7 +292,6 @@ def test_averaged_buffers_are_part_of_the_run() -> None:
             train(joined, stepper(models[i]), 6)
 
     together(lambda: life(0), lambda: life(1))
-    assert heard.of(events.BuffersStayLocal) == []
     assert manifest(box)["averaged"] == list(FLOATING)
     assert set(FLOATING) <= set(names(box))
     assert not {"norm.num_batches_tracked", "cache"} & set(names(box))
@@ -338,19 +331,13 @@ def test_averaging_buffers_is_an_option_of_the_whole_run() -> None:
     with_buffers = gm.MemoryMailbox()
     without = gm.MemoryMailbox()
     session(with_buffers, Normed(), buffers="average").close()
-    session(without, Normed()).close()
-    for call in (
-        lambda: session(with_buffers, Normed()),
-        lambda: gm.align(Normed(), mailbox=with_buffers, buffers="local"),
-    ):
-        with pytest.raises(gm.SchemaMismatch, match=r'running_mean(?s:.)*buffers="average"'):
-            call()
-    for call in (
-        lambda: session(without, Normed(), buffers="average"),
-        lambda: gm.align(Normed(), mailbox=without, buffers="average"),
-    ):
-        with pytest.raises(gm.SchemaMismatch, match='buffers="local"'):
-            call()
+    session(without, Normed(), buffers="local").close()
+    for box, other in ((with_buffers, "local"), (without, "average")):
+        session(box, Normed()).close()
+        with pytest.raises(gm.SchemaMismatch, match=r"running_mean(?s:.)*Leave out buffers="):
+            session(box, Normed(), buffers=other)
+        with pytest.raises(gm.SchemaMismatch, match="Leave out buffers="):
+            gm.align(Normed(), mailbox=box, buffers=other)
 
 
 class Root(nn.Module):
@@ -369,7 +356,7 @@ def test_a_commit_that_leads_to_nan_again_is_reported_as_a_repetition() -> None:
     heard = Events()
     algorithm = gm.DiLoCo(sync_every=10, fragments=1, overlap_steps=0, momentum_warmup=0)
     joined = session(gm.MemoryMailbox(), model, algorithm=algorithm, callbacks=[heard])
-    with pytest.raises(gm.TrainingIncomplete, match="again after each recovery"), joined:  # noqa: PT012
+    with pytest.raises(gm.TrainingIncomplete, match="again and again"), joined:  # noqa: PT012
         optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
         for _ in range(200):
             loss = model(torch.linspace(-2, 2, 8)[:, None]).square().mean()

@@ -98,7 +98,7 @@ def test_a_buffer_that_is_averaged_must_not_lie_in_a_parameter() -> None:
     model.register_buffer("mean", model.weight.detach()[0])
     assert len(TorchBackend().bind(model).schema) == 2
     with pytest.raises(ValueError, match="share memory"):
-        TorchBackend().bind_with_buffers(model)
+        TorchBackend().bind(model).select({"mean"})
 
 
 def test_columns_of_one_matrix_train_to_what_was_committed() -> None:

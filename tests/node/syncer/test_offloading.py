@@ -22,7 +22,7 @@ ARITHMETIC = [
     for name, found in vars(Backend).items()
     if callable(found)
     and not name.startswith("_")
-    and name not in ("bind", "bind_with_buffers", "pool", "array", "part", "background", "on_host")
+    and name not in ("bind", "pool", "array", "part", "background", "on_host")
 ]
 HASHING = {
     "sha256_hex": payload_cache,

@@ -4,7 +4,9 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import torch
-from tests.session.job.contract import EXAMPLES, JobContract
+from tests.session.job import taught
+from tests.session.job.contract import EXAMPLES, RUN, JobContract
+from tests.session.job.state_contract import EPOCHS, StateContract
 from torch.optim.lr_scheduler import LinearLR
 from torch.utils.data import DataLoader
 
@@ -65,3 +67,18 @@ class TestSteps(LoopContract):
     def batches(self, script, session, loader):
         for _ in session.steps(script.steps, samples=script.batch_size):
             yield ROWS[: script.batch_size]
+
+
+class TestState(StateContract):
+    fresh = taught.Taught
+
+    def fit(self, model, options, after_step):
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        session = gm.Session(model, RUN, optimizer=optimizer, **options)
+        loader = session.shard(DataLoader(taught.ROWS, 4))
+        for _ in session.epochs(EPOCHS):
+            for rows in loader:
+                model(rows)["loss"].backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                after_step()

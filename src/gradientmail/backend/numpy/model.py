@@ -1,18 +1,27 @@
 """A dict of NumPy arrays as a model.
 
-Every floating-point array is exchanged. Integer and boolean arrays (counters, tables, masks) stay
-local, like a module's buffers. Arrays are looked up on every use, so both
+Every floating-point array is trained. Integer and boolean arrays are the model's state, except for
+integer scalars, which count the node's own steps. Arrays are looked up on every use, so both
 ``model["w"] = model["w"] - g`` and ``model["w"] -= g`` work. Commits are written in place.
 """
 
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Container,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    Sequence,
+)
 from typing import Any, Literal
 
 import numpy as np
 
-from gradientmail.backend.base import Array, Parameters
+from gradientmail.backend.base import Array, Parameters, trainable_changed
 from gradientmail.backend.fingerprints import fingerprints, sampled
 from gradientmail.backend.numpy.chunks import Values, quiet
+from gradientmail.backend.state import Checksum, State, checksum_of
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate
 
@@ -46,6 +55,41 @@ class NumpyParameters(Parameters):
         self._model: Mapping[str, Any] = model
         self._specs = {name: _spec(name, floats[name]) for name in sorted(floats)}
         self.schema = tuple(self._specs.values())
+        self._is_training = True
+
+    def check(self) -> None:
+        """Raise ``ValueError`` if the model has a new floating-point array."""
+        for name in self._model.keys() - self._specs.keys() if self._is_training else ():
+            if np.asarray(self._model[name]).dtype.name in _DTYPES:
+                raise trainable_changed(f"the array {name!r} was added")
+
+    def end_training(self) -> None:
+        """From now on, the model may get new arrays."""
+        self._is_training = False
+
+    def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
+        """The checksums of the state."""
+        chosen = (name for name in self._model if names is None or name in names)
+        arrays = {name: np.asarray(self._model[name]) for name in chosen}
+        return {
+            name: checksum_of(array)
+            for name, array in arrays.items()
+            if array.dtype.kind == "b" or (array.dtype.kind in "iu" and array.ndim)
+        }
+
+    def read_state(self, names: Collection[str]) -> State:
+        """Copy the named arrays."""
+        return {name: np.array(self._model[name]) for name in names}
+
+    def write_state(self, state: State) -> None:
+        """Write the arrays of the state; in place, unless one has another shape now."""
+        model: Any = self._model
+        for name in model.keys() & state.keys():
+            old = model[name]
+            if isinstance(old, np.ndarray) and old.shape == state[name].shape:
+                old[...] = state[name]
+            else:
+                model[name] = np.array(state[name])
 
     def release_model(self) -> None:
         """Drop the model."""

@@ -6,11 +6,13 @@ copies it from or to the host, and all partition it again before they turn to th
 """
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, override
 
 from gradientmail.backend.base import Array
+from gradientmail.backend.numpy.chunks import Values
 from gradientmail.backend.pieces import Piece
+from gradientmail.backend.state import State
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.masters import move_masters
 from gradientmail.backend.torch.module import ModuleParameters
@@ -30,17 +32,46 @@ class EngineParameters(ModuleParameters):
     All ranks must read and write together, with arrays of the same names.
     """
 
-    def __init__(self, model: Any, engines: list[Any], *, averaged: bool) -> None:
+    def __init__(self, model: Any, engines: list[Any]) -> None:
         """Raise ``ValueError`` if the model cannot be exchanged."""
         for engine in engines:
             check_engine(engine)
         self._engines = engines
         self._is_first_rank = torch.distributed.get_rank() == 0
-        super().__init__(model, averaged=averaged)
+        super().__init__(model)
 
     @override
     def _check_masters(self) -> None:
         """Nothing is hidden: ``move_masters`` finds them."""
+
+    @override
+    def add_optimizers(self, optimizers: Sequence[Any], *, follows_copies: bool) -> None:
+        """Leave the master weights to ``move_masters``."""
+        super().add_optimizers(optimizers, follows_copies=False)
+
+    @override
+    def read_state(self, names: Collection[str]) -> State:
+        found: dict[str, Values] = {}
+        for name in self._gathered_state(names, modifier_rank=None):
+            found |= super().read_state([name])
+        return found
+
+    @override
+    def write_state(self, state: State) -> None:
+        for name in self._gathered_state(state, modifier_rank=0):
+            super().write_state({name: state[name]})
+
+    def _gathered_state(
+        self, names: Collection[str], *, modifier_rank: int | None
+    ) -> Iterator[str]:
+        """Yield each name while that tensor of the state is whole."""
+        places = self._state()
+        self._end_prefetches()
+        for name in sorted(places.keys() & names):
+            tensor = places[name].tensor
+            partitioned = [tensor] if is_partitioned(tensor) else []
+            with sys.modules["deepspeed"].zero.GatheredParameters(partitioned, modifier_rank):
+                yield name
 
     @override
     def release_model(self) -> None:
@@ -100,16 +131,19 @@ class EngineParameters(ModuleParameters):
         partitioned = self._partitioned(arrays)
         if not partitioned:
             return
-        for engine in self._engines:
-            if engine.zero_optimization_partition_weights():
-                # An evaluation leaves prefetches under way, and those cannot be gathered. The
-                # engine's method of this name would also collect garbage and empty CUDA's cache.
-                engine.optimizer.empty_partition_cache()
+        self._end_prefetches()
         gathered = sys.modules["deepspeed"].zero.GatheredParameters
         for name, parameter in partitioned.items():
             with gathered(parameter, modifier_rank=modifier_rank):
                 if self._is_first_rank:
                     use(name)
+
+    def _end_prefetches(self) -> None:
+        """End the prefetches that an evaluation leaves under way, as those cannot be gathered."""
+        for engine in self._engines:
+            if engine.zero_optimization_partition_weights():
+                # The engine's method of this name also collects garbage and empties CUDA's cache.
+                engine.optimizer.empty_partition_cache()
 
     def _partitioned(self, named: Mapping[str, object]) -> dict[str, Tensor]:
         """The partitioned parameters that these tensors and slices belong to, sorted by name."""

@@ -4,7 +4,7 @@ import math
 import operator
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import starmap
 from typing import Any
@@ -199,6 +199,14 @@ class TorchParameters(Parameters):
     def readable(self, total: Any) -> Any:
         """Read a sum now, unless it is on CUDA. On MPS, another thread's read can abort."""
         return total if getattr(total, "is_cuda", False) else float(total)
+
+    def readable_series(self, totals: Sequence[Any]) -> Callable[[], list[float]]:
+        """Stack tensors, since each read of one would wait behind the device's queued steps."""
+        devices = {getattr(total, "device", None) for total in totals}
+        if len(devices) != 1 or None in devices:
+            return super().readable_series(totals)
+        series = self._torch.stack(list(totals))
+        return (series if series.is_cuda else series.cpu()).tolist
 
     def _keep_until_read(self, staged: Iterable[Array]) -> None:
         """Keep CUDA's allocator from reusing staged arrays before the current stream has read them.

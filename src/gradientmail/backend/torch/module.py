@@ -1,19 +1,33 @@
 """Chooses the tensors of a ``torch.nn.Module`` that are exchanged, and notices if they change."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Container, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from itertools import chain
-from typing import Any
+from typing import Any, override
 
-from gradientmail.backend.base import Array, Sums
+from gradientmail.backend.base import Array, trainable_changed
 from gradientmail.backend.fingerprints import ALIAS
-from gradientmail.backend.torch.chunks import torch
+from gradientmail.backend.state import Checksum, State
+from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.names import Place, aliases, modules, places
-from gradientmail.backend.torch.refusals import check_memory
+from gradientmail.backend.torch.optimizers import Optimizers, is_finite
+from gradientmail.backend.torch.refusals import can_exchange, check_memory, storage_of
+from gradientmail.backend.torch.samples import elements_of
 from gradientmail.backend.torch.shards import local, whole_shape
+from gradientmail.backend.torch.state import (
+    checksum_of,
+    mergeable,
+    own_attribute,
+    read,
+    state_places,
+    write,
+)
 from gradientmail.backend.torch.untrained import fingerprints_of
 from gradientmail.backend.torch.zero import refuse_hidden_engine
+from gradientmail.utils.schema import OUTSIDE
+from gradientmail.utils.slices import locate
 
 _UNFREEZE = (
     "If your loop freezes it for a part of each iteration, as a GAN may, unfreeze it again with "
@@ -22,12 +36,9 @@ _UNFREEZE = (
 
 
 class ModuleParameters(TorchParameters):
-    """Reads and writes a module's trainable parameters and, with ``averaged``, its float buffers.
+    """Reads and writes a module's trainable parameters, its averaged buffers, and its state."""
 
-    A buffer with infinities is a *mask*. It stays local, unless the run exchanges it.
-    """
-
-    def __init__(self, model: Any, *, averaged: bool) -> None:
+    def __init__(self, model: Any) -> None:
         """Raise ``ValueError`` if the model cannot be exchanged."""
         trained = [place for place in places(model, "parameter") if place.tensor.requires_grad]
         if not trained:
@@ -36,24 +47,42 @@ class ModuleParameters(TorchParameters):
                 "layers first. To load a run for inference, call align before freezing or "
                 "quantizing the model (with PEFT: from_pretrained(..., is_trainable=True))"
             )
-        floats = [place for place in places(model, "buffer") if place.tensor.is_floating_point()]
         self._model = model
         self._is_training = True
-        self._is_deferred = False
         self._trained = _by_name(trained)
-        self._averageable = _by_name(floats if averaged else [])
+        self._averageable = _by_name(
+            [one for one in places(model, "buffer") if can_exchange(one.tensor)]
+        )
+        self._optimizers = Optimizers()
+        self._mergeable = [module for _, _, module in modules(model) if mergeable(module)]
         self._remember_structure()
-        buffers = {
-            name: place for name, place in self._averageable.items() if not _is_mask(place.tensor)
-        }
-        super().__init__(torch, {place.name: place.tensor for place in trained}, buffers)
+        super().__init__(torch, {place.name: place.tensor for place in trained}, {})
         self._check_masters()
         check_memory(self.tensors())
-        unsent = [place for place in floats if place.name not in buffers]
-        if averaged:
-            # Only masks are left. A running minimum or maximum begins as infinities alone.
-            unsent = [place for place in unsent if local(place.tensor).isinf().all()]
-        self.local_buffers = tuple(sorted(place.name for place in unsent))
+        self.defaults = frozenset(self._averageable.keys() & _statistics(model))
+
+    @property
+    def buffers(self) -> frozenset[str]:  # type: ignore[override]
+        """The floating-point buffers, except masks and ranges that hold an infinity."""
+        named = self._averageable.items()
+        return frozenset(name for name, place in named if not _is_mask(place.tensor))
+
+    @override
+    def add_optimizers(self, optimizers: Sequence[Any], *, follows_copies: bool) -> None:
+        self._optimizers = Optimizers(self._parameters.values(), follows_copies=follows_copies)
+        self._optimizers.watch(optimizers)
+        self.defaults |= {name for name, one in self._outside().items() if can_exchange(one)}
+
+    def _outside(self) -> dict[str, Tensor]:
+        return {f"{OUTSIDE}{index}": one for index, one in enumerate(self._optimizers.outside)}
+
+    @override
+    def select(self, names: Container[str]) -> None:
+        parameters = {name: place.tensor for name, place in self._trained.items()}
+        parameters |= {name: one for name, one in self._outside().items() if name in names}
+        buffers = {name: place for name, place in self._averageable.items() if name in names}
+        self._select(parameters, buffers)
+        check_memory(self.tensors())
 
     def fingerprints(self) -> Mapping[str, str]:
         """The fingerprints of frozen parameters, buffers, tensor attributes and ties."""
@@ -67,38 +96,99 @@ class ModuleParameters(TorchParameters):
         built = (tensor for tensor in frozen if not torch.nn.parameter.is_lazy(tensor))
         return sum(math.prod(whole_shape(tensor)) for tensor in built)
 
-    def defer_buffers(self) -> None:
-        """Let ``average_only`` choose any of the floating-point buffers, or none."""
-        self._is_deferred = True
-        buffers = places(self._model, "buffer")
-        self._averageable = {
-            place.name: place for place in buffers if place.tensor.is_floating_point()
-        }
-
-    def average_only(self, names: frozenset[str]) -> None:
-        """Average only the buffers and masks in ``names``; do nothing if the model lacks any."""
-        if (names or self._is_deferred) and names <= self._averageable.keys():
-            finite = {name for name, place in self._buffers.items() if not _is_mask(place.tensor)}
-            self.local_buffers = tuple(sorted(finite.union(self.local_buffers) - names))
-            self._select(self._parameters, {name: self._averageable[name] for name in names})
-
     def bind_as_before(self) -> bool:
-        """Use the old names and average all masks, as the oldest runs; return if it differs."""
-        before = self.schema
+        """Use the old names, as the oldest runs do; return whether they differ."""
+        before = self._trained.keys() | self._averageable.keys()
         self._trained = {place.old_name: place for place in self._trained.values()}
         self._averageable = {place.old_name: place for place in self._averageable.values()}
-        buffers = dict[str, Place]() if self._is_deferred else self._averageable
-        self._select({name: place.tensor for name, place in self._trained.items()}, buffers)
-        return self.schema != before
+        self.select(())
+        return before != self._trained.keys() | self._averageable.keys()
 
     def end_training(self) -> None:
         """From now on, ``check`` accepts parameters that were frozen, unfrozen or added."""
         self._is_training = False
 
-    def snapshot(self, arrays: Mapping[str, Array], sums: Sums) -> tuple[Callable[[], None], Sums]:
-        """``check``, then take the snapshot."""
-        self.check()
-        return super().snapshot(arrays, sums)
+    # Writing
+
+    @override
+    def apply(self, staged: Mapping[str, Array], *, mixing: float = 0.0) -> None:
+        with self._loading(staged):
+            super().apply(staged, mixing=mixing)
+
+    @override
+    def carry_over(
+        self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
+    ) -> bool:
+        with self._loading(staged):
+            return super().carry_over(staged, origin, share)
+
+    @contextmanager
+    def _loading(self, names: Iterable[str]) -> Generator[None]:
+        """Wrap a write: unmerge adapters meanwhile, and let copies of the weights follow."""
+        tensors = {locate(name, self._shapes)[0] for name in names} & self._parameters.keys()
+        with ExitStack() as stack:
+            for layer in self._mergeable if tensors else ():
+                if layer.merged and not layer.training:  # some layers merge in ``eval``
+                    stack.callback(layer.eval)
+                    layer.train()
+                if layer.merged and self._is_training:
+                    raise ValueError(
+                        f"the model's {type(layer).__name__} has merged its adapter, so it would "
+                        "ignore the run's. Unmerge it first (with PEFT: model.unmerge_adapter())"
+                    )
+            if tensors:
+                stack.enter_context(self._optimizers.following(map(self._whole, tensors)))
+            yield
+
+    @override
+    def reset_optimizers(self) -> bool:
+        for module in self._model.modules():  # unless the run has restored its statistics
+            can_reset = own_attribute(module, "reset_running_stats")
+            if can_reset and not is_finite(module.buffers(recurse=False)):
+                module.reset_running_stats()
+        return self._optimizers.reset()
+
+    # The state
+
+    def _state(self) -> dict[str, Place]:
+        """The places of all tensors that are not exchanged, nor views of those that are."""
+        exchanged = [self._whole(spec.name) for spec in self.schema]
+        ids = set(map(id, exchanged))
+        storages = set(map(storage_of, exchanged)) - {0}
+        outside = self._outside()
+        found = chain(state_places(self._model), (Place(x, x, outside, x) for x in outside))
+        return {
+            place.name: place
+            for place in found
+            if id(place.tensor) not in ids and storage_of(place.tensor) not in storages
+        }
+
+    @override
+    def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
+        chosen = (item for item in self._state().items() if names is None or item[0] in names)
+        found = ((name, checksum_of(place.tensor)) for name, place in chosen)
+        return {name: checksum for name, checksum in found if checksum is not None}
+
+    @override
+    def read_state(self, names: Collection[str]) -> State:
+        found = self._state()
+        values = {name: getattr(found.get(name), "tensor", None) for name in names}
+        return {name: read(tensor) for name, tensor in values.items() if tensor is not None}
+
+    @override
+    def write_state(self, state: State) -> None:
+        found = self._state()
+        for name, values in state.items():
+            if name in found:
+                write(found[name], values)
+            elif name.startswith(OUTSIDE):
+                self._optimizers.loaded[int(name.removeprefix(OUTSIDE))] = values
+
+    @override
+    def sample(self, name: str) -> Any:
+        return elements_of(self._whole(name)).numpy()
+
+    # Changes of the model
 
     def _check_masters(self) -> None:
         """Raise ``ValueError`` if float32 copies of the parameters would undo each commit."""
@@ -142,8 +232,8 @@ class ModuleParameters(TorchParameters):
             for key, parameter in module._parameters.items()  # noqa: SLF001
             if parameter is not None
         }
-        for name, parameter in self._parameters.items():
-            if (self._trained[name].key, id(parameter)) not in held:
+        for name, place in self._trained.items():
+            if (place.key, id(self._parameters[name])) not in held:
                 raise _changed(f"the parameter {name!r} was removed, renamed or replaced")
         if not self._is_training:
             return
@@ -166,6 +256,8 @@ class ModuleParameters(TorchParameters):
         self._model = torch.nn.Module()
         self._trained = dict[str, Place]()
         self._averageable = dict[str, Place]()
+        self._optimizers = Optimizers()
+        self._mergeable = list[Any]()
         self._remember_structure()
 
 
@@ -181,16 +273,18 @@ def _by_name(found: list[Place]) -> dict[str, Place]:
     return named
 
 
+def _statistics(model: Any) -> Iterator[str]:
+    """The names of the norm layers' statistics, unless a layer is frozen and in eval mode."""
+    for prefix, _, module in modules(model):
+        is_trained = any(tensor.requires_grad for tensor in module.parameters(recurse=False))
+        if own_attribute(module, "track_running_stats") and (is_trained or module.training):
+            yield from (prefix + "running_mean", prefix + "running_var")
+
+
 def _is_mask(buffer: Any) -> bool:
     """Whether a buffer holds an infinity, but no NaN."""
-    try:
-        return bool(local(buffer).isinf().any() and not local(buffer).isnan().any())
-    except (RuntimeError, ValueError):  # sparse or lazy, which ``tensor_spec`` refuses
-        return False
+    return bool(local(buffer).isinf().any() and not local(buffer).isnan().any())
 
 
 def _changed(what: str) -> ValueError:
-    return ValueError(
-        f"{what} since the session began. All nodes of a run exchange the same tensors: change "
-        "the model before or after the session, and load values in place (without assign=True)"
-    )
+    return ValueError(f"{trainable_changed(what)}, and load values in place (without assign=True)")

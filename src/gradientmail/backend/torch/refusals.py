@@ -42,6 +42,15 @@ def check_module(prefix: str, module: Any) -> None:
         )
 
 
+def can_exchange(tensor: Any) -> bool:
+    """Whether a tensor can be in a run's fragments."""
+    try:
+        tensor_spec("", tensor, "buffer")
+    except ValueError:
+        return False
+    return True
+
+
 def tensor_spec(name: str, tensor: Any, kind: Kind) -> TensorSpec:
     """The name, dtype and shape of a tensor that can be exchanged."""
     what = f"the {kind} {name!r}"

@@ -24,6 +24,11 @@ def elements_of(tensor: Tensor) -> Tensor:
     return torch.empty(0, dtype=torch.float64, device="cpu")
 
 
+def is_capturing() -> bool:
+    """Whether this thread is capturing a CUDA graph, which a copy to the host would break."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+
+
 def samples_of(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Return ``elements_of`` some of the ``tensors``, evenly spaced."""
     return [elements_of(tensor) for tensor in tensors[:: len(tensors) // TENSORS + 1]]

@@ -63,7 +63,7 @@ def resharding(model: Any) -> Callable[[], None]:
 
     If those copies stayed, the next forward pass would use them and miss a commit. All ranks must
     call the function at the same step, because the next forward pass gathers the parameters again,
-    which needs all ranks.
+    which needs all ranks. That gather then waits for the commit, not only for the optimizer.
     """
     packages = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
     classes = tuple(getattr(sys.modules.get(package), "FSDPModule", ()) for package in packages)
@@ -72,5 +72,6 @@ def resharding(model: Any) -> Callable[[], None]:
     def reshard() -> None:
         for module in sharded:
             module.reshard()
+            module.set_post_optim_event(None)
 
     return reshard

@@ -9,10 +9,12 @@ from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import REPAIR, Exchange
 from gradientmail.exchange.sealing import Payload
 from gradientmail.node.run import Fragment, Run
+from gradientmail.node.stored_state import StoredState, state_at
 from gradientmail.node.syncer.commit_reader import CommitReader, Missing
 from gradientmail.node.syncer.polling.commit_log import CommitLog
+from gradientmail.node.syncer.state_transfers import download_state
 from gradientmail.utils.clock import inline
-from gradientmail.utils.schema import TensorSpec, is_spectral
+from gradientmail.utils.schema import OUTSIDE, TensorSpec, is_spectral
 from gradientmail.utils.slices import byte_offset, whole_of
 from gradientmail.verification.reading import payloads_in
 
@@ -77,12 +79,26 @@ class CommittedModel:
         for number in range(self.round + 1 - count, self.round + 1):
             yield self._run.fragments[number % count], await self._theta(number)
 
+    async def state(self) -> StoredState | None:
+        """Download the model's state. Call it before the fragments, since it is deleted first."""
+        manifest = self._run.manifest
+        payloads = self._commit_reader.payloads
+        if self._wanted is None:
+            return await download_state(manifest, self._commit_log, payloads)
+        try:
+            return await state_at(self._exchange, manifest, payloads, self.round)
+        except PayloadCorrupt:
+            await self._theta(self.round)  # says so if the round is no longer stored
+            raise
+
     async def read(self, write: Callable[[str, memoryview, int], None]) -> None:
-        """Call ``write(name, data, start)`` for all bytes of all tensors, a fragment at a time."""
+        """Call ``write(name, data, start)`` for the model's tensors, a fragment at a time."""
         names = {spec.name for spec in self._run.schema}
         unit_vectors = {name for name in self._run.averaged if is_spectral(name, names)}
         async for fragment, payload in self.fragments():
             for spec in fragment.specs:
+                if spec.name.startswith(OUTSIDE):
+                    continue
                 data = payload.data(spec.name)
                 if spec.name in unit_vectors:
                     data = _normalized(data, spec)

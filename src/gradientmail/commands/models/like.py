@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from gradientmail.commands.models.contents import Contents
 from gradientmail.commands.models.parts import (
     ADAPTER_CONFIG,
     MODULE_LISTS,
@@ -16,7 +17,6 @@ from gradientmail.commands.models.parts import (
 from gradientmail.commands.models.tensor_match import MOMENTS, WAY_OUT, Match, match, untrained_of
 from gradientmail.events.base import shown_names
 from gradientmail.exchange import layout
-from gradientmail.exchange.records import Manifest
 from gradientmail.utils.safetensors_file import SavedTensor
 
 WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".ot", ".onnx")
@@ -64,7 +64,7 @@ class Like:
     warnings: Sequence[str] = ()
 
 
-def read_like(folder: Path, manifest: Manifest) -> Like:
+def read_like(folder: Path, contents: Contents) -> Like:
     """Match a folder with the run.
 
     Raises ``ValueError`` if it holds another model, and ``ProtocolError`` if it is incomplete.
@@ -72,14 +72,14 @@ def read_like(folder: Path, manifest: Manifest) -> Like:
     if not folder.is_dir():
         advice = "save_pretrained writes one, or save the model as FOLDER/model.safetensors"
         raise NotADirectoryError(errno.ENOTDIR, f"not a folder: {advice}", str(folder))
-    parts = find_parts(folder, manifest)
+    parts = find_parts(folder, contents)
     has_modules = len(parts) > 1 or any((folder / name).exists() for name in MODULE_LISTS)
     weights: list[WeightFile] = []
     warnings: list[str] = []
     files: dict[Path, Path] = {}
     for part in parts:
-        names = _adapter_names(part, manifest) if part.is_adapter else part.names
-        found = match(manifest, part.saved, names)
+        names = _adapter_names(part, contents) if part.is_adapter else part.names
+        found = match(contents, part.saved, names)
         # Loading rebuilds tables and masks, but no weights.
         lacking = [name for name in found.absent if name.rpartition(".")[2] == "weight"]
         if has_modules:
@@ -110,17 +110,17 @@ def _other_files(folder: Path) -> Iterator[Path]:
                 yield path
 
 
-def _adapter_names(part: Part, manifest: Manifest) -> dict[str, str]:
+def _adapter_names(part: Part, contents: Contents) -> dict[str, str]:
     """The names under which PEFT saves the trained adapter, with any frozen parts of it."""
     saved = {old.tensor.name for old in part.saved}
-    trained = [spec.name for spec in manifest.model_schema if spec.name in part.names]
+    trained = [spec.name for spec in contents.schema if spec.name in part.names]
     matches = (re.search(r"\.lora_\w+\.([^.]+)\.weight$", name) for name in trained)
     adapters = {found[1] for found in matches if found}
     for inner in (part.folder / adapter for adapter in sorted(adapters)):
         if (inner / ADAPTER_CONFIG).exists():
             raise ValueError(f"the run trains the adapter {inner.name!r}: pass {inner} as --like")
     halves = tuple(f".lora_{half}.{adapter}.weight" for adapter in adapters for half in "AB")
-    frozen = [name for name in untrained_of(manifest) if name.endswith(halves) or name in saved]
+    frozen = [name for name in untrained_of(contents) if name.endswith(halves) or name in saved]
     ours = (name for name in trained + frozen if name in part.names)
     names = {name: re.sub(ADAPTER_NAME, r"\1", part.names[name]) for name in ours}
     for pattern, alias in ADAPTER_ALIASES.items():
@@ -192,6 +192,5 @@ def _warnings(folder: Path, found: Match, lacking: Sequence[str]) -> Iterator[st
         yield (
             "the run does not hold the batch norm statistics "
             f"({shown_names(sorted(statistics))}), so they are copied from {folder}. They are "
-            "only correct if a node saved that folder after training. To store them in a run, use "
-            'buffers="average"'
+            "only correct if a node saved that folder after training"
         )

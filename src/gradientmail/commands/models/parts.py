@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gradientmail.backend.fingerprints import ALIAS, of_kind
+from gradientmail.commands.models.contents import Contents
 from gradientmail.commands.models.tensor_match import splits, tensors_of
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_names
-from gradientmail.exchange.records import Manifest
 from gradientmail.utils.safetensors_file import SavedTensor, index_of, shards_in, tensors_in
 
 ADAPTER_CONFIG = "adapter_config.json"
@@ -77,14 +77,14 @@ def listed_folders(folder: Path) -> Iterator[Path]:
             yield from listed_folders(inner)
 
 
-def find_parts(folder: Path, manifest: Manifest) -> list[Part]:
+def find_parts(folder: Path, contents: Contents) -> list[Part]:
     """Divide the run's tensors among a model's parts. The last is the one at the folder's top.
 
     A subfolder or a further file gets the module that it is named after, if it holds that module's
     tensors. The last part gets the rest. A listed subfolder is a part even if it gets none.
     """
-    aliases = of_kind(manifest.untrained, ALIAS)
-    rest = {name: aliases.get(name, name) for name in (*tensors_of(manifest), *aliases)}
+    aliases = of_kind(contents.untrained, ALIAS)
+    rest = {name: aliases.get(name, name) for name in (*tensors_of(contents), *aliases)}
     listed = list(listed_folders(folder))
     top = _saved_in(weight_files(folder))
     top_names = _names(top)

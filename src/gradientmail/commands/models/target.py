@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
+from gradientmail.commands.models.contents import Contents
 from gradientmail.commands.models.like import WEIGHTS, Like
 from gradientmail.commands.models.parts import ADAPTER_CONFIG, DIFFUSERS, MODULE_LISTS
 from gradientmail.commands.models.tensor_match import match, untrained_of
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_names
-from gradientmail.exchange.records import Manifest
 from gradientmail.utils.safetensors_file import (
     SavedTensor,
     index_of,
@@ -72,17 +72,17 @@ def check_target(out: Path, folder: Path, like: Path | None) -> None:
             )
 
 
-def check_nothing_is_lost(manifest: Manifest, replaced: Iterable[Path]) -> None:
+def check_nothing_is_lost(contents: Contents, replaced: Iterable[Path]) -> None:
     """Raise ``ValueError`` if these files hold more of the run's model than the run does."""
     saved: list[SavedTensor] = []
     for path in replaced:
         with suppress(ProtocolError, OSError):  # a damaged file may be replaced
             saved += tensors_in(path)
-    found = match(manifest, saved)
+    found = match(contents, saved)
     lost = list(found.untrained)
     if not found.is_renamed:
         lost += found.unknown
-    if lost and (found.replaced or untrained_of(manifest)):  # else the files hold another model
+    if lost and (found.replaced or untrained_of(contents)):  # else the files hold another model
         raise ValueError(
             "the export would replace tensors that the run does not hold: "
             f"{shown_names(sorted(old.tensor.name for old in lost))}. Export into another folder, "

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from gradientmail.backend.fingerprints import ALIAS, of_kind
-from gradientmail.exchange.records import Manifest
+from gradientmail.commands.models.contents import Contents
 from gradientmail.utils.safetensors_file import SavedTensor
 from gradientmail.utils.schema import TensorSpec
 
@@ -53,18 +53,18 @@ class Match:
         return saved == sum(spec.count for spec in self.new)
 
 
-def untrained_of(manifest: Manifest) -> list[str]:
+def untrained_of(contents: Contents) -> list[str]:
     """The names of the model's frozen tensors and constants, without other entries about them."""
-    return [name for name, _ in manifest.untrained if not name.endswith("]")]
+    return [name for name, _ in contents.untrained if not name.endswith("]")]
 
 
-def tensors_of(manifest: Manifest) -> list[str]:
+def tensors_of(contents: Contents) -> list[str]:
     """The names of the model's trained and untrained tensors."""
-    return [*(spec.name for spec in manifest.model_schema), *untrained_of(manifest)]
+    return [*(spec.name for spec in contents.schema), *untrained_of(contents)]
 
 
 def match(
-    manifest: Manifest, saved: Iterable[SavedTensor], names: Mapping[str, str] | None = None
+    contents: Contents, saved: Iterable[SavedTensor], names: Mapping[str, str] | None = None
 ) -> Match:
     """Match the run's tensors with the ``saved`` ones, whose names may differ by one prefix.
 
@@ -72,11 +72,11 @@ def match(
     ``ValueError`` if the prefix is ambiguous.
     """
     if names is None:
-        names = {name: name for name in tensors_of(manifest)}
-    specs = [spec for spec in manifest.model_schema if spec.name in names]
+        names = {name: name for name in tensors_of(contents)}
+    specs = [spec for spec in contents.schema if spec.name in names]
     unmatched = {_modern(old.tensor.name): old for old in saved}
     names, outside = _with_prefix(names, [spec.name for spec in specs], unmatched)
-    expected = [name for name in untrained_of(manifest) if name in names]
+    expected = [name for name in untrained_of(contents) if name in names]
     absent = [name for name in expected if names[name] not in unmatched]
 
     new: list[TensorSpec] = []
@@ -89,7 +89,7 @@ def match(
             replaced.append((spec, old))
 
     known = set(names.values())
-    aliases = of_kind(manifest.untrained, ALIAS)
+    aliases = of_kind(contents.untrained, ALIAS)
     trained = {spec.name for spec, _ in replaced}
     tied: list[SavedTensor] = []
     untrained: list[SavedTensor] = []

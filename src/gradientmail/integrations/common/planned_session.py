@@ -3,7 +3,7 @@
 This module imports no framework.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -36,9 +36,8 @@ class PlannedSession(Session):
         options: Mapping[str, Any],
         plan: JobPlan,
         *,
-        names: Mapping[int, str] | None = None,
+        optimizers: Sequence[object] = (),
         optimizer_kind: OptimizerKind | None = None,
-        reset_state: Callable[[], None] | None = None,
         describe: "Callable[[PlannedSession], Job] | None" = None,
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
@@ -46,7 +45,7 @@ class PlannedSession(Session):
         ``describe`` is called once the model holds the run's weights, so that a finished run can
         refuse a different job. The other arguments are as in ``Driver``.
         """
-        self._given_driver = Driver(plan, names or {}, optimizer_kind, reset_state)
+        self._given_driver = Driver(plan, optimizers, optimizer_kind)
         super().__init__(model, mailbox, **options)
         try:
             self.job = JobProgress(self._worker, self._join_result, plan)
@@ -56,7 +55,9 @@ class PlannedSession(Session):
             raise
 
     def _driver(self) -> Driver:
-        return self._given_driver
+        driver = self._given_driver
+        self._given_driver = Driver()  # a closed session must not hold the optimizers
+        return driver
 
     def count_step(self, counted: int, loss: object) -> None:
         """In a node of one process, count a step whose batches hold this many samples."""

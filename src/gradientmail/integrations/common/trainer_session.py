@@ -17,7 +17,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from gradientmail.backend.torch.not_finite import reset_not_finite
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import CheckpointCaution, Event, JobCaution, NothingShared, RunUnfinished
 from gradientmail.events.metrics import ROUND, metrics_of
@@ -38,7 +37,7 @@ from gradientmail.session.job.early_stops import data_of_early_stops, record_ear
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
-from gradientmail.session.loop.rates import innermost, kind_of, scale_rates
+from gradientmail.session.loop.rates import kind_of, scale_rates
 from gradientmail.session.session import Session, worker_of
 from gradientmail.utils import child_processes, stop_signals
 
@@ -80,15 +79,13 @@ class TrainerSession:
         ranks: int,
         sharing: int = 1,
         optimizers: Iterable[Any] = (),
-        beside: Mapping[str, object] | None = None,
         job: Job | None = None,
         script_weights: WeightSample | None = None,
         is_fine_tuning: bool = False,
     ) -> None:
         """Join the run. If the trainer has several ``ranks``, they are one node.
 
-        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it. The modules
-        among ``beside`` give names to parameters that are trained, but are not in ``model``.
+        Each batch goes to ``sharing`` consecutive ranks, of which the first counts it.
         The caller must pass each of the ``optimizers`` to ``scale_rates`` too.
         ``script_weights`` are those that ``job`` describes, if the model no longer holds them.
         ``is_fine_tuning`` says that the trainer's method is fine-tuning, whatever the weights.
@@ -154,9 +151,8 @@ class TrainerSession:
             arguments.mailbox,
             self._session_options(rank),
             job_plan,
-            names=_parameter_names(beside or {}),
+            optimizers=self._optimizers,
             optimizer_kind=kind_of(self._optimizers),
-            reset_state=self._reset_not_finite,
             describe=partial(_after_joining, job, model, before) if job else None,
         )
         self.session: PlannedSession | None = session
@@ -189,9 +185,6 @@ class TrainerSession:
         if self._ranks > 1:
             options.setdefault("group", dist.group.WORLD)
         return options
-
-    def _reset_not_finite(self) -> None:
-        reset_not_finite(self._model, map(innermost, self._optimizers))
 
     def emit(self, event: Event) -> None:
         """Send an event to the user's callbacks, also after leaving. Only the first rank does."""
@@ -493,15 +486,6 @@ def _after_joining(job: Job, model: nn.Module, before: WeightSample, session: Se
     if session.rounds_seen >= 0 and before.is_unchanged():
         return replace(job, weights=base_weights(model, is_fresh=False))
     return job
-
-
-def _parameter_names(modules: Mapping[str, object]) -> dict[int, str]:
-    return {
-        id(parameter): name
-        for prefix, module in modules.items()
-        if isinstance(module, nn.Module)
-        for name, parameter in module.named_parameters(prefix)
-    }
 
 
 def tell_of_rest(session: Session) -> None:

@@ -93,7 +93,6 @@ class Fit:
             ranks=trainer.world_size,
             sharing=mesh["tensor_parallel"].size() if is_parallel else 1,
             optimizers=trainer.optimizers,
-            beside={"": trainer.lightning_module},
             job=self._checkpoints.job,
             script_weights=self._checkpoints.script_weights,
         )

@@ -92,7 +92,6 @@ class TrainCall:
             ranks=args.world_size,
             sharing=_sharing(trainer),
             optimizers=[trainer.optimizer],
-            beside=vars(trainer),
             job=checkpoints.job,
             is_fine_tuning=_is_post_training(args),
         )

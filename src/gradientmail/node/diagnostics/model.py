@@ -1,13 +1,12 @@
 """Reports models that differ from the run's, stand still or move too far."""
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from gradientmail.algorithm.precision import QUANTIZED
 from gradientmail.backend.base import Parameters
 from gradientmail.backend.fingerprints import differing
 from gradientmail.events import (
     BuffersQuantized,
-    BuffersStayLocal,
     DeltaTooLong,
     Event,
     ParametersStandStill,
@@ -17,20 +16,20 @@ from gradientmail.events.reporting import is_due
 from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.run import Run, is_outlier
 from gradientmail.node.syncer.facts import DeltaSent, Fact, RoundRead
+from gradientmail.upgrade.statistics import missing_statistics
 
 ALIKE = 3
 """Unchanged deltas are reported after this many in a row, then twice as many."""
 
 
-def model_warnings(parameters: Parameters, run: Run, buffers: str | None) -> Iterator[Event]:
-    """The reasons why a model that loads a commit may not compute what the run has trained."""
-    local = parameters.local_buffers
-    if local:
-        yield BuffersStayLocal(buffers=local, infinite=buffers == "average")
+def model_warnings(parameters: Parameters, run: Run, state: Container[str]) -> Iterator[Event]:
+    """The reasons why a model with the run's weights and ``state`` may compute something else."""
+    yield from missing_statistics(run.manifest.untrained, state)
     rounded = run.averaged - run.exact
     if rounded and {run.algorithm.delta_dtype, run.algorithm.commit_dtype} & set(QUANTIZED):
         yield BuffersQuantized(buffers=tuple(sorted(rounded)))
-    parts = differing(parameters.fingerprints(), dict(run.manifest.untrained))
+    others = differing(parameters.fingerprints(), dict(run.manifest.untrained))
+    parts = tuple(name for name in others if name not in state)
     if parts:
         yield UntrainedPartsDiffer(parts=parts, created_by=run.manifest.created_by)
 

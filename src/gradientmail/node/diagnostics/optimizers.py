@@ -1,7 +1,4 @@
-"""Finds parameters that a model's PyTorch optimizer trains, although they are not in the model.
-
-It also passes the first gradients on to the comparison of the nodes' batches, and checks that the
-optimizer does not pull the model towards a copy of the weights.
+"""Passes the first steps of a model's PyTorch optimizer on to the checks that need them.
 
 A session may not know the optimizer. So one global hook sees the steps of all optimizers, and each
 session examines the first that trains its model. The hook stays, since removing it could break
@@ -10,17 +7,13 @@ the iteration of another thread's step.
 
 import sys
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from gradientmail.events import Event, OptimizerKeepsWeights, ParametersStayLocal
 from gradientmail.node.diagnostics.same_batches import FirstBatches
 from gradientmail.node.diagnostics.skipped_steps import SkippedSteps
-
-if TYPE_CHECKING:
-    from gradientmail.node.diagnostics.weight_copies import CopyDetector
 
 type StepCheck = Callable[[Sequence[Any]], bool]
 """Gets the model's trained parameters after a step. Returns whether it needs another step."""
@@ -31,29 +24,23 @@ _watches: list[weakref.ref["OptimizerWatch"]] = []
 class OptimizerWatch:
     """Checks the PyTorch optimizer that trains a session's model, through a global step hook.
 
-    It warns once of trained parameters that are not synchronized, and of an optimizer that keeps
-    its own copy of the weights. The hook refers to it only weakly, so its owner must keep it alive.
+    The hook refers to it only weakly, so its owner must keep it alive.
     """
 
     def __init__(
         self,
         exchanged: frozenset[int],
-        names: Mapping[int, str],
-        emit: Callable[[Event], None],
         first_batches: FirstBatches,
         skipped_steps: SkippedSteps,
         check: StepCheck | None = None,
     ) -> None:
-        """``exchanged`` has the ``id`` of each of the model's parameters; ``names``, of others."""
+        """``exchanged`` has the ``id`` of each of the model's parameters."""
         self.exchanged = exchanged
         self.is_waiting = True
         self.skipped_steps = skipped_steps
-        self._names = names
-        self._emit = emit
         self._first_batches = first_batches
         self._check = check
         self._optimizer_id: int | None = None
-        self._copies: CopyDetector | None = None
         if "torch.optim.optimizer" in sys.modules:
             _install_hook()
             _watches.append(weakref.ref(self, _watches.remove))
@@ -61,37 +48,14 @@ class OptimizerWatch:
     @property
     def is_observing(self) -> bool:
         """Whether anything is left to find out from the optimizer's steps."""
-        observes_copies = self._copies is not None and self._copies.is_observing
-        return self._check is not None or observes_copies or self._first_batches.wants_norms
+        return self._check is not None or self._first_batches.wants_norms
 
-    def examine(self, optimizer: Any, watches: list["OptimizerWatch"]) -> None:
-        """If ``optimizer`` trains this model, name its parameters that no session exchanges."""
+    def examine(self, optimizer: Any) -> None:
+        """Watch ``optimizer`` from now on, if it trains this model."""
         trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
-        if self.exchanged.isdisjoint(map(id, trained)):
-            return
-        from gradientmail.node.diagnostics.weight_copies import CopyDetector
-
-        self.is_waiting = False
-        self._optimizer_id = id(optimizer)
-        self._copies = CopyDetector()
-        private = tuple(
-            self._names.get(id(tensor), f"one of the shape {list(tensor.shape)}")
-            for tensor in trained
-            if tensor.requires_grad and not any(id(tensor) in other.exchanged for other in watches)
-        )
-        if private:
-            self._emit(ParametersStayLocal(tensors=private))
-
-    def check_copies(self, optimizer: Any) -> None:
-        """Warn if the step that ``optimizer`` has made shows that it keeps its own weights."""
-        copies = self._copies
-        if id(optimizer) != self._optimizer_id or copies is None or not copies.is_observing:
-            return
-        try:
-            if copies.has_pulled(optimizer):
-                self._emit(OptimizerKeepsWeights(optimizer=type(optimizer).__name__))
-        except Exception:  # its state may hold anything, and training must go on
-            copies.is_observing = False
+        if not self.exchanged.isdisjoint(map(id, trained)):
+            self.is_waiting = False
+            self._optimizer_id = id(optimizer)
 
     def run_check(self, optimizer: Any) -> None:
         """Pass the step that ``optimizer`` has made to the ``StepCheck``, while that needs one."""
@@ -140,8 +104,7 @@ def _check(optimizer: Any) -> None:
     for watch in watches:
         watch.skipped_steps.note_step(optimizer)
         if watch.is_waiting:
-            watch.examine(optimizer, watches)
+            watch.examine(optimizer)
         if watch.is_observing:
             watch.run_check(optimizer)
             watch.note_gradient(optimizer)
-            watch.check_copies(optimizer)

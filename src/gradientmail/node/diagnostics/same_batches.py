@@ -34,7 +34,8 @@ class Description(NamedTuple):
     """A fingerprint of a node's first batches: their digest, their losses, or example hashes."""
 
     digest: str = ""
-    losses: Sequence[Any] = ()
+    losses: Callable[[], Sequence[float]] = tuple
+    """Reads them on any thread, which may block."""
     """Any thread may pass them to ``float``."""
     examples: tuple[int, ...] = ()
 
@@ -88,7 +89,7 @@ class FirstBatches:
 
     def _send_if_due(self, series: list[Any]) -> None:
         if len(series) == FIRST_LOSSES or (len(series) == FEW_LOSSES and not self._examples):
-            self._send(Description(losses=list(map(self._own.readable, series))))
+            self._send(Description(losses=self._own.readable_series(series.copy())))
 
     def add_digest(self, digest: str) -> None:
         """Describe the batches by their contents. Augmented ones show only in the losses."""

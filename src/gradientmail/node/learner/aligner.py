@@ -6,6 +6,7 @@ from gradientmail.backend.base import Parameters
 from gradientmail.events import Aligned, ParametersNotFinite
 from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import RoundRecord
+from gradientmail.node.learner.model_state import ModelState
 from gradientmail.node.learner.shared_state import Arrival, Origin, Repair, SharedState
 from gradientmail.node.learner.snapshots import Snapshots
 from gradientmail.node.run import Run, round_of
@@ -25,6 +26,7 @@ class Aligner:
         shared_state: SharedState,
         snapshots: Snapshots,
         *,
+        model_state: ModelState,
         name: str,
         carry: float | None,
     ) -> None:
@@ -33,6 +35,7 @@ class Aligner:
         self._shared_state = shared_state
         self._counts = shared_state.counts
         self._snapshots = snapshots
+        self._model_state = model_state
         self._name = name
         self._carry = carry
         self.waited = 0.0
@@ -148,6 +151,7 @@ class Aligner:
         self._counts.discard(restored, self._run.algorithm.total_samples)
         self._snapshots.take_back(repair)
         if spoiled:
+            self._model_state.settle()
             # Report at once: the user must reset NaN optimizer state before the next step.
             tensors = tuple(sorted(spoiled))
             this_repair = self._shared_state.rounds_seen, tensors
@@ -156,7 +160,6 @@ class Aligner:
                 round=repair.round,
                 beyond=tuple(sorted(spoiled - not_finite_now)),
                 again=this_repair == self._last_repair,
-                local_buffers=self._parameters.local_buffers,
                 averaged=tuple(name for name in tensors if name in self._parameters.averaged),
             )
             self._last_repair = this_repair

@@ -181,9 +181,10 @@ class JobEnd:
         self._silence.begin(anew=True)
         self._quiet_since = None
 
-    def lacks_quorum(self) -> bool:
-        """Whether a job's rounds may be waiting for another live node, which may be evaluating."""
-        return self._needs_others and self._shared_state.live > 1
+    def is_excused(self) -> bool:
+        """Whether the rounds wait for the state's upload, or for a node that may be evaluating."""
+        shared_state = self._shared_state
+        return shared_state.is_storing_state or (self._needs_others and shared_state.live > 1)
 
     # Without work
 
@@ -193,7 +194,7 @@ class JobEnd:
             return False
         self.flush.begin()
         if self.flush.publish():
-            self.patience.tick(is_excused=self.lacks_quorum())
+            self.patience.tick(is_excused=self.is_excused())
             self._quiet_since = None
             return True
         own = self._own_supply()

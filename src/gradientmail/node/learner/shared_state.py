@@ -30,6 +30,7 @@ from gradientmail.node.learner.length import Length
 from gradientmail.node.learner.step_time import LoopLoad
 from gradientmail.node.run import Fragment, arrays_over
 from gradientmail.node.states import StopReason
+from gradientmail.node.stored_state import StoredState
 from gradientmail.utils.buffers import Take
 from gradientmail.utils.pages import touch
 
@@ -146,6 +147,20 @@ class Repair(NamedTuple):
     """The tensors that were not finite. It is empty if the delta could not be computed."""
 
 
+class StateCopy(NamedTuple):
+    """A copy of the model's state to upload: the tensors that differ from the version ``base``."""
+
+    number: int
+    base: StoredState | None
+    arrays: Mapping[str, Any]
+
+    @property
+    def nbytes(self) -> int:
+        """About the size of its payload."""
+        changed = sum(array.nbytes for array in self.arrays.values())
+        return max(changed, self.base.record.payload.size if self.base else 0)
+
+
 class Supply(Protocol):
     """The positions of one sharded data set that a node has yet to train on."""
 
@@ -202,6 +217,9 @@ class SharedState:
     signal: int | None = None
     """The ``stop_on`` signal that was received, if any. Any thread may set it."""
     outbox: deque[Outgoing] = field(default_factory=deque)
+    state_copies: deque[StateCopy] = field(default_factory=deque)
+    keeps_state_local: bool = False
+    """Whether the node neither offers the model's state, nor loads the run's."""
     events: deque[Event] = field(default_factory=deque)
     next_publish: NextPublish = field(default_factory=NextPublish)
     exchange_share: float = 0.0
@@ -242,6 +260,10 @@ class SharedState:
 
     news: bool = False
     arrivals: deque[Arrival] = field(default_factory=deque)
+    state: StoredState | None = None
+    """The newest version of the model's state. The model may not hold it yet."""
+    is_storing_state: bool = False
+    """Whether the first attempt to upload a copy of the state is under way."""
     repairs: deque[Repair] = field(default_factory=deque)
     snapshot_buffers: dict[int, SnapshotBuffer] = field(default_factory=dict)
     """The prepared snapshot buffers, by fragment."""
@@ -319,8 +341,9 @@ class SharedState:
 
     def release(self) -> None:
         """Release the queued buffers. Call it after the event loop has ended."""
-        for queued in (self.outbox, self.arrivals, self.snapshot_buffers):
+        for queued in (self.outbox, self.arrivals, self.snapshot_buffers, self.state_copies):
             queued.clear()
+        self.state = None
 
     # The syncer's side
 

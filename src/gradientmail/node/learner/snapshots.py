@@ -12,6 +12,7 @@ from gradientmail.algorithm.node_rates import RateFactor
 from gradientmail.backend.base import Parameters
 from gradientmail.exchange.records import LoopState, RoundRecord
 from gradientmail.node.learner.metrics import add_metrics
+from gradientmail.node.learner.model_state import ModelState
 from gradientmail.node.learner.shared_state import Outgoing, Repair, SharedState, SnapshotBuffer
 from gradientmail.node.learner.step_time import LoopLoad, StepTime
 from gradientmail.node.run import Fragment, Run
@@ -41,6 +42,7 @@ class Snapshots:
         run: Run,
         shared_state: SharedState,
         *,
+        model_state: ModelState,
         make_buffer: Callable[[Fragment], SnapshotBuffer],
         timer: SnapshotTimer,
         step_time: StepTime,
@@ -50,6 +52,7 @@ class Snapshots:
         self._run = run
         self._shared_state = shared_state
         self._counts = shared_state.counts
+        self._model_state = model_state
         self._make_buffer = make_buffer
         self._timer = timer
         self._step_time = step_time
@@ -108,6 +111,7 @@ class Snapshots:
             return False
         counters = self._counters()
         if self.is_flushing:
+            self._model_state.offer_if_due(is_flushing=True)
             step = self._counts.step
             counters = replace(
                 counters, overwritten_at=(step - self._owes(),) * len(counters.overwritten_at)
@@ -124,10 +128,14 @@ class Snapshots:
             if round_number > seen and step == counts.step
         }
         is_untold = counts.trail.by_count and bool(self._shared_state.length.ledger.goals)
-        return (is_untold and not sent) or any(
-            counters.committed < counts.step
-            for index, counters in enumerate(counts.fragments)
-            if index not in sent
+        return (
+            self._model_state.is_unsent
+            or (is_untold and not sent)
+            or any(
+                counters.committed < counts.step
+                for index, counters in enumerate(counts.fragments)
+                if index not in sent
+            )
         )
 
     def gap(self) -> int:
@@ -165,6 +173,8 @@ class Snapshots:
             fragment
         )
         ready, metrics = self._parameters.snapshot(buffer.arrays, self._metrics)
+        self._model_state.offer_if_due(is_flushing=self.is_flushing)
+        self._model_state.is_unsent = False
         if self._counts.step in dict(self._published).values() and not self.is_flushing:
             metrics = self._sent_metrics  # each round of a step reports its loss
         self._sent_metrics = metrics

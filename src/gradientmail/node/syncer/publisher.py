@@ -20,6 +20,7 @@ from gradientmail.node.syncer.facts import DeltaSent
 from gradientmail.node.syncer.own_deltas import OwnDeltas
 from gradientmail.node.syncer.pending_snapshots import PendingSnapshots
 from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
+from gradientmail.node.syncer.state_transfers import StateTransfers
 from gradientmail.node.syncer.timekeeper import Timekeeper
 from gradientmail.utils.clock import Signal, wait_any
 
@@ -45,6 +46,7 @@ class Publisher:
         commits: Commits,
         woken: Signal,
         evaluations: EvaluationWriter,
+        states: StateTransfers,
         timekeeper: Timekeeper,
     ) -> None:
         """``woken`` is set whenever the shared state has changed."""
@@ -54,6 +56,7 @@ class Publisher:
         self._snapshot_buffers = snapshot_buffers
         self._pending_snapshots = pending_snapshots
         self._evaluations = evaluations
+        self._states = states
         self._timekeeper = timekeeper
         self._own_deltas = own_deltas
         self._commits = commits
@@ -117,6 +120,7 @@ class Publisher:
         if delta is None:
             return
         self._evaluations.add_rare(outgoing, delta.metrics)
+        await self._states.await_upload(is_final=outgoing.final)
         sealed: Sealed | None = None
 
         async def attempt() -> None:
@@ -238,6 +242,7 @@ class Publisher:
             payload=payload,
             metrics=tuple(sorted(delta.metrics)),
             best=self._evaluations.offer(),
+            state=self._states.offer(),
             rate_factor=outgoing.rate_factor,
             repeats=self._context.run.recipe.is_repeated(self._shared_state.passes),
             loop=outgoing.loop,

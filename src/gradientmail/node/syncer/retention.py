@@ -3,14 +3,14 @@
 A round's snapshots and claims are stale once it is committed. Its payloads stay for two versions.
 After that, only the parameters of the run's retained older versions and of its best state stay.
 With incremental commits, each kept version also needs the full version that its record names, and
-the updates since.
+the updates since. A version of the model's state stays for as long as a kept round names it.
 """
 
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
 
 from gradientmail.exchange import layout
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.records import RoundRecord, StateRecord
 from gradientmail.node.run import Run
 
 type ReadRecord = Callable[[int], Awaitable[RoundRecord | None]]
@@ -22,7 +22,7 @@ def round_of(key: str) -> int | None:
     if record := layout.parse_snapshot_key(key) or layout.parse_claim_key(key):
         return record[0]
     blob = layout.parse_blob_key(key)
-    return None if blob is None or blob.kind == "init" else blob.index
+    return None if blob is None or blob.kind in ("init", "state") else blob.index
 
 
 class Retention:
@@ -56,6 +56,23 @@ class Retention:
             elif len(round_keys) > 1:
                 stale += await self._beside_parameters(round_number, round_keys)
         return stale
+
+    async def states(self) -> set[StateRecord] | None:
+        """Return the states of all rounds whose whole model is kept; None if one is unreadable."""
+        run = self._run
+        recent = range(self._last + 1)[-2 * len(run.fragments) :]
+        rounds = {*recent, *run.kept_rounds(self._last), await self._best_round(self._last)} - {-1}
+        records = [await self._record(round_number) for round_number in sorted(rounds)]
+        named = (run.manifest.state, *(record.state for record in records if record))
+        return set(filter(None, named)) if all(records) else None
+
+    async def stale_states(self, keys: Iterable[str]) -> list[str]:
+        """Return the ``keys`` of states that no kept round names, and that no round can accept."""
+        states = await self.states() or ()
+        newest = max((state.number for state in states), default=-1)
+        needed = {state.payload.key for state in states}
+        blobs = ((key, layout.parse_blob_key(key)) for key in keys if key not in needed)
+        return [key for key, blob in blobs if blob and blob.index <= newest]
 
     async def _beside_parameters(self, round_number: int, keys: list[str]) -> list[str]:
         """Return the ``keys`` of a kept round that are not needed to read its parameters."""

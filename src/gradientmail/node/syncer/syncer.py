@@ -33,6 +33,7 @@ from gradientmail.node.syncer.pending_snapshots import PendingSnapshots
 from gradientmail.node.syncer.publisher import Publisher
 from gradientmail.node.syncer.relay import Relay
 from gradientmail.node.syncer.snapshot_buffers import SnapshotBuffers
+from gradientmail.node.syncer.state_transfers import StateTransfers
 from gradientmail.node.syncer.tasks import Work
 from gradientmail.node.syncer.timekeeper import Timekeeper
 from gradientmail.utils.clock import Flag, Signal
@@ -181,6 +182,7 @@ class TrainingSyncer(Syncer):
             run, shared_state, self.poller.commit_log, context.learner, self.settings.carry
         )
         self.evaluations = EvaluationWriter(context, connection.leaving)
+        self.states = StateTransfers(context, shared_state, self.woken)
         self.fetcher = Fetcher(
             context, shared_state, parameters, snapshot_buffers, self._pending_snapshots, self.woken
         )
@@ -192,6 +194,7 @@ class TrainingSyncer(Syncer):
             own_deltas=self._own_deltas,
             commits=self._commits,
             evaluations=self.evaluations,
+            states=self.states,
             timekeeper=Timekeeper(context, shared_state, connection.began_at),
             woken=self.woken,
         )
@@ -199,9 +202,22 @@ class TrainingSyncer(Syncer):
 
         for part in (relay, publisher, self.fetcher):
             connection.tasks.start_endless(part.run())
+        if not shared_state.keeps_state_local:
+            connection.tasks.start_endless(self.states.upload())
+            connection.tasks.start_endless(self.states.download())
         connection.tasks.start_finite(self.evaluations.run())
+
+    async def bring_newest(self) -> Exception | None:
+        """Post the newest commits and state. Return the error of what is unreadable."""
+        failed = await self.fetcher.bring_newest()
+        try:
+            await self.states.bring_newest()
+        except Exception as error:
+            return failed or error
+        return failed
 
     @override
     def release(self) -> None:
         super().release()
         self._pending_snapshots.clear()
+        self.states.release()

@@ -12,8 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gradientmail.backend.statistics import is_running_statistic
-from gradientmail.backend.torch.not_finite import is_finite
+from gradientmail.backend.torch.optimizers import is_finite
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local, resharding
 from gradientmail.events import AverageNotUpdated, Callback
@@ -171,4 +170,5 @@ def _shapes(tensors: Iterable[object]) -> list[object]:
 
 def statistics_of(module: nn.Module) -> list[Tensor]:
     """The running means and variances of the norm layers in ``module``."""
-    return [buffer for name, buffer in module.named_buffers() if is_running_statistic(name)]
+    named = ((name.rpartition(".")[2], buffer) for name, buffer in module.named_buffers())
+    return [buffer for key, buffer in named if key in ("running_mean", "running_var")]

@@ -7,7 +7,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gradientmail.backend.torch.not_finite import reset_not_finite
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local
 from gradientmail.events import Callback, LoopCaution
@@ -45,6 +44,8 @@ class Script:
             )
         if not _listed(optimizer):
             raise ValueError("optimizer= is an empty list")
+        self.optimizers = _listed(optimizer)
+        """As the script has passed them, with any wrappers."""
         self.optimizer_kind = kind_of(_listed(optimizer))
         self.schedulers = Schedulers(_listed(scheduler))
         self.ema = None if ema is None else MovingAverage(model, ema, ema_decay, emit)
@@ -109,8 +110,7 @@ class Script:
         return sample_of(trained_by(self.hooks.optimizers))
 
     def reset_not_finite(self) -> None:
-        """After a NaN, reset what the restored parameters leave spoiled."""
-        reset_not_finite(self._model, self.hooks.optimizers)
+        """After a NaN, reset the moving average where it is spoiled."""
         if self.ema is not None:
             self.ema.reset_not_finite()
 

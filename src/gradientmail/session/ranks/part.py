@@ -1,18 +1,19 @@
 """One rank's part of the model, and the methods that a node's first rank calls on it remotely."""
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, NamedTuple, cast
 
 from gradientmail.backend.base import Array, Sums
 from gradientmail.backend.pieces import Piece
+from gradientmail.backend.state import State
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.shards import resharding
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import EventEmitter
-from gradientmail.node.arguments import bound
+from gradientmail.node.arguments import Binding, bound
 from gradientmail.node.learner.metrics import add_metrics
 from gradientmail.session.ranks.layout import Hop, Layout, RankPieces
 from gradientmail.session.ranks.link import Link, Transfer
@@ -59,12 +60,12 @@ class Part:
     signal: int | None = None
 
     def __init__(
-        self, link: Link, model: object, buffers: object, callbacks: Iterable[Callback]
+        self, link: Link, model: object, binding: Binding, callbacks: Iterable[Callback]
     ) -> None:
         """Do not check the model yet. ``bind`` does that, and its errors reach all ranks."""
         self._link = link
         self._model = model
-        self._buffers = buffers
+        self._binding = binding
         if not link.is_leader:
             callbacks = [callback for callback in callbacks if callback is not log_events]
         self._emit = EventEmitter(tuple(callbacks), logs=link.is_leader)
@@ -96,6 +97,7 @@ class Part:
     def release_model(self) -> None:
         """Drop the model. It fills a device, and its wrapper may keep a process group alive."""
         self._model = None
+        self._binding = Binding()
         self.reshard = lambda: None
         if hasattr(self, "own"):
             self.own.release_model()
@@ -104,11 +106,16 @@ class Part:
 
     def bind(self) -> None:
         """Find the exchanged tensors of the model."""
-        self.own = cast("ModuleParameters", bound(self.backend, self._model, self._buffers))
+        self.own = cast("ModuleParameters", bound(self.backend, self._model, self._binding))
 
-    def call[T](self, method: Callable[..., T], *arguments: object) -> T:
+    def call(self, method: str, *arguments: object) -> Any:
         """Call a method of ``ModuleParameters`` on this rank's model."""
-        return method(self.own, *arguments)
+        return getattr(self.own, method)(*arguments)
+
+    def read_state(self, names: Collection[str]) -> State:
+        """Help to gather these tensors. Only the leader returns them."""
+        state = self.own.read_state(names)
+        return state if self._link.is_leader else {}
 
     def describe(self) -> RankPieces:
         """The exchanged tensors, and this rank's piece of each."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.events import Callback, RankCaution
+from gradientmail.node.arguments import Binding
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.follower import Follower
@@ -21,7 +22,7 @@ _PIPELINES = (
 
 
 def connect(
-    model: object, group: object, buffers: object, callbacks: Iterable[Callback] = ()
+    model: object, group: object, binding: Binding, callbacks: Iterable[Callback] = ()
 ) -> "tuple[Leader | None, Follower | None]":
     """Connect this process to the other ranks of its node, waiting for them to arrive.
 
@@ -39,7 +40,7 @@ def connect(
     from gradientmail.session.ranks.rendezvous import rendezvous
 
     link = Link(rendezvous(*members))
-    part = Part(link, model, buffers, callbacks)
+    part = Part(link, model, binding, callbacks)
     if link.is_leader:
         return Leader(link, part), None
     return None, Follower(link, part)

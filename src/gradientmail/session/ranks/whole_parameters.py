@@ -10,20 +10,23 @@ follower's two threads therefore need no lock, and never wait for each other.
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import count
 from typing import Any
 
 from gradientmail.backend.base import Array, Parameters, Sums
-from gradientmail.backend.torch.module import ModuleParameters
+from gradientmail.backend.state import Checksum, State
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Event
 from gradientmail.node.learner.metrics import check_count
 from gradientmail.session.ranks.layout import layout_of
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Arrays, Order, Part
+
+SMALL_BYTES = 2**16
+"""The state's tensors of at most this size share one message."""
 
 
 class _Staged(dict[str, Array]):
@@ -62,30 +65,30 @@ class WholeParameters(Parameters):
         self.schema = own.schema
         self.identity = own.identity
         self.averaged = own.averaged
-        self.local_buffers = own.local_buffers
+        self.defaults = own.defaults
 
     def bind_as_before(self) -> bool:
         """Switch all ranks to the tensors and names of the oldest runs."""
-        changed = any(self._order(Part.call, ModuleParameters.bind_as_before))
+        changed = any(self._order(Part.call, "bind_as_before"))
         self._describe()
         return changed
 
-    def average_only(self, names: frozenset[str]) -> None:
-        """Average just the buffers ``names``, on all ranks."""
-        self._order(Part.call, ModuleParameters.average_only, names)
+    def select(self, names: Container[str]) -> None:
+        """Select the same buffers and outside parameters on all ranks."""
+        self._order(Part.call, "select", names)
         self._describe()
 
     def check(self) -> None:
         """Raise ``ValueError`` if the model has changed on any rank."""
-        self._order(Part.call, ModuleParameters.check)
+        self._order(Part.call, "check")
 
     def end_training(self) -> None:
         """Note on every rank that no step follows, so that the user may freeze the model."""
-        self._order(Part.call, ModuleParameters.end_training)
+        self._order(Part.call, "end_training")
 
     def spare_device(self) -> None:
         """Have all ranks keep commits and snapshots off their devices."""
-        self._order(Part.call, ModuleParameters.spare_device)
+        self._order(Part.call, "spare_device")
 
     def fingerprints(self) -> Mapping[str, str]:
         """The fingerprints of the leader's model. This needs no collective call."""
@@ -97,8 +100,35 @@ class WholeParameters(Parameters):
 
     def not_finite(self) -> list[str]:
         """Names of the parameters with a NaN or an infinity on any rank."""
-        answers = self._order(Part.call, ModuleParameters.not_finite)
+        answers = self._order(Part.call, "not_finite")
         return sorted({name for names in answers for name in names})
+
+    def reset_optimizers(self) -> bool:
+        """Reset the optimizers of all ranks."""
+        return all(self._order(Part.call, "reset_optimizers"))
+
+    def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
+        """The checksums of the state that all ranks have. A change on any rank shows."""
+        first, *others = self._order(Part.call, "checksums", names)
+        return {
+            name: own._replace(bits=hash((own.bits, *(other[name].bits for other in others))))
+            for name, own in first.items()
+            if all(name in other for other in others)
+        }
+
+    def read_state(self, names: Collection[str]) -> State:
+        """Gather sharded tensors, and take the leader's copy of the others."""
+        return self._order(Part.read_state, list(names))[0]
+
+    def write_state(self, state: State) -> None:
+        """Have every rank load its part. Each gets whole tensors, so large ones go one by one."""
+        small = {name: values for name, values in state.items() if values.nbytes <= SMALL_BYTES}
+        for part in (small, *({name: state[name]} for name in state if name not in small)):
+            self._order(Part.call, "write_state", part)
+
+    def sample(self, name: str) -> Any:
+        """Some elements of the leader's part."""
+        return self._part.own.sample(name)
 
     def emit(self, event: Event) -> None:
         """Call the callbacks on the training thread of every rank."""

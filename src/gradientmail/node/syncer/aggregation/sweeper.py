@@ -79,6 +79,8 @@ class Sweeper:
         if (is_due or context.poller.snapshots.were_late) and not self._is_catching_up():
             context.poller.snapshots.were_late = False
             await self._sweep_thoroughly(round_number)
+        elif any(one.final and one.state for one in collected.collector.accepted.values()):
+            await self._sweep_states(Retention(context.run, round_number, context.record))
         if beats := context.poller.roster.silent_beats():
             await sweep_beats(context.exchange.mailbox, beats)
             await context.poller.refresh_leases()
@@ -116,4 +118,14 @@ class Sweeper:
         for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
             keys = await exchange.keys(prefix, since)
             await exchange.delete(await retention.stale(keys))
+        await self._sweep_states(retention)
         self._listed = round_number
+
+    async def _sweep_states(self, retention: Retention) -> None:
+        """Delete the replaced versions of the model's state, and the offers that have lost."""
+        exchange = self._context.exchange
+        latest = self._context.poller.commit_log.latest
+        if latest is not None and latest.state is not None:
+            await exchange.delete(
+                await retention.stale_states(await exchange.keys(layout.BLOBS_STATES))
+            )

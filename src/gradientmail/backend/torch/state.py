@@ -1,0 +1,87 @@
+"""Reads and writes the buffers and frozen parameters of a PyTorch model, whatever their dtype."""
+
+import zlib
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from gradientmail.backend.numpy.chunks import Values
+from gradientmail.backend.state import Checksum, dtype_name, folded
+from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.model import stored_once
+from gradientmail.backend.torch.names import Place, modules
+from gradientmail.backend.torch.shards import is_sharded, local, piece_of, stored, whole_shape
+
+_WORDS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def own_attribute(module: Any, name: str) -> Any:
+    """Return an attribute, or None. A module's ``__getattr__`` may forward it, or raise."""
+    return getattr(module, name) if name in vars(module) or hasattr(type(module), name) else None
+
+
+def mergeable(module: Any) -> bool:
+    """Whether a layer can add an adapter to its weight. Such layers have the flag ``merged``."""
+    return isinstance(own_attribute(module, "merged"), bool)
+
+
+def state_places(model: Any) -> Iterator[Place]:
+    """Yield each entry of ``state_dict`` once, and each buffer that is still None.
+
+    The parameters that adapters merge into are left out, since only rounding changes them.
+    """
+    seen = set[int]()
+    for prefix, old_prefix, module in modules(model):
+        if mergeable(module):
+            seen.update(map(id, module.parameters()))
+        skipped = module._non_persistent_buffers_set  # noqa: SLF001
+        for table in (module._parameters, module._buffers):  # noqa: SLF001
+            for key, tensor in table.items():
+                is_new = table is module._buffers if tensor is None else id(tensor) not in seen  # noqa: SLF001
+                if is_new and key not in skipped:
+                    seen.add(id(tensor))
+                    yield Place(prefix + key, old_prefix + key, table, key)
+
+
+def checksum_of(tensor: Tensor | None) -> Checksum | None:
+    """Return a checksum of this rank's part of ``tensor``; None if that cannot be read."""
+    if tensor is None:
+        return Checksum()
+    with suppress(Exception):  # it may be lazy, sparse, offloaded, or of any subclass
+        values = stored(tensor)
+        if dtype_name(values.dtype) and (values.untyped_storage().nbytes() or not values.numel()):
+            sums = torch.cat(folded(_words(values))).cpu().numpy()
+            return Checksum(dtype_name(values.dtype), whole_shape(tensor), zlib.crc32(sums))
+    return None
+
+
+def read(tensor: Tensor) -> Values:
+    """Copy a whole tensor to the host. If it is sharded, all ranks must call this."""
+    whole: Any = tensor.detach()
+    if is_sharded(whole):
+        whole = whole.full_tensor()
+    words = _words(whole).to("cpu", copy=True).numpy()
+    return words.view(dtype_name(whole.dtype)).reshape(whole.shape)
+
+
+def write(place: Place, values: Values) -> None:
+    """Write this rank's part of ``values`` into a tensor; in place, unless the shapes differ."""
+    words = torch.tensor(values.reshape(-1).view(f"i{values.itemsize}"), device="cpu")
+    new = words.view(getattr(torch, values.dtype.name)).reshape(values.shape)
+    old = place.tensor
+    if torch.nn.parameter.is_lazy(old):
+        old.materialize(new.shape)
+    if old is None:
+        place.table[place.key] = new
+    elif old.shape != new.shape:  # an observer's range gets its shape from the first batch
+        old.data = new.to(old)
+    else:
+        target, source = stored_once(local(old).data, piece_of(place.name, old).of(new))
+        with torch.inference_mode(target.is_inference()):
+            target.copy_(source)
+
+
+def _words(tensor: Tensor) -> Tensor:
+    """View the elements as a vector of integers of their size."""
+    flat = tensor.data.reshape(-1).contiguous()
+    return flat.view(_WORDS[flat.element_size()])
