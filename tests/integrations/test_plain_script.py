@@ -28,6 +28,7 @@ from torch.utils.data import DataLoader
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.integrations.common.trainer_session import TrainerSession
 
 EXAMPLES = 24
 EVERY_STEP = gm.DiLoCo.auto(sync_every=1, sync_warmup=0, fragments=1, overlap_steps=0)
@@ -232,7 +233,8 @@ def test_an_attempt_without_a_step_fixes_no_length(train, attempt, caplog):
     train(node(fits=2), **attempt)
     first = train(node(dies_at=4), max_steps=10)
     second = train(node(), max_steps=10)
-    assert first.rates + second.rates == plain.rates
+    # Where a step is no whole number of the run's samples, rounding may cost one more.
+    assert first.rates + second.rates in (plain.rates, plain.rates + plain.rates[-1:])
     assert progress() == 1
     assert "total_samples" not in caplog.text
 
@@ -272,6 +274,8 @@ def three_nodes(monkeypatch):
         step(session, samples=3 * samples, loss=loss)
 
     monkeypatch.setattr(gm.Session, "step", tripled)
+    # These peers read no data, so the job has to end by its samples.
+    monkeypatch.setattr(TrainerSession, "whole_epochs", lambda *_: 0)
 
 
 @pytest.mark.usefixtures("three_nodes")

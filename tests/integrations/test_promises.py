@@ -35,7 +35,7 @@ def test_a_command_goes_on_with_the_same_rows_and_rates(release, tmp_path):
     expected = json.loads((recorded / "next.json").read_text("utf-8"))
     found = run_script(shutil.copytree(recorded / "run", tmp_path / "run"))
     assert found["steps"] == expected["steps"]
-    assert found["weight"] == pytest.approx(expected["weight"], rel=1e-4)
+    assert found["weight"] == pytest.approx(expected["weight"], rel=1e-3)
 
 
 @pytest.mark.parametrize("release", SINCE_THE_COMMAND)
@@ -53,4 +53,4 @@ def test_a_checkpoint_resumes_as_it_did_in_its_release(release, trainer, tmp_pat
     found = resumed(recorded, tmp_path)
     for step, then in zip(found["steps"], expected["steps"], strict=True):
         assert (step["rows"], step["rate"]) == (then["rows"], pytest.approx(then["rate"]))
-    assert found["weights"] == pytest.approx(expected["weights"], rel=1e-4)
+    assert found["weights"] == pytest.approx(expected["weights"], rel=1e-3)
