@@ -200,3 +200,25 @@ def test_no_thread_is_left_behind_by_one_session_after_another() -> None:
     while count() > before:  # what has ended for Python, the system may still show for a moment
         assert time.monotonic() < ends, f"{count()} threads, {before} before"
         time.sleep(0.02)
+
+
+def test_statistics_and_frozen_arrays_are_in_the_run_and_unfreezing_is_refused():
+    def make():
+        mx.random.seed(0)
+        model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm(2))
+        model.layers[0].freeze()
+        return model
+
+    mailbox = gm.MemoryMailbox()
+    algorithm = gm.DiLoCo.auto(sync_every=1, fragments=1, overlap_steps=0)
+    with gm.Session(model := make(), mailbox, algorithm=algorithm, poll_interval=0.01) as session:
+        model(mx.random.normal((8, 2)))
+        model.layers[0].bias = mx.full(2, 7.0)
+        session.step(samples=8)
+    gm.align(other := make(), mailbox)
+    assert other.layers[0].bias.tolist() == [7, 7]
+    assert other.layers[1].running_mean.tolist() == model.layers[1].running_mean.tolist() != [0, 0]
+    session = gm.Session(model, mailbox, poll_interval=0.01)
+    model.unfreeze()
+    with pytest.raises(ValueError, match="added or unfrozen"), session:
+        session.step(samples=8)

@@ -168,6 +168,25 @@ def test_losses_are_summed_in_float32():
     assert float(total) == 2000
 
 
+def test_statistics_and_other_changed_arrays_are_in_the_run_and_a_new_array_is_refused():
+    def make():
+        rest = {"batch_stats": jnp.zeros(2), "teacher": jnp.zeros(2), "codes": jnp.zeros(2, int)}
+        return gm.Tree({"w": jnp.zeros(2), "step": jnp.array(0), **rest}, trained="w")
+
+    mailbox = gm.MemoryMailbox()
+    algorithm = gm.DiLoCo.auto(sync_every=1, fragments=1, overlap_steps=0)
+    with gm.Session(tree := make(), mailbox, algorithm=algorithm, poll_interval=0.01) as session:
+        tree.value = jax.tree.map(lambda array: array + 1, tree.value)
+        session.step(samples=1)
+    gm.align(other := make(), mailbox)
+    found = {name: int(array.max()) for name, array in other.value.items() if name != "w"}
+    assert found == {"batch_stats": 1, "teacher": 1, "codes": 1, "step": 0}
+    session = gm.Session(tree, mailbox, poll_interval=0.01)
+    tree.value = {**tree.value, "w2": jnp.ones(2)}
+    with pytest.raises(ValueError, match="w2"), session:
+        session.step(samples=1)
+
+
 def test_buffers_get_the_commit_without_carried_steps():
     tree = gm.Tree({"w": jnp.full(1, 5.0), "mean": jnp.full(1, 5.0)}, buffers="mean")
     commit, origin = ({n: np.full(1, x, np.float32) for n in tree.value} for x in (2, 3))

@@ -328,9 +328,9 @@ class MainWorker(Worker):
 
     # Leaving
 
-    def note_rate_applied(self) -> None:
-        """Report the ``rate_factor`` with each snapshot from now on."""
-        self.learner.snapshots.rate_factor.is_applied = True
+    def note_rate_applied(self, *, is_applied: bool = True) -> None:
+        """Set whether each snapshot reports the ``rate_factor``."""
+        self.learner.snapshots.rate_factor.is_applied = is_applied
 
     def note_stop_signal(self, signal: int) -> None:
         """Record a ``stop_on`` signal."""

@@ -85,8 +85,8 @@ class Worker(JobWorker):
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state, unless the first rank's is ``NOTHING_SAVED``."""
 
-    def note_rate_applied(self) -> None:
-        """Note that the training loop multiplies its learning rate by the ``rate_factor``."""
+    def note_rate_applied(self, *, is_applied: bool = True) -> None:
+        """Note whether the training loop multiplies its learning rate by the ``rate_factor``."""
 
     @abstractmethod
     def note_stop_signal(self, signal: int) -> None:

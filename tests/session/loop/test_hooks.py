@@ -11,6 +11,7 @@ from tests.session.ranks.launch import until
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.session.session import worker_of
 
 
 def steps_in(events):
@@ -205,6 +206,22 @@ def test_steps_that_fire_no_hook_count_and_are_kept(loop, accumulation):
             session.step(samples=8)
     assert steps_in(events) == 12 // accumulation
     assert bias.item() == pytest.approx(expected)
+
+
+def test_snapshots_claim_no_rate_factor_once_the_steps_are_replayed():
+    script = Script()
+    run = gm.DiLoCo.auto(rate_factor=2.0)
+    applied = []
+    with script.session(gm.MemoryMailbox(), algorithm=run) as session:
+        for step in session.steps(4):
+            if step:
+                for weight in script.model.parameters():
+                    weight.data += 1
+            else:
+                script.step()
+            session.step()
+            applied.append(worker_of(session).learner.snapshots.rate_factor.is_applied)
+    assert (applied[0], applied[-1]) == (True, False)
 
 
 def test_replays_that_the_script_never_reports_count_after_a_while():

@@ -4,6 +4,7 @@ import asyncio
 import math
 import signal
 import time
+import warnings
 from unittest.mock import patch
 
 import pytest
@@ -250,6 +251,59 @@ def test_all_ranks_end_with_the_committed_buffers(tmp_path):
     gm.align(model, tmp_path, buffers="average")
     assert model[1].running_mean.abs().min() > 0
     assert all(torch.equal(mean, model[1].running_mean) for mean in found)
+
+
+def taught(kind):
+    model = net()
+    model[0].requires_grad_(False)
+    model.register_buffer("count", torch.zeros((), dtype=torch.int64))
+    return Training(kind, model)
+
+
+def teaching(kind, folder):
+    training = taught(kind)
+    inner = getattr(training.model, "module", training.model)
+
+    def change():
+        piece(inner[0].weight).add_(1)
+        inner.count += 1
+
+    with training.session(folder, lockstep(flush_on_close=True)) as session:
+        training.train(session, 5, change)
+    late = taught(kind)
+    late.session(folder, lockstep(flush_on_close=True)).close()
+    return values(training.model).tolist(), values(late.model).tolist()
+
+
+@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
+@pytest.mark.one_case
+def test_the_state_of_all_ranks_is_in_the_run(kind, tmp_path):
+    found = on_ranks(2, teaching, kind, tmp_path)
+    gm.align(model := taught("plain").model, tmp_path)
+    torch.testing.assert_close(model[0].weight, net()[0].weight.detach() + 5)
+    assert model.count == 5
+    assert found == [(values(model).tolist(),) * 2] * 2
+
+
+def recovering(folder):
+    with warnings.catch_warnings(action="ignore"):  # it imports TorchScript
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    model = nn.parallel.DistributedDataParallel(net())
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam)
+    heard = []
+    options = QUICK | {"callbacks": [heard.append], "algorithm": lockstep()}
+    with gm.Session(model, folder, optimizer=optimizer, **options) as session:
+        for step in session.steps(24):
+            for weight in model.parameters():
+                weight.grad = torch.full_like(weight, math.nan if step == 5 else 1.0)
+            optimizer.step()
+    return [event.resets_state for event in heard if isinstance(event, events.ParametersNotFinite)]
+
+
+@pytest.mark.full_size
+def test_a_zero_redundancy_optimizer_recovers_from_a_nan(tmp_path):
+    assert on_ranks(2, recovering, tmp_path) == [[True]] * 2
 
 
 def adapted(seed):

@@ -13,6 +13,7 @@ from gradientmail.events import LoopCaution
 from gradientmail.session.loop import cautions
 from gradientmail.session.loop.rates import innermost, scale_rates
 from gradientmail.session.loop.replays import ReplayDetector
+from gradientmail.session.loop.unknown_average import UnknownAverage
 
 
 class StepListener(Protocol):
@@ -32,6 +33,10 @@ class StepListener(Protocol):
 
     def after_step(self, optimizer: object) -> None:
         """The optimizer has updated the weights."""
+        ...
+
+    def after_replay(self) -> None:
+        """A step has fired no hook, so its learning rate was not scaled."""
         ...
 
 
@@ -63,6 +68,8 @@ class OptimizerHooks:
         self._is_replayed = False
         self.is_reported = False
         """Whether the script calls ``Session.step``."""
+        self.average: UnknownAverage | None = None
+        """Set while the script may keep a moving average that the session does not know."""
         self._found_inf: Any = None
         self._warn = warn
         self._reported_samples: int | None = None
@@ -104,6 +111,8 @@ class OptimizerHooks:
         self.fired += 1
         self._found_inf = getattr(optimizer, "found_inf", None)
         self._listener.after_step(optimizer)
+        if self.average is not None and self._given <= self.stepped:
+            self.average.begin()
 
     def report(self, samples: int | None) -> None:
         """Note that the script has called ``Session.step`` with these ``samples``."""
@@ -129,10 +138,14 @@ class OptimizerHooks:
 
     def end_iteration(self) -> None:
         """If the iteration has fired no hook, find out whether it has replayed a step."""
+        if self.average is not None:
+            self.average.end()
         if self.stepped or self._has_fired:
             self._replays.note_hook()
         else:
             self._is_replayed = self._replays.has_replayed(is_reported=self.is_reported)
+            if self._is_replayed:
+                self._listener.after_replay()
 
     def begin_iteration(self) -> None:
         """Call this after the session has counted the last step, and may have loaded weights."""
@@ -150,6 +163,12 @@ class OptimizerHooks:
         self.stepped.clear()
         self._has_fired = True
         return True
+
+    def forget_average(self) -> None:
+        """Stop looking for a moving average."""
+        if self.average is not None:
+            self.average.stop()
+            self.average = None
 
     def remove(self) -> None:
         """Remove the hooks from the optimizers."""

@@ -17,6 +17,7 @@ from gradientmail.session.loop.rates import kind_of
 from gradientmail.session.loop.schedulers import Schedulers
 from gradientmail.session.loop.settings import lasting_settings, model_settings, schedule_settings
 from gradientmail.session.loop.timeline import LoopLength
+from gradientmail.session.loop.unknown_average import UnknownAverage
 
 STILL_AT_RATE_0 = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 """These optimizers leave the weights alone if their learning rate is 0. Others may not."""
@@ -33,6 +34,7 @@ class Script:
         scheduler: object,
         ema: object,
         ema_decay: float | None,
+        follow_copies: bool,
         listener: StepListener,
         emit: Callback,
     ) -> None:
@@ -49,6 +51,7 @@ class Script:
         self.optimizer_kind = kind_of(_listed(optimizer))
         self.schedulers = Schedulers(_listed(scheduler))
         self.ema = None if ema is None else MovingAverage(model, ema, ema_decay, emit)
+        self._seeks_average = ema is None and follow_copies
         self.is_released = False
         self._model = model
         self._emit = emit
@@ -95,10 +98,14 @@ class Script:
         return Job(settings, batching=[batch_size], compared=compared)
 
     @contextmanager
-    def joining(self) -> Generator[None]:
-        """Wrap the loading of the run's weights."""
+    def joining(self, *, has_length: bool) -> Generator[None]:
+        """Wrap the loading of the run's weights. Only a loop that ``has_length`` takes ``ema=``."""
+        unknown = UnknownAverage(self._model) if self._seeks_average and has_length else None
         with nullcontext() if self.ema is None else self.ema.following_join():
             yield
+        if unknown is not None:
+            unknown.note_joined()
+        self.hooks.average = unknown
         self.hooks.begin_iteration()
 
     def drop_gradients(self) -> None:
@@ -129,6 +136,7 @@ class Script:
     def release(self) -> None:
         """Release all but the optimizers, so that the script can free its model."""
         self.is_released = True
+        self.hooks.forget_average()
         self._model = nn.Module()
         self._trained_modules.clear()
         self._kept.clear()
