@@ -120,8 +120,9 @@ def test_lightning_finishes_the_run_with_a_larger_batch_from_inside_its_last_epo
     assert progress() == 1
 
 
-@pytest.mark.parametrize("name", ["a", None])
-def test_lightning_finishes_the_run_from_a_checkpoint_that_is_ahead_of_it(name, monkeypatch):
+@in_both_trainers
+@pytest.mark.parametrize(("name", "is_chosen"), [("a", False), (None, False), ("a", True)])
+def test_a_checkpoint_that_is_ahead_of_the_run_finishes_it(train, name, is_chosen, monkeypatch):
     """The snapshot of step 10 is committed only after the checkpoint of step 12."""
     is_saved = threading.Event()
     put = gm.FilesystemMailbox.put_if_absent
@@ -131,14 +132,18 @@ def test_lightning_finishes_the_run_from_a_checkpoint_that_is_ahead_of_it(name, 
             await asyncio.to_thread(is_saved.wait, 60)
         return await put(mailbox, key, data)
 
+    class First(WithAdam):
+        def forward(self, labels):
+            if self.checkpoints:
+                is_saved.set()
+            return super().forward(labels)
+
     monkeypatch.setattr(gm.FilesystemMailbox, "put_if_absent", put_rounds_late)
-    after_saving = L.pytorch.callbacks.LambdaCallback(
-        on_train_epoch_start=lambda trainer, _: trainer.current_epoch and is_saved.set()
-    )
     algorithm = gm.DiLoCo.auto(sync_every=10, sync_warmup=0, fragments=1, overlap_steps=3)
-    lightning(WithAdam(dies_at=13, algorithm=algorithm, learner_id=name), after_saving)
+    train(First(dies_at=13, algorithm=algorithm, learner_id=name))
     assert progress() == 10 / 36
-    second = lightning(WithAdam(algorithm=algorithm, learner_id=name))
+    second = WithAdam(algorithm=algorithm, learner_id=name)
+    train(second, resume=newest_checkpoint() if is_chosen else None)
     assert second.adam_steps == [*range(12, 38)], "the commit has replaced two steps"
     assert progress() == 1
 

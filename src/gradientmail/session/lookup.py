@@ -5,9 +5,12 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.ledger import Ledger
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at
+from gradientmail.node.run import Run
+from gradientmail.node.syncer.polling.commit_log import CommitLog
 
 
 def read_run[T](
@@ -25,3 +28,18 @@ def run_id_in(mailbox: Mailbox | str | Path) -> str | None:
     """Return the id of the run in ``mailbox``, or None if there is no run."""
     manifest = read_run(mailbox, Exchange.manifest)
     return None if manifest is None else manifest.run_id
+
+
+def ledger_in(mailbox: Mailbox | str | Path) -> Ledger | None:
+    """Return what the run in ``mailbox`` holds, or None if there is no run."""
+
+    async def read(exchange: Exchange) -> Ledger | None:
+        manifest = await exchange.manifest()
+        if manifest is None:
+            return None
+        run = Run(manifest)
+        commit_log = CommitLog(exchange, len(run.fragments))
+        await commit_log.find_end()
+        return run.ledger(commit_log.history.values())
+
+    return read_run(mailbox, read)
