@@ -448,6 +448,27 @@ def test_a_node_that_ends_just_before_the_run_says_so_and_goes_on_when_started_a
     assert "of the run" not in caplog.text
 
 
+@in_both_trainers
+def test_a_script_that_cuts_its_epochs_short_is_told_so_and_does_not_fail(train, caplog):
+    class EndsEpochs(hf.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_epoch_stop |= state.global_step % 4 == 0
+
+    script = node()
+    script.on_train_batch_start = lambda batch, index: -1 if index == 4 else None
+    train(script, *[EndsEpochs()] * (train is transformers))
+    assert len(script.batches) <= 12
+    assert progress() == len(script.batches) / 36
+    assert "% of the run" in caplog.text
+
+
+@in_both_trainers
+def test_a_node_that_no_longer_shards_its_data_makes_only_the_rest_of_the_job(train):
+    train(node(dies_at=24))
+    assert len(train(node(deal=False, resume=False)).batches) == 12
+    assert progress() == 1
+
+
 # What a restart must not take over, or lose
 
 

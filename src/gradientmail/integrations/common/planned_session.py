@@ -73,7 +73,7 @@ class PlannedSession(Session):
         reason = StopReason.PROGRAM
         if is_early and not self.stopping:
             reason = StopReason.EARLY
-        elif self.job.is_whole_job:
+        elif self.job.is_whole_job and not self.job.has_left_out_steps:
             reason = StopReason.DONE
         try:
             self._close(reason)

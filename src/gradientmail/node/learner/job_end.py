@@ -132,7 +132,8 @@ class JobEnd:
         if length.total is None or shared_state.is_stopping():
             self._is_waiting = False
             return False  # a flush goes on in ``close``
-        if length.estimate >= MOST_EXCESS * length.total:
+        is_unsharded = bool(length.ledger.goals) and not shared_state.supplies
+        if is_unsharded or length.estimate >= MOST_EXCESS * length.total:
             self._counts.trail.by_count = True
         if not self._is_waiting:
             self._begin()

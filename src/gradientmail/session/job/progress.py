@@ -90,6 +90,17 @@ class JobProgress:
             return False
         return self.scale is None or plan.samples * self.scale >= self.total_samples
 
+    @property
+    def has_left_out_steps(self) -> bool:
+        """Whether the node has trained alone, and made fewer steps than remained of its plan.
+
+        Then the run has lost nothing: the script has ended epochs early, or its data has run out.
+        """
+        one_step = 1 / self.plan.steps
+        of_others = self.share - self._share_at_join - self._own_share
+        planned = max(self._share_at_join, self.plan.done * one_step) + self._own_share
+        return of_others < one_step and planned < 1 - one_step / 2
+
     def has_end(self, steps: float) -> bool:
         """Whether both the run and a plan of this many ``steps`` have a finite length.
 
