@@ -60,6 +60,7 @@ def test_the_example_evaluates_at_the_start_and_after_each_tenth(
     """This node makes 20 of the run's steps. The real progress depends on when commits arrive."""
     monkeypatch.setattr(JobProgress, "_reported", lambda *_: len(steps) / 20)
     monkeypatch.setattr(gm.Session, "stopping", property(lambda _: len(steps) == 20))
+    monkeypatch.setattr(JobProgress, "is_whole_job", False)  # the run lacks the others' steps
     assert example.run("--dataset=lines.txt", f"--steps={20 * nodes}") == 0
     assert capsys.readouterr().out.count("'eval_loss'") == 11
 

@@ -48,14 +48,14 @@ def files(pattern):
 def before_closing(monkeypatch, tmp_path_factory):
     """A copy of the test's folder, as a kill at the start of the first ``close`` leaves it."""
     copy = tmp_path_factory.mktemp("killed") / "copy"
-    close = gm.Session.close
+    close = gm.Session._close
 
-    def copying(self):
+    def copying(self, reason):
         if not copy.exists():
             shutil.copytree(".", copy, ignore=shutil.ignore_patterns("runs"))
-        close(self)
+        close(self, reason)
 
-    monkeypatch.setattr(gm.Session, "close", copying)
+    monkeypatch.setattr(gm.Session, "_close", copying)
     return copy
 
 

@@ -19,6 +19,7 @@ from tests.integrations.test_plain_script import (
 from tests.integrations.test_run import launch  # noqa: F401
 
 import gradientmail as gm
+from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.transformers import GradientMailCallback
 from gradientmail.session.loop.rates import kind_of, scale_rates
 
@@ -125,7 +126,9 @@ def test_learning_from_rewards_is_fine_tuning_whatever_the_weights(config, given
 
 
 @pytest.mark.skipif(not hasattr(pl, "EMAWeightAveraging"), reason="needs Lightning 2.6")
-def test_lightnings_weight_average_is_updated_for_every_step_of_the_run():
+def test_lightnings_weight_average_is_updated_for_every_step_of_the_run(monkeypatch):
+    monkeypatch.setattr(TrainerSession, "whole_epochs", lambda *_: 0)  # the others read no data
+
     class Averaging(pl.EMAWeightAveraging):
         def should_update(self, step_idx=None, epoch_idx=None):
             if step_idx is not None:

@@ -155,8 +155,10 @@ class RunningNode:
         the shared state has news, or after that time.
         """
         shared_state = self.shared_state
+        # A trainer that repeats an early stop leaves its one step uncounted, to discard it.
+        may_be_unseen = reason is not StopReason.EARLY and not self._holds_result()
+        has_moved_unseen = may_be_unseen and self.checkpoint.has_moved_unseen()
         reason = self._with_own_count(reason)
-        has_moved_unseen = not self._holds_result() and self.checkpoint.has_moved_unseen()
 
         # 1. Upload what the run lacks, and wait for this node's rounds.
         gave_up = await self._finish_rounds(reason, wait)
