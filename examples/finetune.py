@@ -71,6 +71,8 @@ class Node(GradientMailCallback):
             options.mailbox,
             total_samples="trainer",
             learner_id=options.name,
+            restart=options.restart,
+            changes=options.change,
             stop_on=(signal.SIGTERM, signal.SIGHUP),
         )
 
@@ -177,6 +179,8 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("mailbox", nargs="?", default=new_folder, help="folder or bucket (default: a new folder)")
     add("--node", "--name", dest="name", help="this node's name; reuse it after a restart")
+    add("--restart", action="store_true", help="if the run is finished, save its model")
+    add("--change", nargs="+", default=[], help="the settings that you have changed, such as lr")
     add("--model", default="distilbert/distilgpt2", help="a name on the hub, or a folder")
     add("--dataset", help="a file, a folder, or a name on the hub (default: Python's source)")
     add("--columns", nargs="+", help="one of texts or chats, or the prompt's and then the answer's")

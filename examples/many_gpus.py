@@ -73,7 +73,12 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     samples = options.samples or (UNLIMITED if options.rounds else SAMPLES)
     signals = (signal.SIGTERM,)  # as torchrun ends its workers
     with gm.Session(
-        model, options.mailbox, optimizer=optimizer, group=dist.group.WORLD, stop_on=signals
+        model,
+        options.mailbox,
+        optimizer=optimizer,
+        group=dist.group.WORLD,
+        stop_on=signals,
+        restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
     ) as session:
         steps = session.steps(math.ceil(samples / step_samples), samples=step_samples)
         random = Random(session.seed + dist.get_rank())

@@ -330,6 +330,8 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
         manual_lr=True,
         algorithm=gm.DiLoCo.auto(total_samples=tokens),
         learner_id=options.name,
+        restart=options.restart,
+        changes=options.change,
         stop_on=(signal.SIGTERM, signal.SIGHUP),
     ) as session:
         run_steps = session.steps(total_steps, samples=step_tokens)
@@ -381,6 +383,8 @@ def parse_options() -> argparse.Namespace:
     add("--save-every", type=int, default=500, help="steps between checkpoints and evaluations")
     add("--out", type=Path, default="out", help="gets checkpoint.pt and model.pt (default: out)")
     add("--node", "--name", dest="name", help="this node's name; reuse it after a restart")
+    add("--restart", action="store_true", help="if the run is finished, save its model")
+    add("--change", nargs="+", default=[], help="the settings that you have changed, such as lr")
     given = parser.parse_args()
     parser.set_defaults(**TINY if given.tiny else GPT2)
     if given.token_files:

@@ -53,6 +53,7 @@ def train(options: Namespace) -> int:
             mailbox,
             optimizer=optimizer,
             learner_id=name,
+            restart=True,  # a scheduler may start it at any time
             stop_on=signals,
             rescue_dir=options.checkpoints,  # a container's own files end with it
         ) as session,

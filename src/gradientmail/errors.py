@@ -39,7 +39,7 @@ class ProtocolError(GradientMailError):
 
 
 class RunConfigMismatch(ProtocolError):
-    """The run under this mailbox was created with other algorithm options."""
+    """The run under this mailbox has other options, belongs to another job, or is finished."""
 
 
 class SchemaMismatch(ProtocolError):

@@ -1,6 +1,9 @@
-"""A node is told if the tensors that a run does not exchange differ from its creator's."""
+"""A node is refused, or else told, if the tensors that are not exchanged are not the run's."""
 
 import json
+import re
+import shutil
+from unittest.mock import patch
 
 import mlx.core as mx
 import mlx.nn
@@ -8,21 +11,34 @@ import numpy as np
 import pytest
 import torch
 from tests.recordings import GOLDEN
-from tests.session.models import QUICK, Events
+from tests.session.models import QUICK
 from torch import nn
 from torch.nn.utils import parametrizations, prune
 
 import gradientmail as gm
+from gradientmail.session.job import admission
 
 
 def differing(*models, box=None, **options):
-    """The names that each of the models is warned of, when they join one run in turn."""
+    """The names that each of the models is refused for or told of, as they join one run in turn."""
     box = box or gm.MemoryMailbox()
     named = []
     for model in models:
-        heard = Events()
-        gm.Session(model, box, callbacks=[heard], **QUICK, **options).close()
-        named.append([n for event in heard.of(gm.events.UntrainedPartsDiffer) for n in event.parts])
+        heard = []
+
+        def show(names, heard=heard):
+            heard += names
+
+        with (
+            patch.object(admission, "shown_names", show),
+            patch.object(admission, "MOST_SHOWN", 999),
+        ):
+            try:
+                with gm.Session(model, box, **QUICK, **options) as session:
+                    session.step(samples=1)
+            except gm.RunConfigMismatch as error:
+                heard += re.findall(r"frozen\.(\S+) is", str(error))
+        named.append(sorted(heard))
     return named
 
 
@@ -68,12 +84,13 @@ def test_constants_that_each_node_draws_are_named(make, names):
     assert differing(make(1), make(1), make(2)) == [[], [], names]
 
 
-def test_align_names_differing_constants_too(caplog):
+def test_align_refuses_other_parameters_and_persistent_buffers():
     differing(torch_model(1), box=(box := gm.MemoryMailbox()))
-    gm.align(torch_model(1), box)
-    assert "features" not in caplog.text
-    gm.align(torch_model(2), box)
-    assert "features" in caplog.text
+    gm.align(model := torch_model(1), box)
+    model.features = model.hidden = torch.randn(3)
+    gm.align(model, box)
+    with pytest.raises(gm.RunConfigMismatch, match="order"):
+        gm.align(torch_model(2), box)
 
 
 @pytest.mark.parametrize("buffers", ["local", "average"])
@@ -138,8 +155,9 @@ def test_the_fingerprints_that_e221aca_has_stored_are_compared(tmp_path):
     manifest = json.loads(path.read_text()) | {"untrained": stored}
     path.unlink()
     path.write_text(json.dumps(manifest))
+    shutil.rmtree(tmp_path / "starts/jobs")
     models = recorded_model(), recorded_model(dtype=torch.float16), recorded_model(1)
-    assert differing(*models, box=tmp_path) == [[], [], ["cos_cached", "order", "table"]]
+    assert differing(*models, box=tmp_path) == [[], [], ["order", "table"]]
 
 
 @pytest.mark.parametrize(("frozen", "compared"), [(100, True), (1000, False)])

@@ -32,8 +32,7 @@ RECORDS = {
     "evaluation": "evaluations/newest/*.json",
     "cursor": "cursors/*/chain/*.json",
     "catalog": "cursors/catalog/*.json",
-    "job": "starts/jobs/*",
-    "settings": "starts/settings/*.json",
+    "job": "starts/jobs/*/*.json",
 }
 
 

@@ -62,7 +62,12 @@ def test_nothing_is_left_of_any_kind_of_object(cli):
     marker = layout.Marker("a_1f", 1, "shard 1.tar")
     keys = [
         *(layout.END, layout.SCALE, layout.WANTED, f"{layout.UPLOADS}001", layout.JOBS + "a" * 32),
-        *(layout.start_key(0), layout.sample_key("a" * 32), layout.seed_key(SEED, "a")),
+        *(
+            layout.job_key("a" * 16, 1),
+            layout.start_key(0),
+            layout.sample_key("a" * 32),
+            layout.seed_key(SEED, "a"),
+        ),
         *(layout.catalog_key(0), layout.cursor_key("a" * 32, 3, "past"), "gates/0000000002.json"),
         *(layout.stop_key("round", 5), layout.out_key("a"), layout.swept_key(1)),
         *(layout.unit_key("u", 1), layout.done_key("u")),

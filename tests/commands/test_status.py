@@ -72,11 +72,10 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop(x) for x in ("metrics", "stop", "damaged")] == [{"accuracy": 0.5}, None, []]
     assert [status.pop(x) for x in ("passed_stop", "progress", "seconds_left")] == [None] * 3
     assert len(status.pop("kept_rounds")) == len(status["kept"])
-    assert status.pop("data_differences") == []
     assert [status.pop("is_cut_short"), status.pop("deals_data")] == [False, False]
     times = {"created_at", "committed_at", "joined_at"}
     assert status.pop("stopped_early") is False
-    assert [status.pop(x) for x in ("unit", "setting_differences")] == ["samples", []]
+    assert [status.pop(x) for x in ("unit", "job")] == ["samples", None]
     assert status.pop("speedup") is None
     assert [status.pop(x) for x in ("phase", "ignores_stop")] == ["training", False]
     assert status.pop("commit_seconds") >= 1

@@ -171,7 +171,6 @@ def record_fields() -> str:
         "catalog entry": catalog.CatalogEntry,
         "its data": catalog.DataDescription,
         "a field of that": catalog.FieldDigest,
-        "its difference": catalog.Difference,
     }
 
     def names(kind: type, *, required: bool) -> str:

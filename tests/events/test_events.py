@@ -130,11 +130,6 @@ def test_repetitions_reach_callbacks_but_do_not_flood_the_log(make, caplog):
     assert caplog.messages[-2] == f"{make(63)} (31 similar lines omitted)"
 
 
-def test_data_that_differs_from_a_nodes_own_earlier_data_says_so():
-    assert "before this start" in str(events.DataDiffers(learner="a", other="a", kind="length"))
-    assert "before this start" not in str(events.DataDiffers(learner="a", other="b", kind="length"))
-
-
 def test_new_and_rare_warnings_are_always_logged(caplog):
     log = reporting.EventLog(lambda: now)
     for turn in range(3):

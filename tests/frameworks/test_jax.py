@@ -16,7 +16,7 @@ from flax import linen, nnx
 from flax.training.train_state import TrainState
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
-from tests.frameworks.kit import DTYPES, NEVER, QUICK, X, Y, of_kind, same
+from tests.frameworks.kit import DTYPES, NEVER, QUICK, X, Y, same
 
 import gradientmail as gm
 from gradientmail.backend import JaxBackend
@@ -357,7 +357,6 @@ def test_an_nnx_module_trains_with_its_statistics():
             cached()
             session.step(samples=len(X))
     gm.Session(other, "run", buffers="average", callbacks=[events.append]).close()
-    assert not of_kind(events, gm.events.UntrainedPartsDiffer)
     assert np.array(other.norm.mean[...]) == pytest.approx(X.mean(0), abs=0.01)
     model.eval(), other.eval()
     assert other() == model() < 1
@@ -373,8 +372,11 @@ def test_a_split_module_has_the_same_names_and_ties_count_once():
 def test_a_filter_leaves_the_base_local_and_compares_it(trained):
     first = Net(0)
     second = Net(1)
-    events = []
-    for model in (first, second):
-        gm.Session(gm.Tree(model, trained=trained), "run", callbacks=[events.append]).close()
+    gm.Session(gm.Tree(first, trained=trained), "run").close()
+    with (
+        pytest.raises(gm.RunConfigMismatch, match=r"frozen\.out\.kernel"),
+        gm.Session(gm.Tree(second, trained=trained), "run") as session,
+    ):
+        session.step(samples=1)
+    gm.Session(gm.Tree(second, trained=trained), "run", changes=["frozen"]).close()
     assert same(leaves(first.out.lora), leaves(second.out.lora))
-    assert [x.parts for x in of_kind(events, gm.events.UntrainedPartsDiffer)] == [("out.kernel",)]

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from keras import layers, ops
 from tests.frameworks.keras_node import new_model
-from tests.frameworks.kit import DTYPES, QUICK, X, Y, of_kind, same
+from tests.frameworks.kit import DTYPES, QUICK, X, Y, same
 
 import gradientmail as gm
 from gradientmail.backend import KerasBackend
@@ -66,14 +66,16 @@ def test_a_loop_trains_and_a_copy_gets_the_statistics():
     assert other.test_on_batch(X, Y) < 1
 
 
-def test_frozen_layers_are_compared_and_have_no_buffers():
-    events = []
-    for seed in (0, 1):
+def test_frozen_layers_are_compared():
+    def step(seed):
         model = new_model(seed)
         model.layers[0].trainable = model.layers[1].trainable = False
-        gm.Session(model, "run", callbacks=[events.append]).close()
-    (warning,) = of_kind(events, gm.events.UntrainedPartsDiffer)
-    assert warning.parts == ("layers.1.Dense.kernel",)
+        with gm.Session(model, "run") as session:
+            session.step(samples=1)
+
+    step(0)
+    with pytest.raises(gm.RunConfigMismatch, match=r"frozen\.layers\.1\.Dense\.kernel"):
+        step(1)
 
 
 @pytest.mark.skipif(keras.backend.backend() != "jax", reason="only JAX keeps host copies")

@@ -1,8 +1,8 @@
 """What the other nodes learn of a trainer: its settings, and why it has left."""
 
-import asyncio
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import lightning as L
@@ -17,28 +17,14 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
 import gradientmail as gm
-from gradientmail.exchange.exchange import SEAL
-from gradientmail.exchange.records import RoundRecord
 from gradientmail.integrations import lightning as for_lightning
 from gradientmail.integrations import transformers as for_transformers
-from gradientmail.session.job.comparison import find_differences
 
 OPTIONS = {
     "algorithm": gm.DiLoCo.auto(sync_every=2, fragments=1, overlap_steps=0),
     "total_samples": "trainer",
     "poll_interval": 0.01,
 }
-
-
-def differences():
-    """What the nodes ``a`` and ``b`` would find, if they trained at the same time."""
-    paths = sorted(Path(RUN, "rounds").glob("*.json"))
-    records = [RoundRecord.from_bytes(data) for data in map(Path.read_bytes, paths) if data != SEAL]
-    digests = {part.learner: part.settings for record in records for part in record.participants}
-    assert digests.keys() == {"a", "b"}
-    assert all(digests.values())
-    found = asyncio.run(find_differences(gm.FilesystemMailbox(RUN), records, "ab", {}))
-    return [setting for event in found for setting in event.settings]
 
 
 def with_transformers(name, alpha=8, checkpoint=None, **arguments):
@@ -65,19 +51,27 @@ def with_transformers(name, alpha=8, checkpoint=None, **arguments):
 @pytest.mark.parametrize(
     ("second", "expected"),
     [
-        ({"learning_rate": 0.001}, [("optimizer.0.lr", "0.01", "0.001")]),
-        ({"alpha": 32}, [("adapter.default.lora_alpha", "8", "32")]),
-        ({"max_steps": 80}, [("schedule.steps", "40", "80")]),
-        ({"per_device_train_batch_size": 4, "max_steps": 20, "learning_rate": 0.02}, []),
-        ({"gradient_accumulation_steps": 2, "max_steps": 20, "warmup_steps": 2}, []),
-        ({"bf16": True, "gradient_checkpointing": True, "optim": "adamw_torch", "seed": 1}, []),
-        ({"checkpoint": "a/checkpoint-4"}, []),
+        ({"learning_rate": 0.001}, "optimizer.0.lr is 0.001 here, and 0.01"),
+        ({"alpha": 32}, "adapter.default.lora_alpha is 32 here, and 8"),
+        ({"max_steps": 80}, "steps is 80 here, and 40"),
+        ({"max_grad_norm": 0.01}, "trainer.max_grad_norm is 0.01 here"),
+        ({"seed": 1}, "trainer.seed is 1 here"),
+        ({"per_device_train_batch_size": 4, "max_steps": 20, "learning_rate": 0.02}, None),
+        ({"gradient_accumulation_steps": 2, "max_steps": 20, "warmup_steps": 2}, None),
+        ({"bf16": True, "gradient_checkpointing": True, "optim": "adamw_torch"}, None),
+        ({"run_name": "other", "logging_steps": 3, "hub_token": "hf_secret"}, None),
+        ({"checkpoint": "a/checkpoint-4"}, None),
     ],
 )
 def test_transformers_nodes_differ_only_in_what_should_be_equal(second, expected):
-    with_transformers("a")
-    with_transformers("b", **second)
-    assert differences() == expected
+    with_transformers("a", hub_token="hf_secret")
+    with refused_for(expected):
+        with_transformers("b", **second)
+    assert all("secret" not in path.read_text() for path in Path(RUN, "starts/jobs").glob("*/*"))
+
+
+def refused_for(message):
+    return pytest.raises(gm.RunConfigMismatch, match=message) if message else nullcontext()
 
 
 def with_lightning(name, rate=0.1, checkpoint=None):
@@ -99,8 +93,8 @@ def with_lightning(name, rate=0.1, checkpoint=None):
 @pytest.mark.parametrize("second", [{"rate": 0.01}, {"checkpoint": "a.ckpt"}])
 def test_lightning_nodes_differ_in_their_rate_but_not_by_a_checkpoint(second):
     with_lightning("a")
-    with_lightning("b", **second)
-    assert differences()[:1] == [("optimizer.0.lr", "0.1", "0.01")] * ("rate" in second)
+    with refused_for("optimizer.0.lr is 0.01 here, and 0.1" * ("rate" in second)):
+        with_lightning("b", **second)
 
 
 def test_lightning_records_the_error_of_a_callback():

@@ -363,8 +363,8 @@ def test_a_checkpoint_and_a_job_without_settings_are_accepted():
             origin = json.loads(path.read_text())
             kept = origin.keys() - {"settings", "trained", "is_completed"}
             path.write_text(json.dumps({name: origin[name] for name in kept}))
-        for path in [path for path in Path(RUN, "starts/jobs").iterdir() if path.stat().st_size]:
-            path.with_name(path.name[::-1]).touch()
+        for path in Path(RUN, "starts/jobs").glob("*/*"):
+            Path(RUN, "starts/jobs", "a" * 32).touch()
             path.unlink()
 
     transformers(WithAdam(dies_at=24))

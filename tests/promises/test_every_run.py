@@ -77,7 +77,9 @@ def test_a_recorded_run_exports_the_same_bytes_verifies_and_trains_on(recorded, 
     assert (before["earlier"] > 0) == (before["rounds"] > 0 and not is_published)
 
     model, buffers = model_of(run)
-    with gm.Session(model, run, buffers=buffers, poll_interval=0.02, lease_timeout=2) as session:
+    with gm.Session(
+        model, run, buffers=buffers, restart=True, poll_interval=0.02, lease_timeout=2
+    ) as session:
         assert session.stopping == any(word in str(recorded) for word in OVER)
         joined_at = session.rounds_seen
         while not session.stopping and session.rounds_seen < joined_at + 2:

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from dataclasses import replace
 
 import pytest
 from tests.promises.finished import JOB, exported
@@ -33,7 +34,7 @@ def run(release, tmp_path):
 def test_a_finished_run_keeps_its_result_and_its_best_state(run):
     states = json.loads((run.parent / "states.json").read_text("utf-8"))
     model = JOB.model()
-    with JOB.session(model, run, "node-0") as session:
+    with replace(JOB, node=JOB.node | {"restart": True}).session(model, run, "node-0") as session:
         assert session.stopping
     assert states["result"].items() <= values(model).items()
     assert exported(run) == states["result"]

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from functools import partial
 
 import pytest
 from tests.promises.interface import RELEASES
@@ -31,7 +32,8 @@ def test_a_loop_resumes_with_the_same_rows_and_rates(release, method, tmp_path):
 
 
 @pytest.mark.parametrize("method", ["shard", "steps"])
-def test_a_finished_loop_gets_its_result_again(release, method, tmp_path):
+def test_a_finished_loop_gets_its_result_again(release, method, tmp_path, monkeypatch):
+    monkeypatch.setattr(gm, "Session", partial(gm.Session, restart=True))
     folder = copied(release, f"loops/{method}-finished", tmp_path)
     result = json.loads((folder / "result.json").read_text("utf-8"))
     assert run_script(folder, method) == {"steps": [], "weights": result}

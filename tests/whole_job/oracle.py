@@ -98,7 +98,7 @@ def _node(driver, folder, name, life, batch_size):
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     model = Model(folder / f"{life}.read")
     options = {"learner_id": name, "lease_timeout": LEASE_SECONDS, "rescue_dir": folder / life}
-    driver(model, Struck(folder, name), batch_size, options)
+    driver(model, Struck(folder, name), batch_size, options | {"restart": True})
     save_file(arrays_of(model), folder / f"{life}.safetensors")
 
 

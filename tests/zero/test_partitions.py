@@ -10,7 +10,6 @@ from tests.zero.kit import BUCKETS, STAGE_3, weights
 from torch import nn
 
 import gradientmail as gm
-from gradientmail.events import UntrainedPartsDiffer
 from gradientmail.integrations.common.weights import WeightSample
 
 FRUGAL = {"stage3_max_reuse_distance": 0, "stage3_prefetch_bucket_size": 1}
@@ -81,7 +80,6 @@ def joins_and_trains():
         assert torch.equal(trained_weights(engine), first)
         for _ in range(12):
             step(engine, session)
-    assert not any(isinstance(event, UntrainedPartsDiffer) for event in events)
     gm.align(plain, "run", buffers="average")
     assert not torch.equal(trained_weights(plain), first)
     assert torch.equal(trained_weights(engine), trained_weights(plain))

@@ -6,7 +6,7 @@ import torch.distributed as dist
 from tests.zero.kit import BUCKETS, STAGE_3, masters, weights
 
 import gradientmail as gm
-from gradientmail.events import StateRestored, UntrainedPartsDiffer
+from gradientmail.events import StateRestored
 
 ZERO = {"zero_optimization": {"stage": 2} | BUCKETS, "bf16": {"enabled": True}}
 ZERO_3 = {
@@ -266,7 +266,6 @@ def with_lora():
         with gm.Session(plain, "run", callbacks=[events.append]) as session:
             assert session.progress == 1
             assert session.algorithm.rate_factor is not None, "frozen weights make a fine-tuning"
-        assert not any(isinstance(event, UntrainedPartsDiffer) for event in events)
         commit = {
             name.replace(".default", ""): tensor.data
             for name, tensor in plain.named_parameters()

@@ -27,6 +27,7 @@ from gradientmail.node.syncer.run_discovery import find_manifest
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.session import Session
+from gradientmail.utils.process_start import started_at
 
 SESSION_DEFAULTS = {
     name: keyword.default
@@ -36,6 +37,7 @@ SESSION_DEFAULTS = {
 NODE_OPTIONS = sorted(
     SESSION_DEFAULTS.keys()
     - {"algorithm", "buffers", "callbacks", "group", "learner_id", "stop_on"}
+    - {"restart", "changes"}
     - {"optimizer", "scheduler", "ema", "ema_decay", "manual_lr"}
 )
 """The keywords of ``Session`` that ``--set`` takes. The others come from flags or the trainer."""
@@ -62,6 +64,19 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "--node",
         metavar="NAME",
         help="this node's name; reuse it after a restart (default: a new name at each start)",
+    )
+    parser.add_argument(
+        "--restart",
+        action="store_true",
+        help="state that a scheduler or a loop starts the same job again: if the run is finished "
+        "by then, load its model instead of failing",
+    )
+    parser.add_argument(
+        "--change",
+        action="append",
+        default=[],
+        metavar="SETTING",
+        help="change a setting of the run's job on purpose, such as learning_rate; may be repeated",
     )
     length = parser.add_mutually_exclusive_group()
     length.add_argument(
@@ -171,7 +186,8 @@ async def run(arguments: argparse.Namespace) -> int:
     command = _checked_command(arguments.command)
     callback_arguments = _callback_arguments(arguments)
     await _check_mailbox(arguments.url, callback_arguments["algorithm"])
-    return await supervise(command, callback_arguments | {"level": _level(arguments)})
+    launch = {"level": _level(arguments), "started_at": started_at()}
+    return await supervise(command, callback_arguments | launch)
 
 
 def _checked_command(words: list[str]) -> list[str]:
@@ -205,6 +221,8 @@ def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
         "count": "samples" if arguments.total_samples else "auto",
         "deal": checked_deal(arguments.deal),
         "resume": arguments.resume,
+        "restart": arguments.restart,
+        "changes": arguments.change,
         **_node_options(arguments),
     }
 

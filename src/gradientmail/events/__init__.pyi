@@ -8,7 +8,6 @@ from .cautions import (
     LoopCaution as LoopCaution,
     RankCaution as RankCaution,
 )
-from .data import DataDiffers as DataDiffers
 from .lifecycle import (
     Aligned as Aligned,
     BestMetricChosen as BestMetricChosen,
@@ -56,7 +55,6 @@ from .metrics import (
 from .nodes import (
     HungUp as HungUp,
     LearnerFailed as LearnerFailed,
-    SettingsDiffer as SettingsDiffer,
 )
 from .outages import Outage as Outage, OutageEnded as OutageEnded, WeightsRescued as WeightsRescued
 from .problems import (
@@ -79,7 +77,6 @@ from .problems import (
     TaskFailed as TaskFailed,
     TrainsAlone as TrainsAlone,
     TrainsWithout as TrainsWithout,
-    UntrainedPartsDiffer as UntrainedPartsDiffer,
 )
 from .recipes import OuterMomentumOff as OuterMomentumOff, RecipeOff as RecipeOff
 from .reporting import log_events as log_events

@@ -1,11 +1,8 @@
-"""Events about nodes that fail, and about nodes whose jobs differ."""
+"""Events about nodes that fail."""
 
 from logging import WARNING
 
 from gradientmail.events.base import Event, event_class
-
-MOST_SETTINGS = 3
-"""A message names at most this many settings."""
 
 
 @event_class(WARNING)
@@ -31,31 +28,4 @@ class HungUp(Event):
             f"SIGHUP ends this process, so {self.learner} records that it has failed. To outlast a "
             "closed terminal, start it in tmux or with nohup. To merge its last steps first, add "
             "the signal to stop_on"
-        )
-
-
-@event_class(WARNING)
-class SettingsDiffer(Event):
-    """Two nodes train with different settings, such as their learning rates."""
-
-    learner: str
-    other: str
-    settings: tuple[tuple[str, str, str], ...]
-    """Each setting's name, its value on ``learner``, and its value on ``other``."""
-
-    @property
-    def named(self) -> str:
-        """The first few settings with their values, in words."""
-        named = "; ".join(
-            f"{name} is {value} on {self.learner} and {other_value} on {self.other}"
-            for name, value, other_value in self.settings[:MOST_SETTINGS]
-        )
-        if len(self.settings) > MOST_SETTINGS:
-            named += f"; and {len(self.settings) - MOST_SETTINGS} more"
-        return named
-
-    def __str__(self) -> str:
-        return (
-            f"the nodes' settings differ: {self.named}. Unless that is intended, restart the node "
-            "that is wrong with the other's settings"
         )

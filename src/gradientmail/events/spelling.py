@@ -1,7 +1,11 @@
 """Spells options in messages as Python arguments, or as flags under ``gradientmail run``."""
 
+import json
+from collections.abc import Collection
+
 FLAGS = {
     'deal="name"': "--deal NAME",
+    "restart=True": "--restart",
     "resume=False": "--no-resume",
     "deal=False": "--no-deal",
     'buffers="local"': "--buffers local",
@@ -27,3 +31,10 @@ def as_user_writes(advice: str) -> str:
     for argument, flag in _in_use.items():
         advice = advice.replace(argument, flag)
     return advice
+
+
+def changes_as_user_writes(names: Collection[str]) -> str:
+    """Spell the argument that states a change of these settings."""
+    if _in_use:
+        return " ".join(f"--change {name}" for name in names)
+    return f"changes={json.dumps(list(names))}"

@@ -71,16 +71,6 @@ def _is_cursor_name(name: str) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
-    """How a dataset differs from an earlier one in the catalog. ``DataDiffers`` lists the kinds."""
-
-    kind: _Text
-    other: _Text
-    """The node of the earlier entry."""
-    fields: Annotated[tuple[str, ...], sequence(any_text)] = ()
-
-
-@dataclass(frozen=True, slots=True)
 class CatalogEntry:
     """One dataset in the catalog, with its cursor and the node (``learner``) that read it first."""
 
@@ -89,7 +79,6 @@ class CatalogEntry:
     cursor: Annotated[str, text(_is_cursor_name, "32 hexadecimal digits")]
     inherited: Annotated[bool, boolean] = False
     """Whether the cursor is older than the catalog: see ``upgrade/cursors.py``."""
-    difference: Annotated[Difference | None, annotated(Difference)] = None
     from_parent: Annotated[bool, boolean] = False
     """Whether a fork has copied the entry. It may well go on with other data."""
     known: _Count = 0

@@ -113,6 +113,7 @@ _ENTRY = re.compile(
     rf"{JOURNAL}[0-9a-f]{{16}}/{_TEN_DIGITS}\.{_TEN_DIGITS}\.{_LEARNER}\.([a-z]{{1,16}})"
     r"(?:\.([0-9a-f]{16}))?\.json"
 )
+_REVISION = re.compile(rf"{JOBS}[0-9a-f]{{16}}/{_TEN_DIGITS}\.json")
 _EVALUATIONS = re.compile(r"evaluations/(all|newest)/[0-9a-f]{32}\.json")
 _CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_TEN_DIGITS}\.json")
 _INIT_BLOB = re.compile(rf"blobs/init/{_THREE_DIGITS}/{_BLOB_NAME}")
@@ -383,9 +384,20 @@ def parse_journal_key(key: str) -> JournalKey | None:
     return match and JournalKey(int(match[1]), int(match[2]), match[3], match[4], match[5] or "")
 
 
-def settings_key(digest: str) -> str:
-    """The key of the settings that a node's snapshots name by this digest."""
-    return f"{SETTINGS}{digest}.json"
+def job_prefix(run_id: str) -> str:
+    """The prefix of the revisions of a job's description."""
+    return f"{JOBS}{run_id}/"
+
+
+def job_key(run_id: str, revision: int) -> str:
+    """The key of one revision of a job's description."""
+    return f"{job_prefix(run_id)}{_ten_digits(revision, 'revision')}.json"
+
+
+def parse_job_key(key: str) -> int | None:
+    """The number of a revision of a job's description."""
+    match = _REVISION.fullmatch(key)
+    return match and int(match[1])
 
 
 def new_evaluations_key(prefix: str) -> str:
@@ -592,6 +604,7 @@ def is_run_key(key: str) -> bool:
         parse_stop_key,
         parse_departure_key,
         parse_journal_key,
+        parse_job_key,
         parse_seed_key,
         parse_cursor_key,
         parse_marker_key,

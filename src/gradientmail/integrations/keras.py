@@ -30,12 +30,12 @@ except ModuleNotFoundError as error:
 
 from gradientmail.backend.keras import advance_averages, refuse_replicas
 from gradientmail.events import JobCaution
+from gradientmail.exchange.jobs import Job
 from gradientmail.integrations.common import planned_session
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.job.checks import warn_if_short
-from gradientmail.session.job.description import Job
 from gradientmail.session.job.plan import JobPlan
-from gradientmail.session.job.settings import flattened
+from gradientmail.session.job.settings import shared
 from gradientmail.session.session import Session
 from gradientmail.utils.checks import count_of
 
@@ -222,7 +222,7 @@ class GradientMailCallback(keras.callbacks.Callback):
             self._mailbox,
             options,
             plan,
-            describe=lambda _: self._job(plan),
+            statement=planned_session.statement_of(self._job(plan), plan),
         )
         self.session = session
         fit.session = session
@@ -254,18 +254,18 @@ class GradientMailCallback(keras.callbacks.Callback):
         return session
 
     def _job(self, plan: JobPlan) -> Job:
-        """Describe the optimizer and the learning rate, so that a finished run knows its job."""
+        """Describe the optimizer and the learning rate."""
         settings = {"optimizer": type(self._optimizer()).__name__}
-        config = self._initial_config() | {"name": None, "gradient_accumulation_steps": None}
+        config = self._initial_config()
         if self._learning_rate is not None:
             config["learning_rate"] = None
             for progress in DESCRIBED_AT:  # in as many digits as machines agree on
                 rate = float(self._learning_rate(progress))
-                settings[f"learning_rate({progress})"] = f"{rate:.3g}"
-        settings |= flattened("optimizer", config)
+                settings[f"learning_rate.{100 * progress:.0f}"] = f"{rate:.3g}"
+        settings |= shared("optimizer", config)
         accumulation = self._fit.accumulation
-        batching = [plan.step_samples // accumulation, accumulation, 1]
-        return Job(settings, batching=batching)
+        batching = (plan.step_samples // accumulation, accumulation, 1) if plan.step_samples else ()
+        return Job(epochs=plan.epochs, settings=settings, batching=batching)
 
     def _initial_config(self) -> dict[str, Any]:
         """Return the optimizer's configuration; empty if earlier training may have changed it."""

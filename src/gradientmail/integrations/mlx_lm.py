@@ -7,6 +7,7 @@ steps to the session.
 import copy
 import inspect
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import mlx.core as mx
@@ -18,17 +19,20 @@ from mlx_lm.tuner.lora import LoRALinear
 from mlx_lm.tuner.trainer import evaluate
 
 from gradientmail.events.reporting import STORY, logger
+from gradientmail.exchange.catalog import DataDescription
+from gradientmail.exchange.jobs import Job
 from gradientmail.integrations.common.planned_session import (
     PlannedSession,
     TotalSamples,
+    statement_of,
     with_total,
 )
 from gradientmail.integrations.common.trainer_reports import pass_evaluation
 from gradientmail.integrations.launch import trainings
 from gradientmail.session.data.contents import digest
+from gradientmail.session.data.fingerprint import of_examples
 from gradientmail.session.data.generators import RandomScope, global_generators
 from gradientmail.session.data.probe import spread
-from gradientmail.session.job.description import Job
 from gradientmail.session.job.plan import JobPlan
 
 FACTOR = "gradientmail_rate_factor"
@@ -92,37 +96,33 @@ class _Training(TrainingCallback):
             mailbox,
             with_total(options, total_samples),
             self._plan,
-            describe=self._job,
+            statement=statement_of(self._job(), self._plan, self._fingerprint),
         )
         for part in self._optimizers:
             _scale_rate(part)
         self._follow_run()
 
-    def _job(self, session: PlannedSession) -> Job:
-        """Describe the data, the optimizers and the adapters, so a finished run knows its job."""
-        data = self._given["train_dataset"]
-        examples = [data[index] for index in spread(range(len(data)))]
+    def _job(self) -> Job:
+        """Describe the optimizers, their rates and the adapters."""
+        settings = {"optimizers": str([type(each).__name__ for each in self._optimizers])}
         rates = [
-            (type(optimizer).__name__, _rate_at(optimizer, step))
+            _rate_at(optimizer, step)
             for optimizer in self._optimizers
             for step in spread(range(int(self._plan.steps) or 1))
         ]
-        settings = {
-            "data": digest([len(data), examples])[:8],
-            "optimizers": str([type(optimizer).__name__ for optimizer in self._optimizers]),
-            "peak_lr": max((rate for _, rate in rates), key=float),
-        }
-        unit = session.job.stored_unit
-        # With another batch size than the creator's, a job scales its schedule.
-        if unit is None or unit.step_samples in (0, self._plan.step_samples):
-            settings["optimizer"] = digest(repr(rates))[:8]
+        settings["peak_lr"] = max(rates, key=float)
+        # With another batch size, a job has another schedule.
+        settings[f"lr.{self._plan.step_samples}"] = f"the schedule {digest(repr(rates))[:8]}"
         for name, module in self._given["model"].named_modules():
             if isinstance(module, LoRALinear | DoRALinear):
                 settings[f"{name}.scale"] = f"{module.scale:g}"
-        batching = [self._args.batch_size, self._args.grad_accumulation_steps, 1]
-        peak = max(float(rate) for _, rate in rates)
-        compared = {"optimizer": type(self._given["optimizer"]).__name__, "peak_lr": f"{peak:g}"}
-        return Job(settings, batching=batching, compared=compared)
+        batching = (self._args.batch_size, self._args.grad_accumulation_steps, 1)
+        return Job(settings=settings, batching=batching)
+
+    def _fingerprint(self, _ranks: int) -> dict[str, DataDescription]:
+        name = self._deal if isinstance(self._deal, str) else ""
+        data = replace(of_examples(self._given["train_dataset"]), name=name)
+        return {name: data} if self._deal else {}
 
     def feed(self, **options: Any) -> Iterator[Any]:
         """Stand in for ``iterate_batches``. Only the training's batches ``loop``."""

@@ -7,7 +7,7 @@ blocks, so the training thread needs no event loop.
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
 from gradientmail.algorithm.diloco import DiLoCo
@@ -24,6 +24,8 @@ from gradientmail.events import (
 )
 from gradientmail.events.reporting import shown_address
 from gradientmail.exchange import layout
+from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.jobs import Revision
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.records import Manifest, Wanted
 from gradientmail.exchange.sealing import Payload, PayloadBuffer
@@ -81,6 +83,18 @@ def _do_nothing() -> None:
     pass
 
 
+class Gate(Protocol):
+    """Decides whether a node's job may join a run: see ``session/job/admission.py``."""
+
+    def describe(self, algorithm: DiLoCo) -> Revision:
+        """Describe the node's job in a run with these options. Runs on the training thread."""
+        ...
+
+    async def admit(self, exchange: Exchange, run: Run, poller: RunPoller) -> None:
+        """Raise unless that job may join. Runs on the background thread."""
+        ...
+
+
 class Joiner:
     """Joins or creates a run, loads its global weights, and starts the node's learner and syncer.
 
@@ -135,6 +149,7 @@ class Joiner:
         *,
         binding: Binding = Binding(),  # noqa: B008 - immutable
         counting: Counting | None = None,
+        gate: Gate | None = None,
         close_other_sessions: Callable[[], object] = _do_nothing,
         make_learner: Callable[..., Learner] = Learner,
     ) -> RunningNode:
@@ -165,8 +180,10 @@ class Joiner:
             if manifest is not None:
                 run = matching(manifest)
             else:
-                draft = self._draft(parameters, fragments, wanted, counting or Counting())
-                run = matching(await self._on_loop(self._create(await draft)))
+                draft = await self._draft(parameters, fragments, wanted, counting or Counting())
+                if gate is not None:
+                    draft = replace(draft, job=gate.describe(draft.algorithm))
+                run = matching(await self._on_loop(self._create(draft)))
                 for warning in cost_warnings(self._store, run):
                     self._emit(warning)
 
@@ -176,7 +193,7 @@ class Joiner:
 
             undone = UndoneWeights(parameters, self._shared_state.fail)
         parameters = taking_slices(parameters, self._backend, run.specs)
-        context = await self._read_run(run, parameters)
+        context = await self._read_run(run, parameters, gate)
         self._shared_state.keeps_state_local = binding.buffers == "local"
         if not self._shared_state.keeps_state_local:
             downloading = download_state(run.manifest, context.poller.commit_log, self._payloads)
@@ -352,7 +369,9 @@ class Joiner:
 
     # Once there is a run
 
-    async def _read_run(self, run: Run, parameters: Parameters | None) -> Context:
+    async def _read_run(
+        self, run: Run, parameters: Parameters | None, gate: Gate | None = None
+    ) -> Context:
         """Load the run's latest records and parameters, reusing the model's if they match."""
         if self._settings.is_billed is None:  # only a store that has answered knows its address
             is_billed = not (self._description.is_local or self._description.is_private())
@@ -366,7 +385,11 @@ class Joiner:
             cloud=self._description.provider() if self._settings.is_billed else "",
             shared_state=self._shared_state,
         )
+        if gate is not None:
+            gate.describe(run.algorithm)
         poller = await self._on_loop(self._read_records(run, observe))
+        if gate is not None:
+            await self._on_loop(gate.admit(self._exchange, run, poller))
         for fragment in run.fragments:
             initial = run.manifest.init[fragment.index]
             if parameters is not None and not self._payloads.held(initial):

@@ -7,10 +7,12 @@ from typing import Literal
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
-from gradientmail.errors import ProtocolError
+from gradientmail.errors import ProtocolError, RunConfigMismatch
 from gradientmail.events import log_events
+from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import shown_address
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.jobs import Job, JobLog
 from gradientmail.exchange.layout import BLOBS
 from gradientmail.exchange.nearby import other_runs
 from gradientmail.exchange.payload_cache import PayloadCache
@@ -28,13 +30,15 @@ from gradientmail.node.arguments import (
 from gradientmail.node.diagnostics.model import model_warnings
 from gradientmail.node.learner.shared_state import Version, rounds_held
 from gradientmail.node.run import matching_run, payload_arrays
-from gradientmail.node.stored_state import state_at
+from gradientmail.node.stored_state import StoredState, state_at
 from gradientmail.node.syncer.commit_reader import CommitReader
 from gradientmail.node.syncer.memory.base import Memory
 from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.node.syncer.run_discovery import download_versions, find_manifest
 from gradientmail.node.syncer.state_transfers import download_state
+from gradientmail.session.job.frozen import frozen_of, unrelated
 from gradientmail.session.ranks.process_group import connect
+from gradientmail.upgrade import jobs as upgrade
 from gradientmail.utils import open_sessions
 from gradientmail.utils.schema import OUTSIDE
 from gradientmail.utils.systems import require_posix
@@ -60,6 +64,7 @@ def align(
     Raises:
         RuntimeError: the model is in an open session, which loads the run's weights itself.
         SchemaMismatch: the run there trains a model with other parameters.
+        RunConfigMismatch: the model has other frozen weights than the run was trained with.
         PayloadCorrupt: its parameters cannot be read.
         ProtocolError: the mailbox holds no run, or another object of the run cannot be read.
         MailboxRefused, OSError: the store refuses a call. An outage is logged and retried.
@@ -149,6 +154,10 @@ def _load(
             loaded = kept_round
             getting = state_at(exchange, manifest, payloads, kept_round)
         state = store.call(getting)
+        if buffers != "local":
+            described = store.call(JobLog(store.mailbox, manifest.run_id).newest())
+            described = described or store.call(upgrade.descriptions(store.mailbox, manifest))[0]
+            _check_frozen(model, parameters, described.job, state)
         for version in versions:
             write(version.arrays)
         count = len(run.fragments)
@@ -158,7 +167,7 @@ def _load(
             write(payload_arrays(backend, payload))
         arrays = state.arrays() if state and buffers != "local" else {}
         parameters.write_state(arrays)
-        for event in model_warnings(parameters, run, arrays):
+        for event in model_warnings(run, arrays):
             log_events(event)
         return loaded
     finally:
@@ -173,3 +182,15 @@ def _no_run(mailbox: Mailbox) -> ProtocolError:
         f"align found no run in {address}{f'; {nearby}' if nearby else ''}. Pass the mailbox "
         "address that the nodes use, after the first node has started"
     )
+
+
+def _check_frozen(
+    model: object, parameters: Parameters, job: Job, state: StoredState | None
+) -> None:
+    differing = unrelated(frozen_of(parameters.fingerprints(), model), job.frozen)
+    if names := [name for name in differing if state is None or name not in state.digests]:
+        raise RunConfigMismatch(
+            f"the run was trained with other values in the frozen {shown_names(names)}. Load the "
+            "same frozen weights, or create them with the same seed. To keep this model's on "
+            'purpose, pass buffers="local"'
+        )

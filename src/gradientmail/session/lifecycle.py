@@ -20,9 +20,9 @@ from gradientmail.events.reporting import in_words
 from gradientmail.node.causes import SIGNAL_STATUS, Cause, is_effect_of_signal
 from gradientmail.node.states import CLOSED, REFUSALS, SessionState, StopReason
 from gradientmail.session.exit_hook import ExitHook
-from gradientmail.session.job.checks import check_job
-from gradientmail.session.job.description import Job
-from gradientmail.session.job.job_worker import JoinResult
+from gradientmail.session.job.admission import Statement
+from gradientmail.session.job.checks import check_plan
+from gradientmail.session.job.job_worker import JoinResult, check_statement
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
@@ -49,6 +49,7 @@ class Driver(NamedTuple):
     """After a NaN, resets what the driver keeps besides the model and the ``optimizers``."""
     group: object = None
     """The process group to use unless the user has passed one."""
+    statement: Statement = Statement()
 
 
 class Lifecycle:
@@ -171,11 +172,13 @@ class Lifecycle:
             self.end(error)
             raise
 
-    def begin_job(self, plan: JobPlan, job: Job) -> JobProgress:
-        """After joining, check that the run is this job's, and return its progress."""
+    def begin_job(self, plan: JobPlan, statement: Statement | None = None) -> JobProgress:
+        """Return the job's progress. Pass its ``statement`` if the node has joined without it."""
         try:
+            if statement is not None:
+                check_statement(self.worker, statement)
             progress = JobProgress(self.worker, self.join_result, plan)
-            check_job(progress, job)
+            check_plan(progress)
         except BaseException as error:
             self.end(error)
             raise
@@ -290,7 +293,7 @@ def _with_driver(arguments: SessionArguments, driver: Driver) -> SessionArgument
         counting = driver.plan.counting(arguments.algorithm)
     counting = replace(counting, optimizer=driver.optimizer_kind)
     binding = arguments.binding._replace(optimizers=tuple(driver.optimizers))
-    arguments = replace(arguments, counting=counting, binding=binding)
+    arguments = replace(arguments, counting=counting, binding=binding, statement=driver.statement)
     if driver.reset_state is None or not arguments.options["recover_from_nan"]:
         return arguments
     callbacks = (on_nan(driver.reset_state), *arguments.callbacks)

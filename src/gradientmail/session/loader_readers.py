@@ -6,14 +6,18 @@ from dataclasses import replace
 from weakref import WeakKeyDictionary
 
 from gradientmail.events import LoopCaution
+from gradientmail.exchange.jobs import Job
 from gradientmail.node.learner.learner import RunState
 from gradientmail.session.data.assignments import Assignments, StepCounter
 from gradientmail.session.data.contents import example_hashes
+from gradientmail.session.data.fingerprint import fingerprints_of
 from gradientmail.session.data.generators import shift_global_seeds
 from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions, undealt_pairing
 from gradientmail.session.data.loaders import shard_for, until_stopping
 from gradientmail.session.data.pairs import Pairing
 from gradientmail.session.data.reader import Reader
+from gradientmail.session.job.admission import Statement
+from gradientmail.session.job.job_worker import check_statement
 from gradientmail.session.worker import Worker
 
 EMPTY_EPOCH = LoopCaution(
@@ -83,6 +87,9 @@ class LoaderReaders:
     def __init__(self) -> None:
         self._waiting: dict[object, Pairing] = {}
         """The sequential loaders with ``deal=False`` that have not started yet."""
+        self._unchecked: Statement | None = None
+        """The data of the first call, until it is compared. Later ones may bring other data."""
+        self._is_first = True
         self._has_read_to_end = False
         self._has_warned = False
 
@@ -97,9 +104,17 @@ class LoaderReaders:
         key = object()
         if not options.deal and not isinstance(loader, Sequence):
             self._waiting[key] = undealt_pairing(loader, options)
+        if self._is_first and not isinstance(loader, Sequence):
+            self._unchecked = Statement(
+                lambda ranks, _: Job(data=fingerprints_of([loader], options.deal, ranks))
+            )
+        self._is_first = False
 
         def read() -> Iterator[T]:
             self._waiting.pop(key, None)
+            if (statement := self._unchecked) is not None:
+                self._unchecked = None
+                check_statement(worker(), statement)
             if is_stopping():
                 self._warn_of_empty_epoch(worker)
                 return

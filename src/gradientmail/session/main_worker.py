@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 from gradientmail.backend import backend_for
 from gradientmail.errors import SessionClosed, TrainingIncomplete
 from gradientmail.events import Callback, Closed, Event, HungUp, NeverClosed, TaskFailed
-from gradientmail.events.reporting import EventEmitter, in_words, logger
+from gradientmail.events.reporting import EventEmitter, in_words, logger, shown_address
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.exchange.jobs import JobLog, early_stop
 from gradientmail.exchange.records import LoopState
 from gradientmail.exchange.speedups import speedup_of
 from gradientmail.mailbox.blocking import BlockingMailbox
@@ -49,8 +50,8 @@ from gradientmail.node.syncer.memory.scratch.machine import cores, spare_cores
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.session.data_services import DataServices
-from gradientmail.session.job.comparison import NodeSettings, compare_while_training
-from gradientmail.session.job.job_worker import JoinResult
+from gradientmail.session.job.admission import Admission, Statement
+from gradientmail.session.job.job_worker import JoinResult, StoreRequest
 from gradientmail.session.nan_recovery import NanCounter
 from gradientmail.session.ranks.process_group import has_ranks, suggest_group
 from gradientmail.session.worker import NOTHING_SAVED, Ending, SessionArguments, Worker
@@ -72,7 +73,7 @@ BLOCKED_SECONDS = 0.3
 SETTLE_DATA_SECONDS = 10.0
 """Seconds that a clean exit waits for the store to record which data was trained on."""
 EVALUATION_SECONDS = 10.0
-"""Seconds that a closed session waits for the store to take an evaluation."""
+"""Seconds that a closed session waits for the store to take an evaluation or an early stop."""
 
 
 class MainWorker(Worker):
@@ -108,15 +109,26 @@ class MainWorker(Worker):
         if arguments is None:
             raise RuntimeError("a worker joins once")
         joiner = self._start(arguments)
+        self._admission = Admission(
+            arguments.statement,
+            arguments.intent,
+            self.parameters,
+            arguments.model,
+            address=shown_address(self.store),
+            learner=self._learner_id,
+            ranks=1 if self.broadcast is None else self.broadcast.ranks,
+        )
         joining = joiner.join(
             self.parameters,
             arguments.algorithm,
             binding=arguments.binding,
             counting=arguments.counting,
+            gate=self._admission,
             close_other_sessions=partial(open_sessions.give_way_to, self.identity),
         )
         node = at_once(joining)
         self._node = node
+        self._admission.after_loading(node.learner.model_state.names)
         run = node.syncer.context.run
         if joiner.has_created:
             node.learner.keep_seeds(seed_of_creator(run.manifest))
@@ -137,7 +149,7 @@ class MainWorker(Worker):
         )
         if joiner.has_created and run.averaged and arguments.binding.buffers is None:
             logger.info('the new run averages the statistics of batch norm, unless buffers="local"')
-        for event in model_warnings(self.parameters, run, node.learner.model_state.names):
+        for event in model_warnings(run, node.learner.model_state.names):
             node.shared_state.emit(event)
         self._optimizers = OptimizerWatch(
             self.identity,
@@ -149,7 +161,12 @@ class MainWorker(Worker):
         settings = node.syncer.settings
         manifest = run.manifest
         return JoinResult(
-            settings.learner, run.algorithm, settings.steady_poll, manifest.unit, manifest.samples
+            settings.learner,
+            run.algorithm,
+            settings.steady_poll,
+            manifest.unit,
+            manifest.samples,
+            self._admission.has_stopped_early,
         )
 
     def _replica_check(self) -> StepCheck | None:
@@ -168,6 +185,7 @@ class MainWorker(Worker):
         settings = self._settings(arguments.options)
         store = reopened(store_at(arguments.mailbox, emit=emit), emit=emit)
         self.store = store
+        self._learner_id = settings.learner
         if leader is None:
             backend = backend_for(arguments.model)
             self.parameters = bound(backend, arguments.model, arguments.binding)
@@ -239,7 +257,7 @@ class MainWorker(Worker):
     @property
     def step(self) -> Callable[[int], None]:
         """The function that counts an optimizer step's samples, and syncs what is due."""
-        return self.learner.step
+        return self._admission.guarded(self.learner.step)
 
     @property
     def note(self) -> Callable[[Mapping[str, object]], None]:
@@ -271,15 +289,11 @@ class MainWorker(Worker):
         """Store evaluations in the background. After leaving, wait for the store."""
         if self._is_running:
             self.thread.notify(partial(self.syncer.evaluations.add, evaluations))
-        elif self.store is not None:
-            store = BlockingMailbox(self.store, "gradientmail-evaluation")
-            try:
-                log = EvaluationLog(store.mailbox, self.syncer.exchange.run_id)
-                store.call(log.append(evaluations), EVALUATION_SECONDS)
-            except Exception as error:  # the program may not have saved its model yet
-                self._emit(TaskFailed(task="evaluation", error=in_words(error), repeated=False))
-            finally:
-                store.stop()
+        else:
+            run_id = self.syncer.exchange.run_id
+            self._after_leaving(
+                "evaluation", lambda store: EvaluationLog(store, run_id).append(evaluations)
+            )
 
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
@@ -360,12 +374,28 @@ class MainWorker(Worker):
             self.shared_state.length.is_cut_short = True
             self.thread.notify(self.syncer.end_run)
 
-    def compare(self, settings: NodeSettings) -> None:
-        """From now on, warn of nodes that train with other ``settings``."""
-        comparing = partial(
-            compare_while_training, self.syncer.context, self.shared_state, settings
-        )
-        self.thread.notify(lambda: self._connection.tasks.start_endless(comparing()))
+    def compare(self, statement: Statement) -> None:
+        """Raise ``RunConfigMismatch`` unless the run's job has this part too."""
+        job = self._admission.job_of(statement, self.syncer.context.run.algorithm)
+        self.thread.call(self._admission.compare_more(job, statement.hint))
+
+    def record_early_stop(self, statement: Statement) -> None:
+        """After leaving, record that early stopping has ended the job."""
+        stop = early_stop(self.run_state.rounds_seen, statement.early_stopping, statement.data_name)
+        run_id = self.syncer.exchange.run_id
+        self._after_leaving("early stop", lambda store: JobLog(store, run_id).add_early_stop(stop))
+
+    def _after_leaving(self, task: str, request: StoreRequest) -> None:
+        """Wait briefly for the store, and only warn: the script may not have saved its model."""
+        if self.store is None:
+            return
+        store = BlockingMailbox(self.store, "gradientmail-closed")
+        try:
+            store.call(request(store.mailbox), EVALUATION_SECONDS)
+        except Exception as error:
+            self._emit(TaskFailed(task=task, error=in_words(error), repeated=False))
+        finally:
+            store.stop()
 
     def report_loop(self, state: LoopState) -> None:
         """Let the next snapshots tell the other nodes of this state of the training loop."""

@@ -111,6 +111,11 @@ class LeaderWorker(_RankWorker, MainWorker):
         self._lead = rank.lead
         self.broadcast = rank.broadcast
 
+    @property
+    def step(self) -> Callable[[int], None]:
+        """The function that counts an optimizer step's samples, and syncs what is due."""
+        return self._admission.guarded(self._rank.step)
+
     def join(self) -> JoinResult:
         """Create the run, or load its newest commits into the models of all ranks."""
         return self._rank.run_collective("Session", self._join_and_lead)

@@ -6,7 +6,7 @@ A single-process node uses a ``MainWorker``. In a group of ranks, the first uses
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ from gradientmail.node.causes import Cause
 from gradientmail.node.states import StopReason
 from gradientmail.node.syncer.run_creation import Counting
 from gradientmail.session.data_services import DataServices
+from gradientmail.session.job.admission import Intent, Statement
 from gradientmail.session.job.job_worker import JobWorker, JoinResult
 
 NOTHING_SAVED: Mapping[str, Any] = MappingProxyType({})
@@ -42,6 +43,8 @@ class SessionArguments:
     callbacks: tuple[Callback, ...]
     options: Mapping[str, object]
     """The arguments that become the node's ``Settings``, by name."""
+    intent: Intent
+    statement: Statement = field(default_factory=Statement)
 
 
 class Ending(NamedTuple):

@@ -1,6 +1,5 @@
 """Reads the objects that earlier releases have left in a mailbox."""
 
-import json
 import re
 from fractions import Fraction
 from typing import Any
@@ -40,11 +39,6 @@ def cursor(members: Any) -> Any:
         if isinstance(grant, dict) and "per_step" in grant:
             grant["pace"] = {name: grant.get(name) for name in PACE}
     return members
-
-
-def job(data: bytes) -> dict[str, Any]:
-    """Return the members of a job's description. That of 0.7.0 is empty."""
-    return dict(json.loads(data or b"{}"))
 
 
 def scale(stored: Fraction, *, has_steps: bool) -> Fraction | None:

@@ -164,7 +164,7 @@ class Odd(nn.Module):
         self.sliced = nn.Parameter(torch.randn(8, generator=draw)[::2])
         self.scale = nn.Parameter(torch.randn((), generator=draw))
         self.empty = nn.Parameter(torch.zeros(0, 3))
-        self.frozen = nn.Parameter(torch.randn(3, generator=draw), requires_grad=False)
+        self.frozen = nn.Parameter(torch.arange(3.0) + seed, requires_grad=False)
 
     def forward(self, words: torch.Tensor) -> torch.Tensor:
         x = self.embed(words) * self.scale + self.sliced
@@ -231,7 +231,7 @@ def test_only_the_adapter_is_exchanged() -> None:
     with session(box, model) as joined:
         train(joined, stepper(model))
     assert names(box) == ["down.weight", "up.weight"]
-    gm.align(other, mailbox=box)
+    gm.align(other, mailbox=box, buffers="local")
     assert torch.equal(other.up.weight, model.up.weight)
     assert torch.equal(other.base.weight, base)
 

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.events import DataDiffers, SameBatches, TaskFailed
+from gradientmail.events import SameBatches, TaskFailed
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.session.data import custom_sampler, streams
 
@@ -305,14 +305,17 @@ class RandomAfterOne:
             yield torch.randint(10**9, (2,)) * (self.made > 1)
 
 
-def test_a_stream_that_only_begins_alike_is_not_replayed():
+def test_a_stream_that_only_begins_alike_is_not_replayed(caplog):
+    caplog.set_level("INFO", logger="gradientmail")
     life(store := gm.MemoryMailbox(), RandomAfterOne(), 200, every=100)
-    life(store, stream := RandomAfterOne(), 20, every=100, callbacks=[events := Events()])
+    life(store, stream := RandomAfterOne(), 20, every=100)
     assert stream.made == 20 + streams.COMPARED[0]
-    assert [event.kind for event in events.of(DataDiffers)] == ["later"]
+    assert caplog.text.count("does not shard them") == 1
 
 
 def test_a_stream_that_shuffles_by_global_seeds_draws_advice_on_sharing_it(caplog):
+    caplog.set_level("INFO", logger="gradientmail")
+
     def read(store, deal):
         loaders = (parts.Recipe(order="stream by global seed", length=60).build()[0] for _ in "ab")
         return [row for loader in loaders for row in life(store, Tensors(loader), 7, deal)]

@@ -1,4 +1,4 @@
-"""Which data counts as the same, and what nodes and ``status`` say about data that differs."""
+"""Which data counts as the same, and what becomes of data that differs."""
 
 import random
 from types import SimpleNamespace
@@ -6,13 +6,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from tests.session.data.test_loaders import ALL, Stream, life
-from tests.session.models import Events
+from tests.session.data.test_loaders import ALL, Stream, life, node, train
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.events import DataDiffers
 from gradientmail.exchange import layout
 from gradientmail.session.data.probe import probe, stable_fields
 
@@ -38,37 +36,50 @@ class Noisy(list):
 
 
 def second_node(store, first, second, deals=(True, True)):
-    """The first batch of a node that comes after another has read two, and its warnings."""
+    """The first batch of a node that comes after another has read two."""
     life(store, DataLoader(first, 2), 2, deals[0], learner_id="a")
-    events = Events()
-    read = life(store, DataLoader(second, 2), 1, deals[1], learner_id="b", callbacks=[events])
-    return read, [(event.kind, *event.fields) for event in events.of(DataDiffers)]
+    return life(store, DataLoader(second, 2), 1, deals[1], learner_id="b")
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "read", "told"),
+    ("first", "second", "message"),
     [
-        (table(), table(folder="/mnt/other disk"), [4, 5], []),
-        (table(), table(labels=(2, 0, 1)), [4, 5], [("fields", "label")]),
-        (table(), table(range(60, 120)), [60, 61], [("examples",)]),
-        (table(), table(range(60, 99)), [60, 61], [("length",)]),
-        (Noisy(ALL), Noisy(range(60, 120)), [60, 61], [("examples",)]),
-        (Stream(table()), Stream(table(labels=(2, 0, 1))), [4, 5], [("fields", "label")]),
-        (Stream(table()), Stream(table(range(60, 120))), [60, 61], [("stream",)]),
+        (table(), table(labels=(2, 0, 1)), "field 'label'"),
+        (table(), table(range(60, 120)), "fingerprint"),
+        (table(), table(range(60, 99)), "39 examples here, and 60"),
+        (Noisy(ALL), Noisy(range(60, 120)), "field 'row'"),
     ],
-    ids=["paths", "labels", "split", "length", "noise", "labels of a stream", "another stream"],
+    ids=["labels", "split", "length", "noise"],
 )
-@pytest.mark.one_case
-def test_a_node_and_status_say_what_differs(first, second, read, told, tmp_path, capsys):
-    assert second_node(tmp_path, first, second) == (read, told)
-    main(["status", str(tmp_path)])
-    assert capsys.readouterr().out.count("the data that a has read") == len(told)
+def test_other_data_is_refused(first, second, message):
+    with pytest.raises(gm.RunConfigMismatch, match=message):
+        second_node(gm.MemoryMailbox(), first, second)
 
 
 @pytest.mark.parametrize(
-    ("deals", "expected"), [("xx", ([64, 65], [("examples",)])), ("xy", ([60, 61], []))]
+    ("first", "second", "read", "is_told"),
+    [
+        (table(), table(folder="/mnt/other disk"), [4, 5], False),
+        (Noisy(ALL), Noisy(ALL), [4, 5], False),
+        (Stream(table()), Stream(table(range(60, 120))), [60, 61], True),
+    ],
+    ids=["paths", "noise", "another stream"],
 )
-def test_one_name_hides_no_other_split_and_two_names_declare_shards(deals, expected):
+def test_what_may_differ_in_a_correct_job_is_not_refused(first, second, read, is_told, caplog):
+    caplog.set_level("INFO", logger="gradientmail")
+    assert second_node(gm.MemoryMailbox(), first, second) == read
+    assert caplog.text.count("that a has read") == is_told
+
+
+def test_a_job_that_moves_on_to_other_data_may_restart_there():
+    with node(store := gm.MemoryMailbox()) as session:
+        for rows in (ALL, range(60, 120)):
+            train(session, session.batches(DataLoader(table(rows), 2)), 2)
+    assert life(store, DataLoader(table(range(60, 120)), 2), 1) == [64, 65]
+
+
+@pytest.mark.parametrize(("deals", "expected"), [("xx", [64, 65]), ("xy", [60, 61])])
+def test_one_name_shares_the_data_and_two_names_declare_shards(deals, expected):
     assert second_node(gm.MemoryMailbox(), table(), table(range(60, 120)), deals) == expected
 
 
@@ -81,9 +92,9 @@ def test_shards_of_plain_objects_are_told_apart():
     assert [life(store, shard(rows), 1) for rows in (ALL, ALL, ALL[30:])] == [[0], [1], [30]]
 
 
-def test_a_stream_that_differs_only_in_its_floats_is_shared_with_a_warning():
+def test_a_stream_that_differs_only_in_its_floats_is_shared():
     streams = (Stream([{"row": row, "x": torch.rand(8)} for row in ALL]) for _ in range(2))
-    assert second_node(gm.MemoryMailbox(), *streams) == ([4, 5], [("floats", "x")])
+    assert second_node(gm.MemoryMailbox(), *streams) == [4, 5]
 
 
 def masking(rows):
@@ -96,12 +107,10 @@ def masking(rows):
 def test_a_stream_is_shared_whatever_its_collator_draws(workers):
     def read(rows):
         loader = DataLoader(Stream(rows), 4, collate_fn=masking, num_workers=workers)
-        return life(store, loader, 2, callbacks=[events])
+        return life(store, loader, 2)
 
     store = gm.MemoryMailbox()
-    events = Events()
     assert set(read(ALL)).isdisjoint(read(ALL))
-    assert not events.of(DataDiffers)
     assert read(ALL[::-1])[0] == 59
 
 
@@ -123,7 +132,7 @@ def test_an_example_that_cannot_be_probed_stops_nothing():
         def __getitem__(self, index):
             return index // (index < 30)
 
-    assert second_node(gm.MemoryMailbox(), Broken(ALL), Broken(ALL)) == ([4, 5], [])
+    assert second_node(gm.MemoryMailbox(), Broken(ALL), Broken(ALL)) == [4, 5]
 
 
 def test_probing_changes_no_generator():

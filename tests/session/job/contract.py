@@ -5,6 +5,8 @@ To test a driver, subclass ``JobContract`` where its packages are installed, and
 
 import json
 import math
+import re
+import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from safetensors.numpy import load_file
 from tests.session.job.faults import STORE_FAULTS, Unreliable, leave_quickly
 
 import gradientmail as gm
+from gradientmail.session.job import admission
 
 RUN = "run"
 EXAMPLES = 62
@@ -174,11 +177,24 @@ class JobContract:
                 self.finish(script)
             assert script.saved_files() == [], script.name
 
-    def test_another_length_in_an_unfinished_run_warns_once(self):
+    def test_an_unfinished_run_refuses_another_job_unless_that_states_its_change(self):
         self.started(stops_after=20)
-        longer = self.started("longer", epochs=5)
-        assert longer.cautions().count("length") == 1
-        assert longer.stop_reasons() == ["finished"]
+        for script in (Script("longer", epochs=5), Script("faster", rate=0.03)):
+            with pytest.raises(gm.RunConfigMismatch, match="another job") as raised:
+                self.finish(script)
+            assert script.saved_files() == [], script.name
+        changes = json.loads(re.search(r"changes=(\[.*\])", str(raised.value))[1])
+        changed = self.started("changed", rate=0.03, node_options={"changes": changes})
+        assert changed.stop_reasons() == ["finished"]
+
+    def test_a_new_process_gets_a_finished_runs_model_only_as_a_restart(self, monkeypatch):
+        first = self.started()
+        monkeypatch.setattr(admission, "started_at", time.time)
+        with pytest.raises(gm.RunConfigMismatch, match="is finished"):
+            self.finish(edited := Script("edited"))
+        assert edited.saved_files() == []
+        again = self.started("again", node_options={"restart": True})
+        assert np.array_equal(again.weights, first.weights)
 
     def failed(self, script):
         """Return the weights that the node of a failing job has saved in its file."""

@@ -144,8 +144,8 @@ def test_a_finished_run_refuses_another_job_before_its_first_epoch(change):
     session = script.session(store)
     loader = session.shard(script.loader)
     epochs = session.epochs(8 if change == "epochs" else 4)
-    if change in ("batch size", "data"):  # each node may have its own
-        assert (next(epochs), len(loader)) == (3, 24 if change == "batch size" else 6)
+    if change == "batch size":  # each node may have its own
+        assert (next(epochs), len(loader)) == (3, 24)
         session.close()
     else:
         with pytest.raises(gm.RunConfigMismatch, match="another job"):

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import re
 import signal
 import time
 import warnings
@@ -314,9 +315,13 @@ def adapted(seed):
 
 
 def differing(kind, seed, folder):
-    heard = []
-    Training(kind, adapted(seed)).session(folder, callbacks=[heard.append]).close()
-    return [event.parts for event in heard if isinstance(event, events.UntrainedPartsDiffer)]
+    training = Training(kind, adapted(seed))
+    try:
+        with training.session(folder) as session:
+            training.train(session, 1)
+    except (gm.RunConfigMismatch, gm.SessionClosed) as error:
+        return re.findall(r"frozen\.(\S+) is", str(error))
+    return []
 
 
 @pytest.mark.full_size
@@ -324,7 +329,7 @@ def test_frozen_shards_are_listed_for_export_and_only_whole_tensors_are_compared
     on_ranks(2, differing, "fsdp", 0, tmp_path)
     assert "2.weight" in (tmp_path / "manifest.json").read_text()
     assert differing("plain", 0, tmp_path) == []
-    assert on_ranks(2, differing, "tp", 1, tmp_path) == [[("features",)], []]
+    assert on_ranks(2, differing, "tp", 1, tmp_path)[0] == ["features"]
 
 
 def offloaded(folder):

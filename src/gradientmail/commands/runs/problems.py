@@ -58,8 +58,6 @@ def problems_of(status: Status, now: float) -> list[Problem]:
     of_any_run = [
         *_damage(status),
         *_failures(status),
-        *_settings(status),
-        *_data(status),
         *(Problem(text, is_notice=True) for text in conditions_of(status.speedup)),
     ]
     if status.is_finished:
@@ -105,21 +103,6 @@ def _missed(text: str, node: LearnerStatus, status: Status) -> Problem:
     return Problem(f"{advice}. To go on without it", command=_removal(node))
 
 
-def _settings(status: Status) -> Iterator[Problem]:
-    """Once no node trains, the differences are only history."""
-    is_over = status.is_finished or not any(node.is_expected for node in status.learners)
-    for difference in status.setting_differences:
-        text = f"The nodes' settings differed: {difference.named}" if is_over else str(difference)
-        yield Problem(text[0].upper() + text[1:], is_notice=is_over)
-
-
-def _data(status: Status) -> Iterator[Problem]:
-    """The newest difference of each kind. It is a notice, since shards differ on purpose."""
-    newest = {difference.kind: str(difference) for difference in status.data_differences}
-    for text in newest.values():
-        yield Problem(text[0].upper() + text[1:], is_notice=True)
-
-
 def _damage(status: Status) -> Iterator[Problem]:
     if status.damaged:
         rounds = shown_names([str(number) for number in status.damaged])
@@ -159,12 +142,7 @@ def _attendance(status: Status) -> Iterator[Problem]:
 
 
 def _guarded(status: Status) -> Iterator[Problem]:
-    """Pseudo-gradients that were clipped. After a node's end, only those that were dropped.
-
-    If the nodes' settings differ, the node with the long pseudo-gradients may be the right one.
-    """
-    if status.setting_differences:
-        return
+    """Pseudo-gradients that were clipped. After a node's end, only those that were dropped."""
     for node in status.learners:
         is_over = node.state == "left" or status.is_finished
         rounds = node.left_out if is_over else node.scaled

@@ -16,19 +16,17 @@ from gradientmail.commands.runs.records import (
     read_records,
     step_metrics,
 )
-from gradientmail.events import DataDiffers, SettingsDiffer
 from gradientmail.events.speedup import Speedup
 from gradientmail.events.units import SAMPLES
 from gradientmail.exchange import layout
 from gradientmail.exchange.curves import mean_loss, period_limit, period_steps
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.jobs import Job, JobLog
 from gradientmail.exchange.node_histories import JOINED
 from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.exchange.speedups import speedup_of
 from gradientmail.node.run import Run
-from gradientmail.session.data.recognizer import read_differences
-from gradientmail.session.job.comparison import find_differences
 
 OLDER = 14
 """Up to this many older rounds are sampled for their losses."""
@@ -90,8 +88,6 @@ class Status:
     """The share of ``total_samples`` that is committed; None without that option."""
     seconds_left: float | None
     """The time to ``total_samples`` at the present speed."""
-    data_differences: tuple[DataDiffers, ...]
-    """The warnings of the nodes whose data differs from what the run had read before."""
     evaluations: tuple[Evaluation, ...]
     """The newest value of each rare metric, held-out losses first."""
     best: Best | None = None
@@ -104,8 +100,8 @@ class Status:
     """Whether a trainer has stopped early, and no round has followed. The run can be continued."""
     unit: str = SAMPLES
     """``steps`` or ``epochs`` (of 10⁹ samples), if the run counts those in place of samples."""
-    setting_differences: tuple[SettingsDiffer, ...] = ()
-    """The differences among the nodes that train or, if none does, among the last that did."""
+    job: Job | None = None
+    """The description of the run's job, if it has one."""
     speedup: Speedup | None = None
     phase: Phase = "training"
     commit_seconds: float | None = None
@@ -146,6 +142,7 @@ async def read_status(
     evaluations = [*stored, *step_metrics(records, is_held_out_loss)]
     kept_rounds = await read_kept_rounds(exchange, run, newest, evaluations, cache)
     cosines = [cosine for cosine in _cosines(run, records) if cosine is not None]
+    described = await JobLog(exchange.mailbox, exchange.run_id).newest()
     is_young = FIRST_ROUNDS <= newest < YOUNG
     return Status(
         parameters=sum(spec.count for spec in run.schema),
@@ -176,14 +173,13 @@ async def read_status(
         passed_stop=overview.passed_stop,
         progress=overview.progress,
         seconds_left=samples_left / speed if speed and overview.progress is not None else None,
-        data_differences=await read_differences(exchange.mailbox),
         evaluations=tuple(newest_values(evaluations)),
         best=best_of(run, records[-1] if records else None, stored),
         is_cut_short=layout.END in overview.leases and overview.progress != 1,
         stopped_early=layout.early_stop_key(newest + 1) in overview.leases,
         deals_data=bool(await exchange.keys(layout.CATALOG)),
         unit=run.manifest.unit_name,
-        setting_differences=await _setting_differences(exchange, run, records, learners),
+        job=None if described is None else described.job,
         speedup=speedup_of(records, run.manifest, run.algorithm.total_samples),
         phase=overview.phase,
         commit_seconds=overview.commit_seconds,
@@ -204,16 +200,6 @@ async def _ignores_stop(exchange: Exchange, overview: Overview) -> bool:
     before = await read_records(exchange, range(min(joins))[-1:])
     samples = before[0].samples if before else None
     return not is_reached(overview.passed_stop, min(joins) - 1, samples)
-
-
-async def _setting_differences(
-    exchange: Exchange, run: Run, records: Sequence[RoundRecord], learners: Sequence[LearnerStatus]
-) -> tuple[SettingsDiffer, ...]:
-    nodes = [node.learner for node in learners if node.is_training]
-    if all(node.state in ("left", "out") for node in learners):
-        nodes = [node.learner for node in learners if node.state == "left"]
-        records = records[-2 * len(run.fragments) :]  # each node's flush takes a sync interval
-    return tuple(await find_differences(exchange.mailbox, records, nodes, {}))
 
 
 async def _losses(

@@ -13,6 +13,7 @@ from gradientmail.events.base import shown_seconds
 from gradientmail.exchange import layout
 from gradientmail.exchange.departures import read_details
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.jobs import JobLog
 from gradientmail.exchange.node_histories import JOINED, LOST, MERGES, end_of
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.verification.reading import read_concurrently
@@ -21,6 +22,7 @@ MOST_EVENTS = 300
 """A timeline has at most this many events. Failures and losses come first, then the newest."""
 LOST_IN_WORDS = "stopped sending heartbeats"
 BECAME_AGGREGATOR = "became the aggregator"
+CHANGED = "changed the job"
 GAP = "gap"
 ALARMING = ("failed", LOST_IN_WORDS)
 LAST = 10**9
@@ -47,6 +49,7 @@ async def read_timeline(
 ) -> tuple[list[Happening], int]:
     """Return up to ``MOST_EVENTS`` events in order, and the number of those that are left out."""
     events = [*_recorded(exchange.run_id, fleet), *_in_rounds(records)]
+    events += await _changes(exchange)
     events.sort(key=lambda event: (event.what in ALARMING, event), reverse=True)
     shown = {event.key: event for event in events[:MOST_EVENTS] if event.key}
     timeline = [event for event in events[:MOST_EVENTS] if not event.key]
@@ -54,6 +57,16 @@ async def read_timeline(
         if found.run == exchange.run_id:
             timeline.append(shown[key]._replace(detail=found.detail, at=found.at or 0.0))
     return sorted(timeline), max(len(events) - MOST_EVENTS, 0)
+
+
+async def _changes(exchange: Exchange) -> list[Happening]:
+    log = JobLog(exchange.mailbox, exchange.run_id)
+    keys = (await log.keys())[1:][-MOST_EVENTS:]
+    return [
+        Happening(each.round, -1, each.learner, CHANGED, "", ", ".join(each.changes), each.at or 0)
+        async for _, each in read_concurrently(keys, log.read)
+        if each and each.changes
+    ]
 
 
 def _recorded(run_id: str, fleet: Fleet) -> Iterator[Happening]:

@@ -6,20 +6,29 @@ This module imports no framework.
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
+from weakref import WeakValueDictionary
 
 from gradientmail.algorithm.auto import OptimizerKind
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import TrainingIncomplete
+from gradientmail.exchange.catalog import DataDescription
+from gradientmail.exchange.jobs import Job
 from gradientmail.node.arguments import check_algorithm
 from gradientmail.node.states import StopReason
-from gradientmail.session.job.checks import check_job
-from gradientmail.session.job.description import Job
+from gradientmail.session.job.admission import Statement
 from gradientmail.session.job.plan import JobPlan
-from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lifecycle import Driver
 from gradientmail.session.session import Session
 
 type TotalSamples = Literal["trainer"] | int | None
+type Fingerprinting = Callable[[int], dict[str, DataDescription]]
+"""Returns the ``Job.data`` of a node with this many ranks."""
+
+SEEDS = ("trainer.seed", "trainer.data_seed")
+"""Unless the run shards their data, nodes need seeds of their own."""
+
+_trained = WeakValueDictionary[int, Any]()
+"""By ``id``, the models that a trainer of this process has trained in a run."""
 
 
 class PlannedSession(Session):
@@ -38,21 +47,23 @@ class PlannedSession(Session):
         *,
         optimizers: Sequence[object] = (),
         optimizer_kind: OptimizerKind | None = None,
-        describe: "Callable[[PlannedSession], Job] | None" = None,
+        statement: Statement | None = None,
     ) -> None:
         """Join the run, or create it for ``plan``. ``options`` come from ``with_total``.
 
-        ``describe`` is called once the model holds the run's weights, so that a finished run can
-        refuse a different job. The other arguments are as in ``Driver``.
+        ``statement`` comes from ``statement_of``. The other arguments are as in ``Driver``. If the
+        plan is not the whole job, a later ``fit`` of the model is a stage, and may differ.
         """
-        self._given_driver = Driver(plan, optimizers, optimizer_kind)
+        is_later_stage = not plan.sets_length and _trained.get(id(model)) is model
+        statement = statement or Statement()
+        if is_later_stage:
+            statement = replace(statement, describe=Statement().describe)
+        self._given_driver = Driver(plan, optimizers, optimizer_kind, statement=statement)
         super().__init__(model, mailbox, **options)
-        try:
-            self.job = JobProgress(self._worker, self._join_result, plan)
-            self.recorded_job = check_job(self.job, describe(self) if describe else None)
-        except BaseException as error:  # the caller gets no session to close
-            self.abandon(error)
-            raise
+        _trained[id(model)] = model
+        self.job = self._lifecycle.begin_job(plan)
+        self.has_stopped_early = self._join_result.has_stopped_early
+        """Whether the early stopping of ``statement`` has ended the job before."""
 
     def _driver(self) -> Driver:
         driver = self._given_driver
@@ -93,6 +104,26 @@ class PlannedSession(Session):
     def note_weights(self, *, are_commit: bool) -> None:
         """Record whether a closed session's next evaluations are of the last commit."""
         self._lifecycle.note_weights(are_commit=are_commit)
+
+
+def statement_of(job: Job, plan: JobPlan, fingerprint: Fingerprinting = lambda _: {}) -> Statement:
+    """Add a trainer's length and data to ``job``, as far as they are the run's.
+
+    In a run without a length, each node reads data of its own.
+    """
+
+    def describe(ranks: int, has_length: bool) -> Job:
+        data = fingerprint(ranks) if has_length else {}
+        own = () if "" in data else SEEDS
+        return replace(
+            job,
+            epochs=job.epochs if plan.sets_length else 0,
+            steps=int(plan.steps) if plan.sets_length else 0,
+            settings={name: value for name, value in job.settings.items() if name not in own},
+            data=data,
+        )
+
+    return Statement(describe)
 
 
 def with_total(options: Mapping[str, Any], total_samples: TotalSamples) -> dict[str, Any]:

@@ -5,7 +5,7 @@ import signal
 import sys
 import threading
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -22,18 +22,20 @@ from gradientmail.events import CheckpointCaution, Event, JobCaution, NothingSha
 from gradientmail.events.metrics import ROUND, metrics_of
 from gradientmail.events.reporting import EventEmitter, claim_log_line, inform
 from gradientmail.events.spelling import as_user_writes
+from gradientmail.exchange.jobs import Job, Settings
 from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
 from gradientmail.integrations.common.counting import counter_for
 from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning
 from gradientmail.integrations.common.origin import CheckpointOrigin
-from gradientmail.integrations.common.planned_session import PlannedSession
+from gradientmail.integrations.common.planned_session import PlannedSession, statement_of
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
-from gradientmail.integrations.common.weights import WeightSample, base_weights
+from gradientmail.integrations.common.weights import WeightSample
+from gradientmail.session.data.fingerprint import fingerprints_of
 from gradientmail.session.data.loader_shard import LoaderShard
+from gradientmail.session.job.admission import Statement
 from gradientmail.session.job.checks import warn_if_short
-from gradientmail.session.job.description import ROUNDING, Job
-from gradientmail.session.job.early_stops import data_of_early_stops, record_early_stop
+from gradientmail.session.job.comparison import ROUNDING
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in
@@ -80,14 +82,15 @@ class TrainerSession:
         sharing: int = 1,
         optimizers: Iterable[Any] = (),
         job: Job | None = None,
-        script_weights: WeightSample | None = None,
+        loaders: Sequence[object] = (),
+        early_stopping: Settings | None = None,
         is_fine_tuning: bool = False,
     ) -> None:
         """Join the run. If the trainer has several ``ranks``, they are one node.
 
         Each batch goes to ``sharing`` consecutive ranks, of which the first counts it.
         The caller must pass each of the ``optimizers`` to ``scale_rates`` too.
-        ``script_weights`` are those that ``job`` describes, if the model no longer holds them.
+        ``job`` has the trainer's settings and epochs, and ``loaders`` its data for the whole job.
         ``is_fine_tuning`` says that the trainer's method is fine-tuning, whatever the weights.
         """
         rank = dist.get_rank() if ranks > 1 else 0
@@ -114,8 +117,6 @@ class TrainerSession:
         """A sample of the model's weights right after ``close``."""
         self.closed_at: int | None = None
         """The round of the last commit that ``close`` loaded."""
-        self._data = ""
-        """The name of the cursor that shards the first batch; empty if it is not sharded."""
         self.repeats_early_stop = False
         """Whether the first step has found that early stopping ended this job before."""
         self._has_told_of_rest = False
@@ -141,10 +142,18 @@ class TrainerSession:
             done=plan.done,
             epochs=epochs,
         )
-        if job is not None:
-            job = replace(job, batching=[plan.batch_size, plan.accumulation, self._readers])
-        is_restart = arguments.resume and not has_ended_stage(model)
-        before = script_weights or WeightSample(model)
+        self._early_stop = Statement(
+            early_stopping=early_stopping or {},
+            data_name=arguments.deal if isinstance(arguments.deal, str) else "",
+        )
+        statement = None
+        if job is not None and not has_ended_stage(model):
+            job = replace(job, batching=(plan.batch_size, plan.accumulation, self._readers))
+            statement = statement_of(
+                job, job_plan, partial(fingerprints_of, loaders, arguments.deal)
+            )
+            if arguments.resume:
+                statement = replace(self._early_stop, describe=statement.describe)
         self._end_predecessor()
         session = PlannedSession(
             model,
@@ -153,7 +162,7 @@ class TrainerSession:
             job_plan,
             optimizers=self._optimizers,
             optimizer_kind=kind_of(self._optimizers),
-            describe=partial(_after_joining, job, model, before) if job else None,
+            statement=statement,
         )
         self.session: PlannedSession | None = session
         """The open session; None after training."""
@@ -169,9 +178,6 @@ class TrainerSession:
         self._advice = Advice(session) if rank == 0 else None
         child_processes.release(arguments)  # the session has taken over
         _joined.last = weakref.ref(self)
-        self._stopped_data = (
-            data_of_early_stops(session.job, session.recorded_job) if is_restart else []
-        )
         _models[model] = False
         if parent_process() is not None and threading.current_thread() is threading.main_thread():
             # A forked child runs no ``atexit``, nor Lightning's ``on_exception``.
@@ -296,8 +302,6 @@ class TrainerSession:
             self._samples += self._plan.batch_size
         elif self._is_reader:
             self._samples = self._samples + self._counter(batch)
-        if not self._own_steps and loader_shard is not None and loader_shard.is_dealt:
-            self._data = loader_shard.name
         if self._advice is not None:
             self._advice.see_batch(batch, loader_shard)
 
@@ -311,7 +315,7 @@ class TrainerSession:
         counted = self._samples
         self._samples = 0
         session = self.session
-        if session is None or self._skips_step():
+        if session is None or self._skips_step(session):
             return
         # Count a step even if its batches had no labels. It still moves the parameters, and all
         # ranks must count the same steps. In a plan, an epoch's last step counts as a full one.
@@ -326,12 +330,9 @@ class TrainerSession:
             warn_if_short(session.job, self._step_samples, self._unit_of(counted))
         self.stop_signal = self.stop_signal or session.stop_signal
 
-    def _skips_step(self) -> bool:
-        """Whether to discard the step, because early stopping has already ended this job.
-
-        A loader's data is known only from its first batch on.
-        """
-        if self._data in self._stopped_data and not self.repeats_early_stop:
+    def _skips_step(self, session: PlannedSession) -> bool:
+        """Whether to discard the step, because early stopping has already ended this job."""
+        if session.has_stopped_early and not self.repeats_early_stop:
             self.repeats_early_stop = True
             self.emit(
                 JobCaution(
@@ -419,8 +420,9 @@ class TrainerSession:
             self.closed_at = session.rounds_seen
         if self.failure is not None:
             return
-        if stopped_early and has_converged and self._own_steps and not session.stopping:
-            record_early_stop(session.job, session.recorded_job, self._data)
+        has_converged = has_converged and stopped_early and not session.stopping
+        if has_converged and self._own_steps and self._length:
+            worker_of(session).record_early_stop(self._early_stop)
         self.is_completed = is_at_own_limit and self.is_stage and not session.stopping
         ends_stage = stopped_early or not self.arguments.is_planned
         _models[self._model] = ends_stage and not session.stopping
@@ -479,13 +481,6 @@ def has_ended_stage(model: nn.Module) -> bool:
     It is if the last call stopped early, or made all its steps without planning the whole run.
     """
     return _models.get(model, False)
-
-
-def _after_joining(job: Job, model: nn.Module, before: WeightSample, session: Session) -> Job:
-    """Return ``job``, ignoring trained weights if the script loaded the run's own result."""
-    if session.rounds_seen >= 0 and before.is_unchanged():
-        return replace(job, weights=base_weights(model, is_fresh=False))
-    return job
 
 
 def tell_of_rest(session: Session) -> None:

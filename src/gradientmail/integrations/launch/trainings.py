@@ -15,6 +15,7 @@ from gradientmail.events.spelling import use_flags
 from gradientmail.integrations.launch.folder import LaunchFolder
 from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
+from gradientmail.utils.process_start import note_launcher
 
 
 def use_terminal() -> None:
@@ -31,6 +32,7 @@ def make_callback[T](callback_class: Callable[..., T], stop_on: list[int], **mor
     use_terminal()
     arguments = LaunchFolder.inherited().read_arguments()
     del arguments["level"]
+    note_launcher(arguments.pop("started_at"))
     if arguments.get("backend"):
         arguments["backend"] = getattr(backends, arguments["backend"])()
     customer_key = os.environ.get(KEY_VARIABLE)

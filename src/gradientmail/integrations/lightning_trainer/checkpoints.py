@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from gradientmail.exchange.jobs import Job
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.origin import CheckpointOrigin
@@ -25,9 +26,7 @@ from gradientmail.integrations.common.trainer_session import (
     TrainerPlan,
     TrainerSession,
     has_ended_stage,
-    was_trained,
 )
-from gradientmail.integrations.common.weights import WeightSample
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.restorer import (
@@ -35,7 +34,6 @@ from gradientmail.integrations.lightning_trainer.restorer import (
     LightningRestorer,
     callback_settings,
 )
-from gradientmail.session.job.description import Job
 from gradientmail.upgrade import checkpoints as upgrade
 
 ORIGIN = "gradientmail"
@@ -76,7 +74,6 @@ class LightningCheckpoints:
         self._fresh: list[tuple[Any, dict[str, Any], list[dict[str, Any]]]] = []
         """Each scheduler, with its state and its optimizer's rates before any checkpoint."""
         self.job: Job | None = None
-        self.script_weights: WeightSample | None = None
         for saver in internals.savers(trainer):
             self._find_folder(saver, module)
 
@@ -114,11 +111,9 @@ class LightningCheckpoints:
         It also replaces another node's checkpoint that the script merely found in a shared folder.
         """
         trainer = self._trainer
-        is_fresh = trainer.ckpt_path is None and not was_trained(model)
-        resuming = LightningRestorer(trainer, model, self._callback_settings, is_fresh=is_fresh)
+        resuming = LightningRestorer(trainer, model, self._callback_settings)
         self._resuming = resuming
         self.job = resuming.job
-        self.script_weights = resuming.script_weights
         for config in trainer.lr_scheduler_configs:
             groups = config.scheduler.optimizer.param_groups
             rates = [

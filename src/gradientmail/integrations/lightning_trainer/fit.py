@@ -86,6 +86,7 @@ class Fit:
 
         mesh = trainer.lightning_module.device_mesh
         is_parallel = "tensor_parallel" in (getattr(mesh, "mesh_dim_names", None) or ())
+        is_reloaded = trainer.reload_dataloaders_every_n_epochs > 0
         self.trainer_session = TrainerSession(
             preparation.arguments,
             model,
@@ -94,7 +95,8 @@ class Fit:
             sharing=mesh["tensor_parallel"].size() if is_parallel else 1,
             optimizers=trainer.optimizers,
             job=self._checkpoints.job,
-            script_weights=self._checkpoints.script_weights,
+            loaders=() if is_reloaded else internals.train_loaders(trainer),
+            early_stopping=lightning_run.early_stopping_settings(trainer),
         )
         self.trainer_session.shows_progress = trainer.progress_bar_callback is not None
         self._was_finished = self.trainer_session.stopping

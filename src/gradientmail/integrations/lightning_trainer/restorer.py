@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
+from gradientmail.exchange.jobs import Job, Settings
 from gradientmail.integrations.common.changes import StateChanges
 from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.partial_restore import (
@@ -24,11 +25,9 @@ from gradientmail.integrations.common.partial_restore import (
     rates_in,
     set_rates,
 )
-from gradientmail.integrations.common.weights import WeightSample, base_weights, seem_equal
+from gradientmail.integrations.common.weights import seem_equal
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.integrations.lightning_trainer.run import early_stopping_settings
-from gradientmail.session.job.description import Job, Settings
-from gradientmail.session.job.settings import flattened
+from gradientmail.session.job.settings import flattened, shared
 from gradientmail.session.loop.settings import (
     model_settings,
     optimizer_layout,
@@ -40,6 +39,7 @@ type Checkpoint = dict[str, Any]
 
 STATE_KEY = "GradientMailCallback"
 """The start of the key under which a checkpoint's ``callbacks`` hold the session's state."""
+CLIPPING = ("gradient_clip_val", "gradient_clip_algorithm")
 
 
 def callback_settings(trainer: Any) -> Settings:
@@ -58,25 +58,23 @@ class LightningRestorer(ResumeReport):
     It skips each part whose settings the script has changed since. Used on all ranks.
     """
 
-    def __init__(self, trainer: Any, model: Any, callbacks: Settings, *, is_fresh: bool) -> None:
-        """``model`` is the exchanged module. ``is_fresh`` means that it has not trained yet."""
+    def __init__(self, trainer: Any, model: Any, callbacks: Settings) -> None:
+        """``model`` is the exchanged module."""
         self._trainer = trainer
         self._schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         module = trainer.lightning_module
-        shared = optimizer_settings(trainer.optimizers, is_fresh=True) | model_settings(model)
-        shared |= flattened("hparams", _floats_in(module.hparams))
+        common = optimizer_settings(trainer.optimizers, is_fresh=True) | model_settings(model)
+        common |= shared("hparams", _floats_in(module.hparams))
+        common |= shared("trainer", {name: getattr(trainer, name) or "None" for name in CLIPPING})
         local = callbacks | optimizer_layout(trainer.optimizers)
-        shared["schedulers"] = str([type(scheduler).__name__ for scheduler in self._schedulers])
+        common["schedulers"] = str([type(scheduler).__name__ for scheduler in self._schedulers])
         for number, scheduler in enumerate(self._schedulers):
-            shared |= flattened(f"scheduler.{number}", _floats_in(scheduler.state_dict()))
+            common |= shared(f"scheduler.{number}", _floats_in(scheduler.state_dict()))
             local |= flattened(f"scheduler.{number}", scheduler.state_dict())
-        weights = base_weights(model, is_fresh=is_fresh)
-        stopping = early_stopping_settings(trainer)
-        self.job = Job(shared, weights, early_stopping=stopping)
-        settings = trainer.strategy.broadcast(shared | local)
+        has_steps = trainer.max_steps > 0
+        self.job = Job(epochs=0 if has_steps else max(trainer.max_epochs or 0, 0), settings=common)
+        settings = trainer.strategy.broadcast(common | local)
         super().__init__(settings)
-        self.script_weights = WeightSample(model)
-        """The weights that ``job`` describes, before a checkpoint replaces them."""
         self.tensors = StateChanges(module.state_dict)
         self.has_counters = False
         """Whether the trainer's loop counters were restored from the checkpoint."""

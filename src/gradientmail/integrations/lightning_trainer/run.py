@@ -9,9 +9,9 @@ from numbers import Integral
 from typing import Any
 
 from gradientmail.events import JobCaution
+from gradientmail.exchange.jobs import Settings
 from gradientmail.integrations.common.trainer_session import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.session.job.description import Settings
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop.run_schedule import RunSchedule, can_follow
 

@@ -2,6 +2,7 @@
 
 import operator
 from collections.abc import Collection, Iterator
+from dataclasses import fields
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from transformers.trainer import OPTIMIZER_NAME, OPTIMIZER_NAME_BIN, SCALER_NAME
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
 from gradientmail.backend.torch.shards import stored
+from gradientmail.exchange.jobs import Job, Settings
 from gradientmail.integrations.common.changes import StateChanges
 from gradientmail.integrations.common.partial_restore import (
     NOT_ON_ALL_RANKS,
@@ -26,12 +28,11 @@ from gradientmail.integrations.common.partial_restore import (
     read_safely,
     set_rates,
 )
-from gradientmail.integrations.common.weights import base_weights
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.saved import BEST, Saved, ask, has_best
-from gradientmail.session.job.description import Job, Settings, changes
-from gradientmail.session.job.settings import flattened
+from gradientmail.session.job.settings import changes, flattened, shared
 from gradientmail.session.loop.settings import (
+    lasting_settings,
     model_settings,
     optimizer_layout,
     optimizer_settings,
@@ -41,6 +42,7 @@ from gradientmail.upgrade import checkpoints as upgrade
 COUNTS = ("global_step", "epoch", "log_history", "total_flos", "num_input_tokens_seen")
 """The fields of ``TrainerState`` that a checkpoint restores. The others describe the plan."""
 SCHEDULE = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio")
+LENGTH = ("num_train_epochs", "max_steps")
 
 
 class TransformersRestorer(ResumeReport):
@@ -52,7 +54,7 @@ class TransformersRestorer(ResumeReport):
     def __init__(self, trainer: Any, *, is_fresh: bool) -> None:
         """``is_fresh`` means that the model and the optimizer have not been trained yet."""
         self._trainer = trainer
-        self.job: Job = ask(partial(_job_of, trainer, is_fresh=is_fresh))
+        self.job: Job = ask(partial(_job_of, trainer))
         settings = self.job.settings | ask(partial(_local_settings, trainer, is_fresh=is_fresh))
         super().__init__(settings)
         self.tensors = StateChanges(partial(_local_tensors, trainer.model))
@@ -140,18 +142,31 @@ class TransformersRestorer(ResumeReport):
         vars(self._trainer.state).update({name: saved.state[name] for name in BEST})
 
 
-def _job_of(trainer: Any, *, is_fresh: bool) -> Job:
+def _job_of(trainer: Any) -> Job:
+    """Describe the trainer's whole configuration, its optimizer and its model."""
     args = trainer.args
-    settings = optimizer_settings([trainer.optimizer], is_fresh=is_fresh)
-    settings |= flattened("schedule", {name: vars(args).get(name) for name in SCHEDULE})
+    settings = lasting_settings([trainer.optimizer]) | model_settings(trainer.model)
     settings["schedule.options"] = str(sorted(args.lr_scheduler_kwargs or {}))
-    settings |= model_settings(trainer.model)
-    weights = base_weights(trainer.model, is_fresh=is_fresh)
+    defaults: list[str] = []
+    for field in fields(args):
+        if field.name not in LENGTH:
+            value = vars(args).get(field.name)
+            name = f"{'schedule' if field.name in SCHEDULE else 'trainer'}.{field.name}"
+            found = shared(name, "None" if value is None else value)
+            settings |= found
+            defaults += found if found and value == field.default else ()
+    epochs = 0 if args.max_steps > 0 else float(args.num_train_epochs)
+    return Job(epochs=epochs, settings=settings, defaults=tuple(defaults))
+
+
+def early_stopping_of(trainer: Any) -> Settings:
+    """Return the settings that decide when the trainer stops early; empty if it never does."""
+    args = trainer.args
     stopping = {
         "metric": str((args.metric_for_best_model, args.greater_is_better)),
         "arguments": str([stopper.state()["args"] for stopper in stoppers_of(trainer)]),
     }
-    return Job(settings, weights, early_stopping=stopping if stoppers_of(trainer) else {})
+    return stopping if stoppers_of(trainer) else {}
 
 
 def stoppers_of(trainer: Any) -> list[EarlyStoppingCallback]:
@@ -164,6 +179,7 @@ def _local_settings(trainer: Any, *, is_fresh: bool) -> Settings:
     """Return what a checkpoint depends on, but may differ between the nodes of one job."""
     scheduler = trainer.lr_scheduler
     settings = optimizer_layout([trainer.optimizer])
+    settings |= optimizer_settings([trainer.optimizer], is_fresh=is_fresh)
     settings["scheduler"] = type(scheduler).__name__
     if is_fresh:
         settings |= flattened("scheduler", getattr(scheduler, "__dict__", None))

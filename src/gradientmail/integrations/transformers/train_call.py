@@ -26,7 +26,7 @@ from gradientmail.integrations.transformers.checkpoints import (
 )
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
-from gradientmail.integrations.transformers.restorer import stoppers_of
+from gradientmail.integrations.transformers.restorer import early_stopping_of, stoppers_of
 from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.data.streams import StreamShard
 from gradientmail.session.loader_readers import open_shard
@@ -93,6 +93,8 @@ class TrainCall:
             sharing=_sharing(trainer),
             optimizers=[trainer.optimizer],
             job=checkpoints.job,
+            loaders=[trainer.callback_handler.train_dataloader],
+            early_stopping=early_stopping_of(trainer),
             is_fine_tuning=_is_post_training(args),
         )
         undo.callback(self.trainer_session.abandon)

@@ -32,7 +32,7 @@ def observer(
         Solitude(settings.learner, mailbox),
         QuorumWait(run.algorithm.quorum_size, settings.poll_interval, clock),
         Departure(len(run.fragments), shared_state),
-        Outliers(shared_state),
+        Outliers(),
         Egress(run, cloud),
         Movement(len(run.fragments)),
         ProgressReporter(

@@ -1,19 +1,15 @@
-"""Reports models that differ from the run's, stand still or move too far."""
+"""Reports models whose buffers are rounded, or that stand still or move too far."""
 
 from collections.abc import Container, Iterator
 
 from gradientmail.algorithm.precision import QUANTIZED
-from gradientmail.backend.base import Parameters
-from gradientmail.backend.fingerprints import differing
 from gradientmail.events import (
     BuffersQuantized,
     DeltaTooLong,
     Event,
     ParametersStandStill,
-    UntrainedPartsDiffer,
 )
 from gradientmail.events.reporting import is_due
-from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.run import Run, is_outlier
 from gradientmail.node.syncer.facts import DeltaSent, Fact, RoundRead
 from gradientmail.upgrade.statistics import missing_statistics
@@ -22,16 +18,12 @@ ALIKE = 3
 """Unchanged deltas are reported after this many in a row, then twice as many."""
 
 
-def model_warnings(parameters: Parameters, run: Run, state: Container[str]) -> Iterator[Event]:
+def model_warnings(run: Run, state: Container[str]) -> Iterator[Event]:
     """The reasons why a model with the run's weights and ``state`` may compute something else."""
     yield from missing_statistics(run.manifest.untrained, state)
     rounded = run.averaged - run.exact
     if rounded and {run.algorithm.delta_dtype, run.algorithm.commit_dtype} & set(QUANTIZED):
         yield BuffersQuantized(buffers=tuple(sorted(rounded)))
-    others = differing(parameters.fingerprints(), dict(run.manifest.untrained))
-    parts = tuple(name for name in others if name not in state)
-    if parts:
-        yield UntrainedPartsDiffer(parts=parts, created_by=run.manifest.created_by)
 
 
 class Movement:
@@ -66,18 +58,14 @@ class Movement:
 
 
 class Outliers:
-    """Warns once of each node whose pseudo-gradients outlier clipping finds too large.
+    """Warns once of each node whose pseudo-gradients outlier clipping finds too large."""
 
-    While the nodes' hyperparameters differ it names none, since that node's may be the right ones.
-    """
-
-    def __init__(self, shared_state: SharedState) -> None:
-        self._shared_state = shared_state
+    def __init__(self) -> None:
         self._named: set[str] = set()
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield the warnings that ``fact`` makes due."""
-        if not isinstance(fact, RoundRead) or self._shared_state.settings_differ:
+        if not isinstance(fact, RoundRead):
             return
         for part in fact.record.participants:
             if is_outlier(fact.record, part) and part.learner not in self._named:

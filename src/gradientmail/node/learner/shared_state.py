@@ -249,10 +249,6 @@ class SharedState:
     """Whether other nodes take over the data that this one does not read."""
     passes: float = 0.0
     """About how many times the nodes have read a shuffled data set, since this one began to."""
-    settings: str = ""
-    """The digest under which this node's settings are stored; empty until they are."""
-    settings_differ: bool = False
-    """Whether some of the nodes that train now have different settings."""
     is_idle: bool = False
     """Whether the learner waits for data, and makes no steps."""
 

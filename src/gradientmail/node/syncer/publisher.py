@@ -247,7 +247,6 @@ class Publisher:
             repeats=self._context.run.recipe.is_repeated(self._shared_state.passes),
             loop=outgoing.loop,
             counter=outgoing.counter,
-            settings=self._shared_state.settings,
             timesheet=self._timekeeper.timesheet,
             run=self._context.exchange.run_id,
             upload_seconds=seconds,

@@ -9,7 +9,7 @@ creator's lease ends, a waiting node takes the next claim and creates the run it
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from gradientmail.algorithm.auto import OptimizerKind
@@ -19,6 +19,7 @@ from gradientmail.events import Callback, Event, RecipeOff, WaitingForCreator
 from gradientmail.events.reporting import is_due
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.jobs import JobLog, Revision
 from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import (
     BEAT_SECONDS,
@@ -83,6 +84,8 @@ class Draft:
     """The kind of job for which the options were chosen; None if the user has chosen them all."""
     overriding: tuple[str, ...] = ()
     """The options that keep the run from the recipe that it would otherwise follow."""
+    job: Revision | None = None
+    """The description of the creator's job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,8 +223,13 @@ async def create_run(
             if ref.key not in upload.stored:
                 await upload.upload(await seal(index))
         manifest = _manifest(draft, fragments, refs, settings.learner, clock.wall())
+        job_log = JobLog(exchange.mailbox, manifest.run_id)
+        if draft.job is not None:
+            await job_log.append(replace(draft.job, at=manifest.created_at))
         stored = await exchange.create_manifest(manifest)
-        if stored.run_id == manifest.run_id and draft.overriding:
+        if stored.run_id != manifest.run_id:
+            await exchange.delete(await job_log.keys())
+        elif draft.overriding:
             emit(RecipeOff(options=draft.overriding))
     if is_shared:
         await upload.clear()

@@ -1,4 +1,4 @@
-"""Matches a node's data against the run's catalog, and describes any differences.
+"""Matches a node's data against the run's catalog, to find the cursor that it can share.
 
 In doubt, data counts as the same. If different shards share a cursor, some examples repeat early.
 That is better than giving identical data two cursors, which may read it twice in the same order.
@@ -7,7 +7,8 @@ That is better than giving identical data two cursors, which may read it twice i
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gradientmail.exchange.catalog import CatalogEntry, DataDescription, Difference, FieldDigest
+from gradientmail.exchange.catalog import CatalogEntry, DataDescription, FieldDigest
+from gradientmail.session.data.contents import digest
 
 FLOAT_TOLERANCE = 0.1
 """This share of the examples may differ in a field of floats, as CPUs round differently."""
@@ -76,32 +77,11 @@ def _compared(ours: DataDescription, theirs: DataDescription) -> dict[FieldDiges
     return compared
 
 
-def difference_from_partner(data: DataDescription, partner: CatalogEntry) -> Difference | None:
-    """Return the difference to warn about, if any, for data that shares ``partner``'s cursor."""
-    if not _examples_agree(data, partner.data):  # they match only by the name that the user gave
-        return Difference("examples", partner.learner) if data.length else None
-    differing = [field for field, agrees in _compared(data, partner.data).items() if not agrees]
-    names = tuple(field.name for field in differing)
-    if not differing:
-        return None
-    if not data.length and all(field.kind == "floats" for field in differing):
-        return None if data.name else Difference("floats", partner.learner, names)
-    return Difference("fields", partner.learner, names)
-
-
-def difference_from_others(
-    data: DataDescription, entries: Sequence[CatalogEntry]
-) -> Difference | None:
-    """Return the difference to warn about, if any, for data that matches none of ``entries``."""
-    others = [entry for entry in entries if entry.data.name == data.name]
-    if not others:
-        return None
-    if not data.length:
-        return Difference("stream", others[0].learner)
-    for entry in others:
-        if is_same_data(data, entry.data):
-            return Difference("order", entry.learner)
-    for entry in others:
-        if entry.data.length == data.length:
-            return Difference("examples", entry.learner)
-    return Difference("length", others[0].learner)
+def differing_fields(ours: DataDescription, theirs: DataDescription) -> dict[str, tuple[str, str]]:
+    """Return the fields that both have, and whose values differ, with a hash of each side's."""
+    their_hashes = {field.name: field.hashes for field in theirs.fields}
+    return {
+        field.name: (digest(repr(field.hashes))[:8], digest(repr(their_hashes[field.name]))[:8])
+        for field, agrees in _compared(ours, theirs).items()
+        if not agrees and field.name in their_hashes
+    }

@@ -12,7 +12,6 @@ from typing import Any
 
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Callback
-from gradientmail.node.run import other_job
 from gradientmail.session.data.assignments import (
     Assignment,
     Assignments,
@@ -75,18 +74,12 @@ class Reader:
         return 1 if self.broadcast is None else self.broadcast.ranks
 
     def find_cursor(self, query: Callable[[], CursorQuery]) -> FoundCursor:
-        """Return the cursor of the data that ``query`` describes. Only the first rank calls it.
-
-        Raises ``RunConfigMismatch`` if the run is already finished and used different data.
-        """
+        """Return the cursor of the data that ``query`` describes. Only the first rank calls it."""
 
         def find(coordinator: ShardCoordinator) -> FoundCursor:
             return coordinator.find_cursor(query()._replace(is_too_late=self.is_too_late))
 
-        found = FoundCursor(*self.ask_first_rank(find))
-        if found.is_of_other_job:
-            raise other_job("it has other data")
-        return found
+        return FoundCursor(*self.ask_first_rank(find))
 
     def join(self, pairing: Pairing) -> Bookmark | None:
         """Pair with an open loader and return a bookmark; if None is returned, call ``open``."""

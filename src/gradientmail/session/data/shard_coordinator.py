@@ -67,9 +67,7 @@ class ShardCoordinator:
         self._turn = asyncio.Lock()
         self._claim_seconds = deque[float](maxlen=5)
         self._queries = deque[tuple[Callable[[], Awaitable[object]], queue.SimpleQueue[Any]]]()
-        self._recognizer = Recognizer(
-            self._context.exchange.mailbox, self._context.learner, self._context.emit
-        )
+        self._recognizer = Recognizer(self._context.exchange.mailbox, self._context.learner)
         manifest = self._context.run.manifest
         ancestors = manifest.parent.lineage if manifest.parent else ()
         self.first_run_id = ancestors[-1] if ancestors else manifest.checkpoint_id

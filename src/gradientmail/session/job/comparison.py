@@ -1,173 +1,167 @@
-"""Compares the hyperparameters of the nodes that train together, and warns if they differ.
+"""Compares a node's job with the description that its run stores.
 
-A node stores its settings under their digest, and names that digest in its snapshots. The rounds'
-records thus say with which settings each node takes part, and only a new digest costs a request.
+Only a certain difference counts, and the result depends on nothing but the two descriptions.
+``settings.py`` has the table of what may differ between machines.
 """
 
-import hashlib
-import itertools
-from collections.abc import Iterable
-from contextlib import suppress
-from dataclasses import dataclass
-from typing import Annotated
+import math
+import re
+from collections.abc import Collection, Iterator
+from typing import Literal, NamedTuple
 
-from gradientmail.errors import ProtocolError
-from gradientmail.events import SettingsDiffer
-from gradientmail.events.texts import one_line
-from gradientmail.exchange import layout
-from gradientmail.exchange.fields import (
-    annotated,
-    any_text,
-    canonical,
-    integer,
-    pair,
-    parse,
-    sequence,
-)
-from gradientmail.exchange.records import Participant, RoundRecord
-from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
-from gradientmail.mailbox.retrying import optional_reads
-from gradientmail.node.learner.shared_state import SharedState
-from gradientmail.node.syncer.context import Context
-from gradientmail.session.job.description import Job
-from gradientmail.session.job.plan import JobPlan
-from gradientmail.utils.clock import wait_any
+from gradientmail.exchange.catalog import DataDescription
+from gradientmail.exchange.jobs import Job
+from gradientmail.session.data.catalog_match import differing_fields
+from gradientmail.session.job.frozen import unrelated
+from gradientmail.session.job.settings import SCALED
 
-OWN_PREFIXES = ("data", "hparams.")
-OWN_SUFFIXES = ("accumulation_steps", "loss_scale_factor")
-"""A node may have settings of its own with these names. A restart of it may not change them."""
-UNSCALED = ("loop.epochs",)
-"""Besides the model's settings, these do not depend on the batch size."""
-MOST_BYTES = 2**20
-MOST_KINDS = 16
-"""At most this many different settings are read and compared."""
-MEASURED_STEPS = 3
-"""After this many steps, a loop knows how many batches it accumulates."""
+ROUNDING = 0.1
+"""The relative difference in sample counts that rounding to different batch sizes can explain."""
+_OPTIMIZER = re.compile(r"optimizer(\.\d+)?")
+"""The settings that hold an optimizer's class."""
+_DEVICE = re.compile(r"fused|paged|cpu|deepspeed|torch|\d+bit", re.IGNORECASE)
+"""The words in an optimizer's name that only say where it keeps its state, or computes."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodeSettings:
-    """The hyperparameters that a node stores in the mailbox for other nodes to compare.
+class Difference(NamedTuple):
+    """One way in which a node's job differs from the run's, with both values."""
 
-    All nodes should have the same values, except where different batch sizes explain a difference.
-    """
+    part: Literal["length", "settings", "data", "frozen"]
+    name: str
+    own: str
+    theirs: str
 
-    values: Annotated[tuple[tuple[str, str], ...], sequence(pair(any_text, any_text))]
-    batching: Annotated[tuple[int, ...], sequence(integer(1), 3)]
-    """The batch size of a rank, the accumulation steps and the ranks."""
+    def __str__(self) -> str:
+        return f"{self.name} is {self.own} here, and {self.theirs} in the run"
+
+    @property
+    def short_name(self) -> str:
+        """The name by which a script can state it, such as ``lr`` for ``optimizer.0.lr``."""
+        if self.part == "frozen":
+            return "frozen"
+        words = [word for word in self.name.split(".") if not word.isdigit() and word != "keys"]
+        return words[-1] if words else self.name
+
+    def repeats(self, other: "Difference") -> bool:
+        """Whether both are one setting under two names, like a trainer's rate and its groups'."""
+        is_telling = _is_fraction(self.own) or self.short_name == other.short_name
+        return is_telling and (self.own, self.theirs) == (other.own, other.theirs)
+
+    def is_among(self, names: Collection[str]) -> bool:
+        """Whether one of ``names`` is this difference's name, or a part of it between dots."""
+        may_change = self.part in ("settings", "frozen")
+        return may_change and any(f".{name}." in f".{self.name}." for name in names)
 
 
-type SettingsCache = dict[str, NodeSettings | None]
-"""The settings that were read, by digest; None if they are unreadable."""
-
-
-def settings_of(job: Job, plan: JobPlan, ranks: int) -> NodeSettings:
-    """Select what the other nodes compare of ``job``."""
-    values = job.settings | job.compared
-    if plan.count == "trainer" and job.steps:
-        values["schedule.steps"] = str(job.steps)
-    own = OWN_PREFIXES if plan.is_comparable else (*OWN_PREFIXES, "scheduler.")
-    shared = (
-        (name, value)
-        for name, value in values.items()
-        if not name.startswith(own) and not name.endswith(OWN_SUFFIXES)
+def differences(own: Job, run: Job) -> list[Difference]:
+    """Return the certain differences in the parts that both descriptions have."""
+    frozen = (
+        Difference("frozen", f"frozen.{name}", own.frozen[name][1][:8], run.frozen[name][1][:8])
+        for name in unrelated(own.frozen, run.frozen)
     )
-    batching = job.batching if len(job.batching) == 3 else [plan.step_samples // ranks, 1, ranks]
-    return NodeSettings(tuple(shared), tuple(max(number, 1) for number in batching))
+    return [*_length(own, run), *_settings(own, run), *_data(own, run), *frozen]
 
 
-async def find_differences(
-    mailbox: Mailbox,
-    records: Iterable[RoundRecord],
-    nodes: Iterable[str],
-    cache: SettingsCache,
-    *,
-    first: str = "",
-) -> list[SettingsDiffer]:
-    """Compare those ``nodes`` that are in ``records``, each as of its last one.
-
-    One node stands for all with the same settings. If it can, that is the node ``first``.
-    """
-    newest = {part.learner: part for record in records for part in record.participants}
-    kinds: dict[tuple[str, int], str] = {}
-    for name in sorted(newest.keys() & set(nodes), key=lambda name: (name != first, name)):
-        part = newest[name]
-        is_measured = part.counter is None or part.local_step >= MEASURED_STEPS
-        if part.settings and is_measured and len(kinds) < MOST_KINDS:
-            kinds.setdefault((part.settings, _accumulation(part)), name)
-    if len({digest for digest, _ in kinds}) < 2:
-        return []
-
-    jobs: dict[str, Job] = {}
-    for (digest, accumulation), name in kinds.items():
-        if digest not in cache:
-            cache[digest] = await _read(mailbox, digest)
-        if (found := cache[digest]) is not None:
-            jobs[name] = Job(dict(found.values), batching=[*found.batching, accumulation])
-    differences: dict[object, SettingsDiffer] = {}
-    for name, other in itertools.combinations(jobs, 2):
-        if settings := _differing(jobs[name], jobs[other]):
-            event = SettingsDiffer(learner=name, other=other, settings=settings)
-            differences.setdefault(settings, event)
-    return list(differences.values())
+def _factor(own: Job, run: Job) -> float:
+    """Return how far a number that a script scales with its batching may differ."""
+    ratios = [max(a / b, b / a) for a, b in zip(own.batching, run.batching, strict=False)]
+    return math.prod(ratios) if ratios else math.inf
 
 
-def _accumulation(part: Participant) -> int:
-    """The batches in a step that a loop has measured. A trainer states them in its settings."""
-    return part.loop.accumulation if part.loop else 1
+def _is_within(own: float, theirs: float, factor: float) -> bool:
+    """Whether two numbers differ by at most ``factor``. Scripts round whole ones."""
+    low, high = sorted((abs(own), abs(theirs)))
+    if factor in (1, math.inf):
+        return own == theirs or factor > 1
+    is_whole = low.is_integer() and high.is_integer()
+    return high <= (low + is_whole) * factor * (1 + ROUNDING)
 
 
-def _differing(job: Job, other: Job) -> tuple[tuple[str, str, str], ...]:
-    """Return each setting that differs, with both values. Groups often repeat their optimizer's."""
-    unscaled = job.unscaled(other)
-    found: dict[tuple[str, str, str], tuple[str, str, str]] = {}
-    for name, value in job.settings.items():
-        other_value = other.settings.get(name, value)
-        if value != other_value and (name in unscaled or name in UNSCALED):
-            setting = (one_line(name), one_line(value), one_line(other_value))
-            kind = name.rpartition(".")[2].removeprefix("initial_")
-            found.setdefault((kind, value, other_value), setting)
-    return tuple(found.values())
+def _length(own: Job, run: Job) -> Iterator[Difference]:
+    if own.epochs and run.epochs:
+        if own.epochs != run.epochs:
+            yield Difference("length", "the number of epochs", f"{own.epochs:g}", f"{run.epochs:g}")
+    elif own.steps and run.steps:
+        is_scaled = _is_within(own.steps, run.steps, _factor(own, run))
+        if not (is_scaled or _has_other_data(own, run)):
+            yield Difference("length", "the number of steps", str(own.steps), str(run.steps))
 
 
-async def _read(mailbox: Mailbox, digest: str) -> NodeSettings | None:
-    with suppress(ProtocolError, Unreadable), optional_reads():
-        data = await get_at_most(mailbox, layout.settings_key(digest), MOST_BYTES)
-        return annotated(NodeSettings)(parse(data or b"", "settings", MOST_BYTES), "settings")
-    return None
+def _has_other_data(own: Job, run: Job) -> bool:
+    """Whether the run has data with other names, from whose sizes other numbers of steps follow."""
+    return bool(own.data and run.data) and own.data.keys() != run.data.keys()
 
 
-async def compare_while_training(
-    context: Context, shared_state: SharedState, settings: NodeSettings
-) -> None:
-    """Store this node's settings, and warn of each node that trains with others, until cancelled.
+def _settings(own: Job, run: Job) -> Iterator[Difference]:
+    strides = sorted((max(own.stride, 1), max(run.stride, 1)))
+    factor = _factor(own, run) * strides[1] / strides[0]
+    left_to_library = set(own.defaults) & set(run.defaults)
+    found = [
+        Difference("settings", name, value, run.settings[name])
+        for name, value in own.settings.items()
+        if run.settings.get(name, value) != value and name not in left_to_library
+    ]
+    # A number of steps may follow from the size of a node's own data.
+    has_one_size = bool(own.data or (own.steps and not own.epochs)) and not _has_other_data(
+        own, run
+    )
+    variants = tuple(f"{each.name}." for each in found if _are_variants(each))
 
-    Runs on the background thread. If the store refuses a request, it ends without a warning.
-    """
-    poller = context.poller
-    mailbox = context.exchange.mailbox
-    data = canonical(settings)
-    digest = hashlib.sha256(data).hexdigest()[:12]
-    cache: SettingsCache = {digest: settings}
-    # The rounds in flight may still hold the last snapshots of a process that was killed.
-    first_round = poller.next_round + context.run.algorithm.in_flight if poller.next_round else 0
-    compared_round = first_round
-    known: list[SettingsDiffer] = []
-    with suppress(Exception):
-        await mailbox.put_if_absent(layout.settings_key(digest), data)
-        shared_state.settings = digest
-        while True:
-            while poller.next_round <= compared_round:
-                await wait_any(poller.changed.next)
-            compared_round = poller.next_round
-            records = [
-                each for each in poller.commit_log.history.values() if each.round >= first_round
-            ]
-            found = await find_differences(
-                mailbox, records, poller.roster.present, cache, first=context.learner
-            )
-            shared_state.settings_differ = bool(found)
-            for event in found:
-                if event.learner == context.learner and event not in known:
-                    context.emit(event)
-            known = found
+    def is_explained(difference: Difference) -> bool:
+        if f"{difference.name}.".startswith(variants) and difference.short_name != "lr":
+            return True
+        try:
+            ours, theirs = float(difference.own), float(difference.theirs)
+        except ValueError:
+            return False
+        is_open = ours.is_integer() and theirs.is_integer() and not has_one_size
+        is_scaled = SCALED.search(difference.name) is not None
+        return is_scaled and (is_open or _is_within(ours, theirs, factor))
+
+    explained = list(filter(is_explained, found))
+    for difference in found:
+        if difference not in explained and not any(map(difference.repeats, explained)):
+            yield difference
+
+
+def _is_fraction(text: str) -> bool:
+    return re.fullmatch(r"-?\d+(\.\d+|(\.\d+)?e-\d+)", text) is not None
+
+
+def _are_variants(difference: Difference) -> bool:
+    """Whether these are one optimizer for different devices, as ``AdamW`` and ``FusedAdam`` are."""
+    names = difference.own, difference.theirs
+    if not (_OPTIMIZER.fullmatch(difference.name) and any(map(_DEVICE.search, names))):
+        return False
+    own, theirs = (name.lower().replace("adamw", "adam") for name in names)
+    return _DEVICE.sub("", own) == _DEVICE.sub("", theirs)
+
+
+def _data(own: Job, run: Job) -> Iterator[Difference]:
+    is_batched_alike = bool(own.batching) and own.batching == run.batching
+    for key, ours in own.data.items():
+        theirs = run.data.get(key)
+        if theirs is None or ours.order != theirs.order:
+            continue
+        if ours.order == "batches" and not is_batched_alike:
+            continue
+        if ours.length == theirs.length:
+            fields = [] if ours.name else list(differing_fields(ours, theirs).items())
+            for field, hashes in fields[:1]:
+                yield Difference("data", f"the fingerprint of the data's field {field!a}", *hashes)
+        elif not _is_cut_to_batches(ours, theirs, own, run):
+            name = f"the data {ours.name!r}" if ours.name else "the data"
+            sizes = (f"{data.length} {data.order}" for data in (ours, theirs))
+            yield Difference("data", name, *sizes)
+
+
+def _is_cut_to_batches(ours: DataDescription, theirs: DataDescription, own: Job, run: Job) -> bool:
+    """Whether the lengths differ as if a script has cut its data into whole steps, or by rank."""
+    steps = [
+        max(data.batch_size * data.ranks, math.prod(job.batching))
+        for data, job in ((ours, own), (theirs, run))
+    ]
+    if steps[0] == steps[1] and ours.ranks == theirs.ranks:
+        return False
+    gaps = ours.length - theirs.length, ours.length * ours.ranks - theirs.length * theirs.ranks
+    return min(map(abs, gaps)) < max(steps)

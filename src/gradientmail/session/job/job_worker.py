@@ -1,17 +1,18 @@
 """``JobWorker``: the interface through which training loops and trainers' callbacks use a node."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import closing
 from typing import Any, NamedTuple
 
 from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.errors import RunConfigMismatch
 from gradientmail.events import Event
 from gradientmail.exchange.records import LoopState, Unit
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.learner.learner import RunState
-from gradientmail.session.job.comparison import NodeSettings
+from gradientmail.session.job.admission import Statement
 from gradientmail.utils.open_sessions import RankBroadcast
 
 type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, object]]
@@ -26,6 +27,8 @@ class JoinResult(NamedTuple):
     unit: Unit | None
     first_samples: int
     """The samples that the run began with, from a checkpoint or from the run that it forks."""
+    has_stopped_early: bool = False
+    """Whether this trainer's early stopping has ended the job before."""
 
 
 class JobWorker(ABC):
@@ -63,8 +66,11 @@ class JobWorker(ABC):
     def emit(self, event: Event) -> None:
         """Send an event to the node's callbacks."""
 
-    def compare(self, settings: NodeSettings) -> None:
-        """From now on, warn of nodes that train with other ``settings``."""
+    def compare(self, statement: Statement) -> None:
+        """Raise ``RunConfigMismatch`` unless the run's job has this part too."""
+
+    def record_early_stop(self, statement: Statement) -> None:
+        """After leaving, record that early stopping has ended the job."""
 
     def report_loop(self, state: LoopState) -> None:
         """Let the next snapshots tell the other nodes of this state of the training loop."""
@@ -83,19 +89,36 @@ class JobWorker(ABC):
         """After a loop's last step, wait for the run's end. Return True if the run lacks steps."""
 
 
+def check_statement(worker: JobWorker, statement: Statement) -> None:
+    """After joining, raise ``RunConfigMismatch`` on all ranks if this is not the run's job."""
+
+    def refusal(_: Mailbox) -> str:
+        try:
+            worker.compare(statement)
+        except RunConfigMismatch as error:
+            return str(error)
+        return ""
+
+    if message := _ask_first_rank(worker, refusal):
+        raise RunConfigMismatch(message)
+
+
 def ask_store(worker: JobWorker, request: StoreRequest) -> str:
     """Make a request on the first rank. All ranks get its answer as text, empty for None."""
 
-    def answers() -> Iterator[str]:
-        if worker.store is not None:
-            store = BlockingMailbox(worker.store, "gradientmail-job")
-            try:
-                answer = store.call(request(store.mailbox))
-            finally:
-                store.stop()
-            yield str(answer or "")
+    def answer(mailbox: Mailbox) -> str:
+        store = BlockingMailbox(mailbox, "gradientmail-job")
+        try:
+            return str(store.call(request(store.mailbox)) or "")
+        finally:
+            store.stop()
 
+    return _ask_first_rank(worker, answer)
+
+
+def _ask_first_rank(worker: JobWorker, question: Callable[[Mailbox], str]) -> str:
+    answers = map(question, [] if worker.store is None else [worker.store])
     if worker.broadcast is None:
-        return next(answers())
-    with closing(worker.broadcast.share(["job"], answers(), lambda: False)) as shared:
+        return next(answers)
+    with closing(worker.broadcast.share(["job"], answers, lambda: False)) as shared:
         return next(shared, "")

@@ -7,7 +7,6 @@ The trainers of a run share one scale instead, which the first to make a step st
 """
 
 import math
-from collections.abc import Callable
 from fractions import Fraction
 from functools import partial
 
@@ -42,8 +41,6 @@ class JobProgress:
         """How this node must count, as in ``JobPlan``."""
         self.scale: Fraction | None = Fraction(1)
         """The run's samples per sample that the node counts; None until any node has stepped."""
-        self.on_scale: Callable[[], None] = lambda: None
-        """Called if the scale becomes known at this node's first step."""
         if plan.count == "loop":
             self.scale = self._own_scale()
         elif stored is not None and stored.count == "trainer":
@@ -122,7 +119,6 @@ class JobProgress:
             own_scale = self._own_scale()
             agreed = ask_store(self.worker, partial(propose_scale, scale=own_scale))
             self.scale = Fraction(agreed or own_scale)
-            self.on_scale()
         if not samples and self.count != "loop":  # another rank counts this rank's batches
             return 0
         numerator, denominator = self.scale.as_integer_ratio()

@@ -10,13 +10,12 @@ from torch import Tensor, nn
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local
 from gradientmail.events import Callback, LoopCaution
-from gradientmail.session.job.description import Job
+from gradientmail.exchange.jobs import Settings
 from gradientmail.session.loop.ema import MovingAverage, statistics_of
 from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, StepListener, trained_by
 from gradientmail.session.loop.rates import kind_of
 from gradientmail.session.loop.schedulers import Schedulers
 from gradientmail.session.loop.settings import lasting_settings, model_settings, schedule_settings
-from gradientmail.session.loop.timeline import LoopLength
 from gradientmail.session.loop.unknown_average import UnknownAverage
 
 STILL_AT_RATE_0 = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
@@ -78,24 +77,12 @@ class Script:
         """Return whether gradients are enabled, and whether the model is in training mode."""
         return torch.is_grad_enabled(), any(module.training for module in self._trained_modules)
 
-    def describe_job(self, length: LoopLength, batch_size: int) -> Job:
-        """Return the settings that are the same at each start of this job.
-
-        A script that resumes from a later step may have built its optimizer from the checkpoint.
-        """
-        settings = model_settings(self._model)
-        if length.span.start <= 1:
-            settings |= lasting_settings(self.hooks.optimizers)
-        settings["schedulers"] = str([type(each).__name__ for each in self.schedulers.all])
-        if length.unit == "epochs":
-            settings["loop.epochs"] = str(length.span.stop)
-        compared = schedule_settings(self.schedulers.all)
-        if length.unit != "epochs":
-            compared[f"schedule.{length.unit}"] = str(length.span.stop)
-        elif length.max_steps:
-            del settings["loop.epochs"]  # scripts derive it from the limit and their batch size
-            compared["schedule.steps"] = str(length.max_steps)
-        return Job(settings, batching=[batch_size], compared=compared)
+    def settings(self, *, has_optimizers: bool) -> Settings:
+        """Return the settings that are the same at each start of this job."""
+        settings = model_settings(self._model) | schedule_settings(self.schedulers.all)
+        if self.schedulers.all:  # otherwise the script may follow any schedule by itself
+            settings["schedulers"] = str([type(each).__name__ for each in self.schedulers.all])
+        return settings | (lasting_settings(self.hooks.optimizers) if has_optimizers else {})
 
     @contextmanager
     def joining(self, *, has_length: bool) -> Generator[None]:

@@ -1,4 +1,4 @@
-"""Reads the settings of optimizers and models, to compare them between two starts of a script."""
+"""Reads the settings of optimizers and models, to compare them between starts of a script."""
 
 import sys
 from functools import partial
@@ -8,9 +8,9 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 from gradientmail.backend.torch.shards import whole_shape
+from gradientmail.exchange.jobs import Settings
 from gradientmail.session.data.contents import digest
-from gradientmail.session.job.description import Settings
-from gradientmail.session.job.settings import flattened
+from gradientmail.session.job.settings import shared
 from gradientmail.session.loop.rates import innermost
 
 LENGTHS = {
@@ -31,12 +31,12 @@ def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
     for number, optimizer in enumerate(map(innermost, optimizers)):
         name = f"optimizer.{number}"
         found[name] = type(optimizer).__name__
-        found |= flattened(name, getattr(optimizer, "defaults", None))
+        found |= shared(name, getattr(optimizer, "defaults", None))
         for index, group in enumerate(optimizer.param_groups):
             values = {**group, "params": None} if is_fresh else {}
             values["lr"] = group.get("initial_lr", values.get("lr"))
             values["weight_decay"] = group.get("weight_decay")
-            found |= flattened(f"{name}.group.{index}", values)
+            found |= shared(f"{name}.group.{index}", values)
     return found
 
 
@@ -58,7 +58,7 @@ def schedule_settings(schedulers: list[Any]) -> Settings:
         if isinstance(scheduler, lr_scheduler.LambdaLR):
             for function in scheduler.lr_lambdas:
                 values |= function.keywords if isinstance(function, partial) else {}
-        found |= flattened(f"scheduler.{number}", values)
+        found |= shared(f"scheduler.{number}", values)
     return found
 
 
@@ -80,9 +80,8 @@ def model_settings(model: nn.Module) -> Settings:
     modules: list[Any] = list(model.modules())
     for module in reversed(modules):
         if isinstance(module, pretrained):
-            found |= flattened("model", module.config.to_dict())
+            found |= shared("model", module.config.to_dict())
         if isinstance(module, (pretrained, adapted)):
             for name, config in getattr(module, "peft_config", {}).items():
-                # The run's schema covers the targets, whose order differs between processes.
-                found |= flattened(f"adapter.{name}", vars(config) | {"target_modules": None})
+                found |= shared(f"adapter.{name}", vars(config))
     return found

@@ -107,7 +107,6 @@ class Collector:
                 record.rate_factor,
                 record.loop,
                 record.counter,
-                record.settings,
                 _addition_of(record).samples,
                 record.final,
                 is_paced,

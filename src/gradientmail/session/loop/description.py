@@ -1,0 +1,57 @@
+"""Describes the job of a loop over ``Session.epochs`` or ``Session.steps``."""
+
+from collections.abc import Sequence
+
+from gradientmail.exchange.jobs import Job, Settings
+from gradientmail.session.data.fingerprint import fingerprints_of, size_of
+from gradientmail.session.job.admission import Statement
+from gradientmail.session.loop.loop_progress import LoopData, plan_of
+from gradientmail.session.loop.script import Script
+from gradientmail.session.loop.timeline import LoopLength
+
+type ShardCall = tuple[object, bool | str]
+"""The ``loader`` and the ``deal`` of a call of ``Session.shard``."""
+
+SCALED_BY = "If the script scales this with its {}, pass {}."
+
+
+def statement_of(
+    script: Script, length: LoopLength, data: LoopData, loaders: Sequence[ShardCall]
+) -> Statement:
+    """Describe the loop, given the ``loaders`` that the script has sharded so far.
+
+    A restart may begin with another loader, so the largest stands for the job's data. One that is
+    made anew in each epoch may change, and stands for nothing.
+    """
+    lasting = loaders if data.is_lasting and length.unit != "iterations" else ()
+    loader, deal = max(lasting, key=lambda each: size_of(each[0]), default=(None, False))
+    has_epochs = length.unit != "iterations"
+    accumulation = data.accumulation or 1
+    iterations = int(plan_of(length, data).steps)
+
+    def describe(ranks: int, _has_length: bool) -> Job:
+        # A script that resumes from a later step may have built its optimizer from the checkpoint.
+        settings = script.settings(has_optimizers=length.span.start <= 1)
+        longest = _longest_schedule(settings)
+        may_accumulate = has_epochs and data.accumulation is None and longest > length.span.stop
+        return Job(
+            # With a limit, scripts derive the epochs from it and from their batch size.
+            epochs=length.span.stop if has_epochs and not length.max_steps else 0,
+            steps=iterations // accumulation,
+            batching=(max(data.samples // ranks, 1), accumulation, ranks),
+            stride=max(round(iterations / longest, 3), 1) if may_accumulate else 1,
+            settings=settings,
+            data=fingerprints_of([loader], deal, ranks),
+        )
+
+    hint = ""
+    if not has_epochs and data.samples == 1:
+        hint = SCALED_BY.format("batch size", "that to session.steps as samples=")
+    elif has_epochs and data.accumulation is None:
+        hint = SCALED_BY.format("gradient accumulation", "that to session.shard as accumulation=")
+    return Statement(describe, hint=hint)
+
+
+def _longest_schedule(settings: Settings) -> int:
+    counts = [text for name, text in settings.items() if name.startswith("scheduler.")]
+    return max(map(int, filter(str.isdigit, counts)), default=0)
