@@ -76,9 +76,9 @@ class WithMoreState(WithState):
 
 @in_both_trainers
 def test_every_change_of_a_tensor_is_restored_and_an_edit_survives(train):
-    train(WithState(dies_at=12))
-    first = train(WithState(dies_at=12))
-    second = train(WithState(setting=8.0)).at_start
+    train(WithState(dies_at=12, buffers="local"))
+    first = train(WithState(dies_at=12, buffers="local"))
+    second = train(WithState(setting=8.0, buffers="local")).at_start
     assert (second["queue"].sum(), second["large_count"].item()) == (24, 2**60 + 24)
     assert torch.equal(second["teacher"], first.teacher)
     assert second["setting"] == 8
@@ -93,8 +93,8 @@ def test_lightning_restores_the_whole_state_dict_before_the_modules_hooks_run():
 
 
 def test_lightning_restores_what_still_fits_after_a_tensor_was_resized():
-    first = lightning(WithState(dies_at=12))
-    script = WithState()
+    first = lightning(WithState(dies_at=12, buffers="local"))
+    script = WithState(buffers="local")
     script.queue = torch.zeros(16, 8)
     assert torch.equal(lightning(script).at_start["teacher"], first.teacher)
     assert script.queue.sum() == 24
@@ -106,7 +106,7 @@ def test_lightning_restores_what_still_fits_after_a_tensor_was_resized():
     ids=["0.7.0 restores all", "0.8.0 restores what it lists"],
 )
 def test_lightning_restores_an_older_checkpoint_as_its_release_did(trained, setting, queue):
-    first = lightning(WithState(dies_at=12))
+    first = lightning(WithState(dies_at=12, buffers="local"))
     [path] = Path().rglob("*.ckpt")
     checkpoint = torch.load(path)
     checkpoint["gradientmail"]["trained"] = trained
@@ -114,10 +114,10 @@ def test_lightning_restores_an_older_checkpoint_as_its_release_did(trained, sett
         for name in ("trained", "settings", "is_completed"):
             del checkpoint["gradientmail"][name]
     torch.save(checkpoint, path)
-    second = lightning(WithState(setting=8.0, dies_at=12))
+    second = lightning(WithState(setting=8.0, dies_at=12, buffers="local"))
     assert torch.equal(second.at_start["teacher"], first.teacher)
     assert (second.at_start["setting"], second.at_start["queue"].sum()) == (setting, queue)
-    assert torch.equal(lightning(WithState()).at_start["teacher"], second.teacher)
+    assert torch.equal(lightning(WithState(buffers="local")).at_start["teacher"], second.teacher)
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, torch.bfloat16, torch.float32, torch.complex128])

@@ -4,6 +4,7 @@ import asyncio
 import copy
 import json
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -187,6 +188,24 @@ def test_a_run_for_published_nodes_keeps_their_schema_and_still_has_the_statisti
     assert "averaged" not in json.loads(Path("run/manifest.json").read_text())
     assert model.norm.running_mean.any()
     assert_equal(aligned(), model.state_dict())
+
+
+@pytest.mark.parametrize("has_moved_on", [False, True])
+def test_a_checkpoint_has_the_state_unless_the_run_has_a_newer_one(has_moved_on):
+    model = Stateful()
+    optimizer = torch.optim.SGD(model.student.parameters(), 0.05)
+    rare = gm.DiLoCo.auto(sync_every=4, sync_warmup=0, fragments=1, overlap_steps=0)
+    with suppress(MemoryError), gm.Session(model, "run", algorithm=rare, **QUICK) as session:
+        for step in range(7):
+            model.train_step(optimizer, step)
+            session.step(samples=8)
+        torch.save(session.state_dict(), "session.pt")
+        raise MemoryError
+    if has_moved_on:
+        model = trained(9, algorithm=None)
+    with gm.Session(resumed := Stateful(), "run", **QUICK) as session:
+        session.load_state_dict(torch.load("session.pt", weights_only=True))
+        assert_equal(resumed.state_dict(), model.state_dict())
 
 
 def test_a_nan_in_the_state_is_replaced_and_never_shared():

@@ -105,7 +105,7 @@ def gathers_one_by_one():
     run = gm.DiLoCo(sync_every=2, fragments=1, overlap_steps=0)
     with (
         patch("torch._foreach_copy_", counting_copy),
-        gm.Session(engine, "run", algorithm=run) as session,
+        gm.Session(engine, "run", algorithm=run, buffers="local") as session,
     ):
         for _ in range(3):
             step(engine, session)

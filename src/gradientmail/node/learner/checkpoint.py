@@ -4,6 +4,9 @@ The state holds the node's counters, its locally trained parameters, and the num
 that each fragment started from. On loading, a fragment without a newer commit keeps its local
 steps. Any other fragment gets the newest commit, mixed with the saved parameters if ``mixing`` is
 set. ``carry`` does not apply on loading: it needs the last snapshot, and the state has none.
+
+It also holds the buffers and frozen parameters that the node has changed. They are loaded unless
+the run has a newer version of them.
 """
 
 from collections.abc import Mapping
@@ -12,6 +15,7 @@ from typing import Any
 
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import HostTensors
+from gradientmail.backend.state import State, array_over
 from gradientmail.events import CheckpointOutdated, StateRestored
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.learner.counts import SavedCounts
@@ -23,6 +27,8 @@ from gradientmail.upgrade import checkpoints as upgrade
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate, whole_of
 
+BYTES = "F8_E8M0"
+"""Backends represent this dtype by plain bytes."""
 COUNTS_BELOW = 2**62
 OLD_PERIODS = 4
 """Loading a state warns if the run has gone on for this many periods since."""
@@ -97,7 +103,33 @@ class Checkpoint:
             "fragments": rows,
             "trail": [list(one) for one in counts.trail.footprints if one.step <= counts.step],
             "parameters": self._whole_copies(moved),
+            **self._saved_model_state(),
         }
+
+    def _saved_model_state(self) -> dict[str, Any]:
+        """The changed buffers and frozen parameters, as bytes, which every framework can save."""
+        version, arrays = self.learner.model_state.unshared()
+        tensors = {
+            name: {
+                "dtype": values.dtype.name,
+                "shape": list(values.shape),
+                "bytes": self.backend.array(
+                    values.ravel().view("u1").data, BYTES, (values.nbytes,)
+                ),
+            }
+            for name, values in arrays.items()
+        }
+        return {"model_state": {"version": version, "tensors": tensors}} if tensors else {}
+
+    def _read_model_state(self, state: Mapping[str, Any]) -> tuple[int, State]:
+        saved = state.get("model_state") or {"version": 0, "tensors": {}}
+        _check("state's model_state", saved, {"version": int, "tensors": dict})
+        arrays = dict[str, Any]()
+        for name, row in saved["tensors"].items():
+            _check(f"state's {name!r}", row, {"dtype": str, "shape": list})
+            data = self.backend.on_host(row["bytes"]).__array__()
+            arrays[name] = array_over(data, row["dtype"], tuple(row["shape"]))
+        return saved["version"], arrays
 
     def _whole_copies(self, specs: list[TensorSpec]) -> dict[str, Array]:
         """Copy the whole tensors of ``specs``. Going by fragments bounds the device's memory."""
@@ -137,7 +169,7 @@ class Checkpoint:
                 names.update(whole_of(spec).name for spec in fragment.specs)
         arrays = {name: array for name, array in state["parameters"].items() if name in names}
         own = {"run": manifest.checkpoint_id, "in_flight": list[int](), "fragments": rows}
-        return {**state, **own, "parameters": arrays}
+        return {**state, **own, "parameters": arrays, "model_state": None}
 
     def outdated(self, state: Mapping[str, Any]) -> CheckpointOutdated | None:
         """The warning for a checked state that is many periods behind the run."""
@@ -172,6 +204,7 @@ class Checkpoint:
         """
         rows = state["fragments"]
         saved = [self._saved(index, state["parameters"]) for index in range(len(rows))]
+        model_state = self._read_model_state(state)
         counts: list[SavedCounts] = []
         replaced: dict[int, int] = {}  # by fragment, the local steps that a commit replaces
         for index, (row, version) in enumerate(zip(rows, self.anchors, strict=True)):
@@ -188,6 +221,7 @@ class Checkpoint:
             # In a fork, a saved tensor may also have rows in a fragment that began elsewhere.
             if saved[index] and share and not row.get("unsaved"):
                 self.parameters.apply(self.parameters.stage(saved[index]), mixing=1.0 - share)
+        self.learner.model_state.resume(*model_state)
         step = state["local_step"]
         self.learner.step_time.seconds = state["step_seconds"]
         self.learner.seed = state["seed"]

@@ -373,7 +373,6 @@ class Learner:
         """
         self.snapshots.published_at = published_at
         self._act_at = 0
-        self.model_state.settle()
         if self.undone_weights is not None:
             self.undone_weights.forget(step)
         self.counts.resume(step, rows)

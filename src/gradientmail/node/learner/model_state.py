@@ -87,7 +87,7 @@ class ModelState:
             return
         arrays = _without_nan(self._parameters.read_state(changes))
         if arrays:
-            number = max(self._held.record.number if self._held else 0, *self._offers, 0) + 1
+            number = self._newest() + 1
             self._offers[number] = {name: changes[name] for name in arrays}
             self.is_unsent = True
             shared_state.state_copies.append(StateCopy(number, self._held, arrays))
@@ -102,7 +102,13 @@ class ModelState:
         round_number, progress = self._looked_at
         rounds = self._shared_state.rounds_seen - round_number
         is_halfway = (self._shared_state.progress() or 0.0) > (1 + progress) / 2
-        return not self._offers and rounds >= (self._fragments if is_halfway else self._rounds())
+        return rounds >= (self._fragments if is_halfway else self._rounds()) and self._is_decided()
+
+    def _is_decided(self) -> bool:
+        """Whether no offer of this node is open. It need not wait to load one that has won."""
+        states = filter(None, (record.state for record in self._shared_state.records[-1:]))
+        won = (state.number for state in states if state.learner == self._name)
+        return max(self._offers, default=0) <= max(won, default=0)
 
     def _rounds(self) -> int:
         """The rounds from one upload to the next."""
@@ -148,6 +154,24 @@ class ModelState:
         self._changes(is_thorough=True)
         present = self._parameters.checksums(self._changed)
         return self._parameters.read_state([name for name, own in present.items() if own.dtype])
+
+    # Checkpoints
+
+    def unshared(self) -> tuple[int, State]:
+        """Return the newest version that this node knows of, and a copy of what it has changed."""
+        if self._shared_state.keeps_state_local:
+            return 0, {}
+        return self._newest(), self._parameters.read_state(self._changes(is_thorough=True))
+
+    def resume(self, version: int, arrays: State) -> None:
+        """Load a result of ``unshared`` on top of the run's state, unless the run's is newer."""
+        self.settle()
+        if arrays and version >= self._newest():
+            self._parameters.write_state(arrays)
+            self._changed.update(arrays)
+
+    def _newest(self) -> int:
+        return max([self._held.record.number if self._held else 0, *self._offers])
 
     # From the run to the model
 
