@@ -184,3 +184,35 @@ def test_fork_and_merge_need_no_pytorch():
     assert own["c"][0] == 100
     assert " merges " in status.stdout
     assert [path for path in Path("new/leases").rglob("*") if path.is_file()] == []
+
+
+def finished_job():
+    options = gm.DiLoCo(**PLAIN, total_samples=400)
+    with gm.Session(own := model(), "run", algorithm=options) as session:
+        count(session, own, 40)
+    return float(own["a"][0])
+
+
+@pytest.mark.parametrize("length", ["", "--set total_samples=400", "--set total_samples=100"])
+def test_a_fork_that_could_train_nothing_is_refused(length, cli):
+    finished_job()
+    ended = cli(f"fork run new {length}")
+    assert (ended.status, "--new-job" in ended.err, Path("new").exists()) == (2, True, False)
+
+
+def test_a_new_job_has_the_weights_and_the_length_of_its_first_node(cli):
+    weight = finished_job()
+    assert cli("fork run new --new-job").status == 0
+    assert cli("fork run new --new-job").status == 2
+    assert [row["state"] for row in cli("list new --json").json] == ["idle"]
+    with pytest.raises(gm.SchemaMismatch):
+        gm.Session(
+            {"other": np.zeros(1, np.float32)}, "new", algorithm=gm.DiLoCo.auto(total_samples=5)
+        )
+    with gm.Session(own := model(), "new", algorithm=gm.DiLoCo.auto(total_samples=100)) as session:
+        assert (own["a"][0], session.progress) == (weight, 0)
+        count(session, own, 10)
+    assert (own["a"][0], session.progress) == (weight + 10, 1)
+    assert cli("verify new").status == 0
+    assert cli("delete new --yes").status == 0
+    assert not Path("new").exists()

@@ -78,7 +78,7 @@ def test_the_rounds_of_a_long_run_are_neither_listed_nor_read(cli, monkeypatch):
     )
     monkeypatch.setattr(gm.FilesystemMailbox, "list", listing)
     assert cli("list --json").json[0]["round"] == 299
-    assert len(touched) < 30
+    assert len(touched) < 36
 
 
 def test_a_store_with_only_the_four_operations_is_searched_too(recorded, cli):

@@ -128,6 +128,12 @@ def slurm():
     return ["env", *variables, "bash", ROOT / "examples/spot.sbatch", "run"]
 
 
+def slurm_around_a_command():
+    install(gradientmail='while [ "$1" != -- ]; do shift; done; shift; exec "$@"')
+    Path("train.sbatch").write_text(block("clusters.md", "#SBATCH"))
+    return [*slurm()[:-2], "train.sbatch"]
+
+
 FORWARDING = {
     restart_loop: 1,
     restart_loop_in_bash: 1,
@@ -200,9 +206,10 @@ def test_systemd_has_no_objection_to_the_unit():
 
 
 @pytest.mark.parametrize("is_preempted", [True, False], ids=["preemption", "time limit"])
-def test_the_slurm_job_outlives_its_node_and_is_requeued_once(is_preempted):
+@pytest.mark.parametrize("recipe", [slurm, slurm_around_a_command])
+def test_the_slurm_job_outlives_its_node_and_is_requeued_once(is_preempted, recipe):
     install(python=SLOW_TO_LEAVE)
-    with running(slurm(), 1) as process:
+    with running(recipe(), 1) as process:
         (started,) = Path().glob("started-*")
         os.kill(int(started.name.removeprefix("started-")), signal.SIGTERM)  # as Slurm does
         if is_preempted:

@@ -18,11 +18,13 @@ import gradientmail as gm
 from gradientmail.commands import main
 
 ELSEWHERE = {
+    "clusters.md",
     "data.md",
     "fine-tuning.md",
     "frameworks.md",
     "rented-machines.md",
     "storage.md",
+    "sweeps.md",
     "tools.md",
     "trainers.md",
     "troubleshooting.md",

@@ -57,7 +57,7 @@ def journal(folder, name):
 def shapes(folder):
     """The paths of a node's files, without their steps, and without the library's own files."""
     paths = (path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
-    kept = (str(path) for path in paths if not re.match(r"_|gradientmail", path.name))
+    kept = (str(path) for path in paths if not re.match(r"_|gradientmail|best-round", path.name))
     return sorted(re.sub(r"\d+", "N", path) for path in kept if not path.startswith("_node-"))
 
 
@@ -124,8 +124,12 @@ def live_through(start, trainer, seed, home, plain):
 
     for folder in {folders[name] for name in names}:
         out = folder / "out"
-        # It is lower if the run's best state beats all checkpoints in this folder.
-        assert best_loss(trainer, out) <= min(journal(folder, "saved")) + 1e-6
+        if trainer == "transformers":  # Lightning also keeps the node's own best file
+            assert main(["export", mailbox, str(home / "best.safetensors"), "--best"]) == 0
+            exported = load_file(home / "best.safetensors")["weight"]
+            assert torch.equal(load_file(out / "model.safetensors")["weight"], exported)
+        lag = 0.1 if trainer == "transformers" else 1e-6  # global weights trail the evaluated ones
+        assert best_loss(trainer, out) <= min(journal(folder, "saved")) + lag
         for own in (out, *out.glob("_node-*")):
             is_checkpoint = re.compile(r"checkpoint-|.*\.ckpt").match
             wanted = [path for path in plain if own == out or is_checkpoint(path)]

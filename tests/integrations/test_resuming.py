@@ -174,13 +174,11 @@ def test_a_short_second_stage_ends_with_its_own_best_model_too():
     assert script.weight[0] < first
 
 
-@pytest.mark.parametrize("options", [{}, {"resume": False}])
-def test_a_replaced_machine_loads_the_best_state_of_the_run_or_points_to_it(options, caplog):
+def test_a_replaced_machine_loads_the_best_state_of_the_run():
     transformers(Overfitting(dies_at=20), load_best_model_at_end=True)
-    replaced = transformers(Overfitting(**options), load_best_model_at_end=True, output_dir="new")
+    replaced = transformers(Overfitting(), load_best_model_at_end=True, output_dir="new")
     own_best = load_file("new/checkpoint-4/model.safetensors")["weight"]
-    assert (replaced.weight[0] > own_best[0]) == (not options)
-    assert ("--best" in caplog.text) == bool(options)
+    assert replaced.weight[0] > own_best[0]
 
 
 def test_the_best_state_of_the_run_is_dropped_if_it_is_worse_on_this_nodes_data():

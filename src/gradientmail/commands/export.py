@@ -29,7 +29,9 @@ from gradientmail.commands.models.like import ADAPTER_FOLDER, Like, WeightFile, 
 from gradientmail.commands.models.parts import ADAPTER_CONFIG, MODULE_LISTS
 from gradientmail.commands.models.tensor_match import untrained_of
 from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
+from gradientmail.errors import ProtocolError
 from gradientmail.events.base import counted, shown_names
+from gradientmail.exchange import model_files
 from gradientmail.node.stored_state import StoredState
 from gradientmail.upgrade.statistics import missing_statistics
 from gradientmail.utils.safetensors_file import SavedTensor, TensorEntry, sharded, writing
@@ -41,7 +43,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "export",
         help="export a run's model as safetensors",
         description="Write the latest merged parameters as safetensors, with the model's own "
-        "names, shapes and dtypes. The command needs no framework, and holds one "
+        "names, shapes and dtypes. If a trainer of transformers has trained the run, a folder "
+        "also gets the configuration and tokenizer. The command needs no framework, and holds one "
         "fragment in memory at a time. It never leaves a partial file.",
     )
     parser.add_argument("url", help=URL_HELP)
@@ -68,6 +71,13 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
 
 async def run(arguments: argparse.Namespace) -> int:
     """Write the files. None appears before all are complete."""
+    with tempfile.TemporaryDirectory(prefix="gradientmail-export-") as name:
+        await _export(arguments, Path(name))
+    return FINE
+
+
+async def _export(arguments: argparse.Namespace, kept: Path) -> None:
+    """Export. The model's files that the run has kept are unpacked into the folder ``kept``."""
     exchange = await open_exchange(arguments.url)
     found = await find_run(exchange, arguments.url)
     best = await read_best(exchange, found) if arguments.best else None
@@ -78,11 +88,16 @@ async def run(arguments: argparse.Namespace) -> int:
     out = arguments.out
     is_one_file = out.suffix == ".safetensors"
     folder = out.parent if is_one_file else out
-    if arguments.like is None:
-        like = _without_like(contents, out, folder)
+    source = arguments.like
+    if source is not None:
+        like = read_like(source, contents)
+    elif not is_one_file and (packed := await model_files.read(exchange.mailbox)):
+        source = kept
+        model_files.unpack(packed, kept)
+        like = _like_the_runs_files(kept, contents)
     else:
-        like = read_like(arguments.like, contents)
-    target.check_target(out, folder, arguments.like)
+        like = _without_like(contents, out, folder)
+    target.check_target(out, folder, source)
     if is_one_file and len(like.weights) > 1:
         raise ValueError(f"{arguments.like} has several files of weights: export into a folder")
     changes = None if is_one_file else target.changes_to(folder, like)
@@ -114,13 +129,29 @@ async def run(arguments: argparse.Namespace) -> int:
         print(f"the best state is {in_words(best)}")
     when = f"as of round {commits.round}" if commits.round >= 0 else "from before the first round"
     count = sum(len(file.copied) for file in like.weights)
-    copied = f", {count} of them from {arguments.like}" if count else ""
+    copied = f", {count} of them from {arguments.like}" if count and arguments.like else ""
     print(f"{out}: {counted(len(tensors), 'tensor')} {when}{copied}")
     configurations = "config.json", ADAPTER_CONFIG, *MODULE_LISTS
     has_config = any((out / name).exists() for name in configurations)
     if not is_one_file and not has_config and not has_lora(tensor.name for tensor in tensors):
         print("from_pretrained also needs a config.json: pass a folder that has one as --like")
-    return FINE
+
+
+def _like_the_runs_files(folder: Path, contents: Contents) -> Like:
+    """Match the files that the run has kept. Raises ``ValueError`` unless they make a model."""
+    advice = (
+        "Pass as --like a checkpoint, or the folder of the starting model. For the run's tensors "
+        "alone, export to a file NAME.safetensors"
+    )
+    try:
+        like = read_like(folder, contents)
+    except (ValueError, ProtocolError) as error:
+        reason = str(error).replace(str(folder), "the saved model").partition(". ")[0]
+        raise ValueError(f"the run alone gives no model that loads: {reason}. {advice}") from None
+    copied = (saved for file in like.weights for saved in file.copied)
+    if lacking := shown_names([saved.tensor.name for saved in copied if not saved.is_whole]):
+        raise ValueError(f"the run does not hold the frozen {lacking}. {advice}")
+    return like
 
 
 def _without_like(contents: Contents, out: Path, folder: Path) -> Like:

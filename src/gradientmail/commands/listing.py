@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import json
+import re
 import time
 from dataclasses import asdict
 
@@ -15,8 +16,9 @@ from gradientmail.commands.base import (
     table,
     warn,
 )
+from gradientmail.commands.runs import trials
 from gradientmail.commands.runs.search import find_runs
-from gradientmail.commands.runs.summary import HEADINGS, cells_of
+from gradientmail.commands.runs.summary import HEADINGS, Summary, cells_of
 from gradientmail.mailbox.browsing import open_to_browse, url_below
 from gradientmail.verification.reading import AT_ONCE
 
@@ -27,13 +29,17 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "list",
         help="list the runs in a folder or bucket",
         description="List the runs under a folder, a prefix or a whole bucket, with their state, "
-        "progress and estimated size. Hidden folders and symbolic links are skipped.",
+        "progress, estimated size and best metric, and the settings in which they differ. "
+        "Hidden folders and symbolic links are skipped.",
     )
     parser.add_argument(
         "url",
         nargs="?",
         default=".",
         help="the folder, s3://bucket or other address to search (default: the current folder)",
+    )
+    parser.add_argument(
+        "--sort", action="store_true", help="sort by the best metric, with the best run first"
     )
     parser.add_argument("--json", action="store_true", help="print a JSON list")
     return parser
@@ -50,15 +56,36 @@ async def run(arguments: argparse.Namespace) -> int:
         found = await find_runs(store, now, _show_progress)
     for folder, error in sorted(found.refused.items()):
         warn(f"skipping {url_below(url, folder)}: {error}")
-    runs = {url_below(url, folder): found.runs[folder] for folder in sorted(found.runs)}
+    folders = sorted(found.runs, key=_with_numbers_in_order)
+    if arguments.sort:
+        folders.sort(key=lambda folder: trials.rank(found.runs[folder].best))
+    runs = {url_below(url, folder): found.runs[folder] for folder in folders}
     if arguments.json:
         print(json.dumps([{"url": place, **asdict(summary)} for place, summary in runs.items()]))
     elif runs:
-        rows = [(place, *cells_of(summary, now)) for place, summary in runs.items()]
-        print(*table([("run", *HEADINGS), *rows]), sep="\n")
+        print(*table(_rows(runs, now)), sep="\n")
     else:
         print(f"there is no run below {url}")
     return FINE
+
+
+def _rows(runs: dict[str, Summary], now: float) -> list[tuple[str, ...]]:
+    """The table, with its headings. It has a column for metrics or settings only if a run has."""
+    differing = trials.differing({place: summary.settings for place, summary in runs.items()})
+    optional = {
+        "best": {place: str(summary.best or "") for place, summary in runs.items()},
+        "differs in": {place: trials.in_words(differing[place]) for place in runs},
+    }
+    columns = {name: cells for name, cells in optional.items() if any(cells.values())}
+    rows = (
+        (place, *cells_of(summary, now), *(cells[place] or "-" for cells in columns.values()))
+        for place, summary in runs.items()
+    )
+    return [("run", *HEADINGS, *columns), *rows]
+
+
+def _with_numbers_in_order(name: str) -> str:
+    return re.sub(r"\d+", lambda number: number[0].zfill(20), name)
 
 
 def _show_progress(searched: int) -> None:

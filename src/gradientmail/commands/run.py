@@ -63,7 +63,14 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--node",
         metavar="NAME",
-        help="this node's name; reuse it after a restart (default: a new name at each start)",
+        help="this node's name; reuse it after a restart (default: the id of a Slurm "
+        "array's task, or else a new name at each start)",
+    )
+    parser.add_argument(
+        "--sweep",
+        action="store_true",
+        help="the command trains several times: give each training a run of its own below the "
+        "address, named trial-0, trial-1, and so on",
     )
     parser.add_argument(
         "--restart",
@@ -135,6 +142,12 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         dest="resume",
         action="store_false",
         help="do not resume from this node's checkpoints, unless the command itself asks to",
+    )
+    parser.add_argument(
+        "--no-model-files",
+        dest="model_files",
+        action="store_false",
+        help="do not store the model's configuration and tokenizer in the run",
     )
     parser.add_argument(
         "--buffers",
@@ -223,6 +236,8 @@ def _callback_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
         "resume": arguments.resume,
         "restart": arguments.restart,
         "changes": arguments.change,
+        "sweep": arguments.sweep,
+        "model_files": arguments.model_files,
         **_node_options(arguments),
     }
 

@@ -7,6 +7,8 @@ FLAGS = {
     'deal="name"': "--deal NAME",
     "restart=True": "--restart",
     "resume=False": "--no-resume",
+    "model_files=False": "--no-model-files",
+    "sweep=True": "--sweep",
     "deal=False": "--no-deal",
     'buffers="local"': "--buffers local",
     'scratch="folder"': "--set scratch=FOLDER",

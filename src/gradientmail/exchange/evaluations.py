@@ -10,12 +10,13 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated
 
 from gradientmail.errors import ProtocolError
 from gradientmail.exchange import fields, layout, node_ids
-from gradientmail.exchange.records import ROUND_LIMIT, is_metric
+from gradientmail.exchange.records import ROUND_LIMIT, Best, is_metric
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
 
@@ -153,6 +154,19 @@ class EvaluationLog:
         except (ProtocolError, Unreadable):
             return ()
         return batch.evaluations if batch.run == self.run_id else ()
+
+    async def settle(self, last: int, best: Best) -> Best:
+        """Fix the best state after round ``last``, unless a node has. Return the one that holds."""
+        await self.mailbox.put_if_absent(layout.best_key(last + 1), fields.canonical(best))
+        return await self.settled(last) or best
+
+    async def settled(self, last: int) -> Best | None:
+        """The best state that ``settle`` has fixed after round ``last``, if any."""
+        key = layout.best_key(last + 1)
+        with suppress(ProtocolError, Unreadable), optional_reads():
+            if data := await get_at_most(self.mailbox, key, ROUND_LIMIT):
+                return fields.annotated(Best)(fields.parse(data, key, ROUND_LIMIT), key)
+        return None
 
     async def _summaries(self) -> tuple[list[str], list[Evaluation]]:
         """The keys of the summaries, and what they hold."""

@@ -43,6 +43,7 @@ DEPARTURES = "departures/"
 JOURNAL = "journal/"
 EVALUATIONS_ALL = "evaluations/all/"
 EVALUATIONS_NEWEST = "evaluations/newest/"
+EVALUATIONS_BEST = "evaluations/best/"
 BLOBS = "blobs/"
 BLOBS_INIT = "blobs/init/"
 BLOBS_ROUNDS = "blobs/rounds/"
@@ -50,6 +51,8 @@ BLOBS_SNAPSHOTS = "blobs/snapshots/"
 BLOBS_STATES = "blobs/states/"
 STARTS = "starts/"
 SCALE = "starts/scale.json"
+MODEL_FILES = "starts/model.zip"
+FORK_DRAFT = "starts/fork.json"
 JOBS = "starts/jobs/"
 SETTINGS = "starts/settings/"
 UPLOADS = "starts/uploads/"
@@ -130,7 +133,7 @@ _UNPARSED = re.compile(
     rf"""
     {STARTS}[0-9]{{3}}\.json
     | {STARTS}samples/[0-9a-f]{{32}}\.json
-    | {EARLY_STOPS}{_TEN_DIGITS}\.json
+    | ({EARLY_STOPS}|{EVALUATIONS_BEST}){_TEN_DIGITS}\.json
     | {JOBS}[0-9a-f]{{32}}
     | {SETTINGS}[0-9a-f]{{12}}\.json
     | {UPLOADS}{_THREE_DIGITS}
@@ -405,6 +408,11 @@ def new_evaluations_key(prefix: str) -> str:
     return f"{prefix}{os.urandom(16).hex()}.json"
 
 
+def best_key(next_round: int) -> str:
+    """The key of the best state that a trainer has ended with before round ``next_round``."""
+    return f"{EVALUATIONS_BEST}{_ten_digits(next_round, 'round')}.json"
+
+
 def is_evaluations_key(key: str) -> bool:
     """Whether ``new_evaluations_key`` could have made ``key``."""
     return _EVALUATIONS.fullmatch(key) is not None
@@ -614,5 +622,7 @@ def is_run_key(key: str) -> bool:
         _EVALUATIONS.fullmatch,
         _UNPARSED.fullmatch,
     )
-    is_fixed = key in (MANIFEST, END, SCALE, WANTED) or upgrade.is_gate(key)
+    is_fixed = key in (MANIFEST, END, SCALE, MODEL_FILES, FORK_DRAFT, WANTED) or upgrade.is_gate(
+        key
+    )
     return is_fixed or any(parse(key) is not None for parse in parsers)

@@ -27,6 +27,7 @@ from gradientmail.integrations.common.planned_session import (
     statement_of,
     with_total,
 )
+from gradientmail.integrations.common.sweep import Sweep
 from gradientmail.integrations.common.trainer_reports import pass_evaluation
 from gradientmail.integrations.launch import trainings
 from gradientmail.session.data.contents import digest
@@ -69,8 +70,14 @@ class _Training(TrainingCallback):
         count: str,
         deal: bool | str,
         resume: bool = True,  # mlx-lm saves only weights, and the run has newer ones
+        sweep: Sweep | None = None,
         **options: Any,
     ) -> None:
+        if sweep is not None:
+            trial = sweep.next_trial()
+            sweep.begin(trial)
+            mailbox = sweep.mailbox_at(trial.address)
+            options |= {"restart": True} if trial.is_passed else {}
         self._given = given
         self._args = args = given["args"]
         self._deal = deal

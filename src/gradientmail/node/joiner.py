@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
 from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.algorithm.fine_tuning import is_fine_tuning
+from gradientmail.algorithm.rules import rules_of
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.events import (
@@ -57,6 +58,7 @@ from gradientmail.node.syncer.connection import NodeConnection
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.facts import Observe
 from gradientmail.node.syncer.first_upload import FirstUpload
+from gradientmail.node.syncer.forked_job import completed_draft
 from gradientmail.node.syncer.measurements import Measurements
 from gradientmail.node.syncer.memory.base import Memory
 from gradientmail.node.syncer.memory.scratch.budget import Budget
@@ -167,7 +169,13 @@ class Joiner:
                 lambda: matching_run(manifest, parameters.schema, wanted, parameters.averaged),
             )
 
+        counting = counting or Counting()
         existing = await self._on_loop(self._exchange.manifest())
+        if existing is None and (
+            forked := await self._on_loop(completed_draft(self._exchange, wanted, counting))
+        ):
+            matching(forked)
+            existing = await self._on_loop(self._exchange.create_manifest(forked))
         if existing is not None:
             run = matching(existing)
             await self._open_scratch(run.fragments, run.algorithm)
@@ -180,7 +188,7 @@ class Joiner:
             if manifest is not None:
                 run = matching(manifest)
             else:
-                draft = await self._draft(parameters, fragments, wanted, counting or Counting())
+                draft = await self._draft(parameters, fragments, wanted, counting)
                 if gate is not None:
                     draft = replace(draft, job=gate.describe(draft.algorithm))
                 run = matching(await self._on_loop(self._create(draft)))
@@ -330,6 +338,9 @@ class Joiner:
             kind = is_fine_tuning(self._backend, arrays, parameters.frozen_weights())
         job = JobKind(bool(kind), counting.shares_steps, counting.optimizer, counting.total)
         algorithm = options_for(parameters, wanted, job)
+        if counting.best and algorithm.best_metric is None and rules_of(algorithm).keep_every != 0:
+            metric, mode = counting.best
+            algorithm = replace(algorithm, best_metric=metric, best_mode=mode)
         return Draft(
             parameters.schema,
             algorithm,

@@ -91,8 +91,7 @@ class Barrier:
 
     Args:
         mailbox: where the run is.
-        learner_id: this node's id, 1 to 64 characters from ``a-z``, ``0-9`` and ``-``. Each id
-            counts once.
+        learner_id: this node's name. Each name counts once.
         poll_interval: seconds between listings while waiting. The default yields to a shorter
             interval of an open session, so that the nodes pass close enough to share a round.
 

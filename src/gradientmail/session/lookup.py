@@ -24,6 +24,13 @@ def read_run[T](
         store.stop()
 
 
+async def commit_log(exchange: Exchange, run: Run) -> CommitLog:
+    """Return the run's newest commits."""
+    commits = CommitLog(exchange, len(run.fragments))
+    await commits.find_end()
+    return commits
+
+
 def run_id_in(mailbox: Mailbox | str | Path) -> str | None:
     """Return the id of the run in ``mailbox``, or None if there is no run."""
     manifest = read_run(mailbox, Exchange.manifest)

@@ -68,9 +68,14 @@ class SavedTensor:
     path: Path
     start: int
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether the file is long enough to hold the tensor."""
+        return self.start + self.tensor.nbytes <= self.path.stat().st_size
+
     def read(self) -> bytes:
         """Read the tensor's bytes; ``ProtocolError`` if the file is too short."""
-        if self.start + self.tensor.nbytes > self.path.stat().st_size:
+        if not self.is_whole:
             raise ProtocolError(f"{self.path} is truncated: download or save it again")
         with self.path.open("rb") as file:
             file.seek(self.start)

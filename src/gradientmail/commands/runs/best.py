@@ -1,4 +1,4 @@
-"""Finds and describes a run's best model: the kept round with the lowest validation loss."""
+"""Finds and describes a run's best model: the kept round with the best evaluation."""
 
 from collections.abc import Sequence
 
@@ -9,19 +9,24 @@ from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.node.run import Run
 from gradientmail.node.syncer.best import best_after, recent_offers
 
-BEST_HELP = "use the model with the lowest validation loss, as shown by status -v"
+BEST_HELP = "use the model with the best evaluation, as shown by status -v"
 
 
-def best_of(run: Run, latest: RoundRecord | None, stored: Sequence[Evaluation]) -> Best | None:
-    """The record's best state, unless one of the newest was found better since."""
-    return best_after(run, latest, recent_offers(run, latest, stored))
+async def best_of(
+    exchange: Exchange, run: Run, latest: RoundRecord | None, stored: Sequence[Evaluation]
+) -> Best | None:
+    """The state that the trainers have ended with, or else the best by all evaluations."""
+    log = EvaluationLog(exchange.mailbox, exchange.run_id)
+    settled = await log.settled(latest.round if latest else -1)
+    return settled or best_after(run, latest, recent_offers(run, latest, stored))
 
 
 async def read_best(exchange: Exchange, run: Run) -> Best:
     """The run's best state; ``ValueError`` if it has none."""
     stored = await EvaluationLog(exchange.mailbox, exchange.run_id).summary()
     newest = await newest_round(exchange, run)
-    best = best_of(run, await exchange.round(newest) if newest >= 0 else None, stored)
+    latest = await exchange.round(newest) if newest >= 0 else None
+    best = await best_of(exchange, run, latest, stored)
     if best is None:
         metric = run.algorithm.best_metric
         needed = f"the metric {metric!r}" if metric else "a validation loss, such as eval_loss,"

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -9,7 +10,7 @@ from importlib.resources import files
 from itertools import groupby, pairwise
 from statistics import fmean
 
-from gradientmail.commands.runs.best import best_of, in_words
+from gradientmail.commands.runs.best import in_words
 from gradientmail.commands.runs.bill import MONTH_SECONDS, Prices, monthly_dollars, workload_of
 from gradientmail.commands.runs.comparison import Comparison
 from gradientmail.commands.runs.conditions import conditions_of
@@ -42,6 +43,8 @@ MOST_LEARNERS = 24
 """Up to this many nodes get their own line. Those in the most rounds are chosen."""
 MOST_POINTS = 500
 """A line of evaluations is thinned to about this many points, one for each pixel."""
+MAIN_SETTINGS = re.compile(r"length|data|model\.model_type|optimizer\.0(\.lr)?:|.*scheduler_type")
+"""The page begins with these lines of the job's description."""
 
 MERGED = "1"
 REJECTED = "x"
@@ -91,11 +94,13 @@ def run_data(history: History) -> dict[str, object]:
     samples = [record.samples and in_unit(record.samples, unit) for record in records]
     rates = (rate for stretch in history.stretches() for rate in _rates(stretch))
     stints = _stints(history)
+    job = history.job.lines() if history.job else ()
     headline_charts, rare_charts = _evaluation_charts(history)
     return {
         "title": history.url,
         "about": f"{sum(spec.count for spec in run.schema):,} parameters in "
         f"{counted(len(run.fragments), 'fragment')}, created by {run.manifest.created_by}",
+        "job": sorted(job, key=lambda line: not MAIN_SETTINGS.match(line)),
         "facts": _facts(history, learners=len(attendance)),
         "findings": _findings(history),
         "state": _state(history),
@@ -139,7 +144,7 @@ def _facts(history: History, learners: int) -> list[tuple[str, str]]:
     rounds_per_record = history.rounds / max(len(records), 1)
     uploaded = rounds_per_record * sum(up for up, _ in traffic)
     downloaded = rounds_per_record * sum(down for _, down in traffic)
-    best = best_of(history.run, records[-1] if records else None, history.evaluations)
+    best = history.best
     facts = [
         ("training loss", "-" if last_loss is None else shown_value(last_loss)),
         *((f"{found.name}, {found.source}", shown_value(found.value)) for found in headlines),
@@ -199,9 +204,8 @@ def _dollars(history: History, seconds: float) -> float:
 
 def _own_metric(history: History) -> str | None:
     """The metric that selects the run's best model, or else its first evaluation metric."""
-    latest = history.records[-1] if history.records else None
-    if best := best_of(history.run, latest, history.evaluations):
-        return best.name
+    if history.best:
+        return history.best.name
     names = (found.name for found in history.evaluations if is_headline(found))
     return history.run.algorithm.best_metric or min(names, key=held_out_first, default=None)
 

@@ -8,13 +8,15 @@ from functools import partial
 from operator import attrgetter
 
 from gradientmail.commands.base import show_progress
+from gradientmail.commands.runs.best import best_of
 from gradientmail.commands.runs.overview import Phase, observe
 from gradientmail.commands.runs.records import step_metrics
 from gradientmail.commands.runs.timeline import Happening, read_timeline
 from gradientmail.exchange import layout
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss, newest
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.exchange.jobs import Job, JobLog
+from gradientmail.exchange.records import Best, RoundRecord
 from gradientmail.node.run import Run
 from gradientmail.verification.reading import read_concurrently, sound_round
 
@@ -36,6 +38,8 @@ class History:
     """The number of rounds that the run has committed."""
     records: list[RoundRecord]
     evaluations: list[Evaluation]
+    best: Best | None
+    job: Job | None
     batches: int
     """The number of batches of evaluations that the run has stored."""
     phase: Phase
@@ -104,12 +108,15 @@ async def read_history(exchange: Exchange, run: Run, url: str) -> History:
     records.sort(key=attrgetter("round"))
     evaluations = sorted(stored + _only_in_records(records, stored), key=attrgetter("round", "at"))
     timeline, omitted = await read_timeline(exchange, overview.fleet, records)
+    described = await JobLog(exchange.mailbox, exchange.run_id).newest()
     return History(
         url=url,
         run=run,
         rounds=rounds,
         records=records,
         evaluations=evaluations,
+        best=await best_of(exchange, run, records[-1] if records else None, evaluations),
+        job=None if described is None else described.job,
         batches=len(batch_keys),
         phase=overview.phase,
         progress=overview.progress,

@@ -174,7 +174,7 @@ async def read_status(
         progress=overview.progress,
         seconds_left=samples_left / speed if speed and overview.progress is not None else None,
         evaluations=tuple(newest_values(evaluations)),
-        best=best_of(run, records[-1] if records else None, stored),
+        best=await best_of(exchange, run, records[-1] if records else None, stored),
         is_cut_short=layout.END in overview.leases and overview.progress != 1,
         stopped_early=layout.early_stop_key(newest + 1) in overview.leases,
         deals_data=bool(await exchange.keys(layout.CATALOG)),

@@ -7,14 +7,18 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Literal
 
+from gradientmail.commands.runs.best import best_of
 from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of, read_beats
 from gradientmail.commands.runs.overview import Phase, read_overview
 from gradientmail.commands.runs.records import read_records, shown_progress
+from gradientmail.commands.runs.trials import Score, settings_of
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_bytes, shown_seconds
 from gradientmail.exchange import layout
 from gradientmail.exchange.departures import UNPLANNED
+from gradientmail.exchange.evaluations import EvaluationLog
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.jobs import JobLog, Settings
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.run import Run, read_run
 from gradientmail.node.syncer.run_discovery import find_manifest
@@ -55,6 +59,9 @@ class Summary:
     """An estimate of what the run takes in its store."""
     absent: Mapping[str, int] = field(default_factory=dict)
     """How many nodes are away and not replaced, by their reason, such as ``failed``."""
+    best: Score | None = None
+    settings: Settings = field(default_factory=dict)
+    """Those of the run's job."""
 
 
 def cells_of(summary: Summary, now: float) -> tuple[str, ...]:
@@ -89,6 +96,8 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
         manifest = await find_manifest(exchange)
         if manifest is None:
             nodes = await _lease_holders(exchange, now)
+            if await exchange.keys(layout.FORK_DRAFT):
+                return Summary("idle", nodes)
             return Summary("starting" if nodes else "unreadable", nodes)
         exchange.run_id = manifest.run_id
         run = read_run(manifest)
@@ -104,6 +113,9 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
     records_bytes = (overview.newest + 1) * len(record.to_bytes()) if record else 0
     nodes = tuple(node.learner for node in overview.learners if node.is_alive)
     state = STATES.get(overview.phase, "idle")
+    evaluations = await EvaluationLog(exchange.mailbox, exchange.run_id).summary()
+    best = await best_of(exchange, run, record, evaluations)
+    described = await JobLog(exchange.mailbox, exchange.run_id).newest()
     return Summary(
         "idle" if state == "training" and not nodes else state,
         nodes,
@@ -113,6 +125,8 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
         parameters=sum(spec.count for spec in run.schema),
         stored_bytes=len(manifest.to_bytes()) + records_bytes + await _payload_bytes(exchange, run),
         absent=dict(sorted(Counter(absent).items())),
+        best=None if best is None else Score(best.name, best.value, run.algorithm.best_mode),
+        settings=settings_of(described.job) if described else {},
     )
 
 

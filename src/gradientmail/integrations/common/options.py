@@ -1,7 +1,7 @@
 """The validated arguments of a ``GradientMailCallback``, which last across ``fit`` calls."""
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
@@ -12,6 +12,7 @@ from gradientmail.events.reporting import EventEmitter, checked
 from gradientmail.exchange.node_ids import learner_id_of
 from gradientmail.integrations.common.counting import Count, counter_for
 from gradientmail.integrations.common.planned_session import TotalSamples, with_total
+from gradientmail.integrations.common.sweep import Sweep, Trial
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.session import Session
@@ -32,6 +33,9 @@ class CallbackOptions:
     """The keyword arguments of ``Session``."""
     deal: bool | str = True
     resume: bool = True
+    sweep: Sweep | None = None
+    trial: Trial | None = None
+    """The trial that ``for_training`` has chosen."""
 
     @classmethod
     def checked(
@@ -43,6 +47,7 @@ class CallbackOptions:
         *,
         deal: bool | str = True,
         resume: bool = True,
+        sweep: bool | Sweep = False,
     ) -> Self:
         """Raise ``TypeError`` or ``ValueError`` now, before the script loads a large model."""
         known = inspect.signature(Session).parameters.keys() - FROM_THE_TRAINER
@@ -62,7 +67,22 @@ class CallbackOptions:
             )
         callbacks = checked(session.get("callbacks", (log_events,)))
         keywords = with_total({**session, "callbacks": callbacks}, total_samples)
-        return cls(mailbox, count, is_planned, keywords, checked_deal(deal), resume)
+        trials = Sweep(mailbox) if sweep and not isinstance(sweep, Sweep) else sweep or None
+        return cls(mailbox, count, is_planned, keywords, checked_deal(deal), resume, trials)
+
+    def for_training(self, ask: Callable[[Callable[[], Any]], Any]) -> Self:
+        """Return the options for the next training. ``ask`` calls a function on the first rank."""
+        if self.sweep is None:
+            return self
+        trial = ask(self.sweep.next_trial)
+        session = self.session | {"restart": True} if trial.is_passed else self.session
+        mailbox = self.sweep.mailbox_at(trial.address)
+        return replace(self, mailbox=mailbox, session=session, trial=trial)
+
+    def begin_training(self) -> None:
+        """Count the trial, if this is one."""
+        if self.sweep is not None and self.trial is not None:
+            self.sweep.begin(self.trial)
 
     def emit(self, event: Event) -> None:
         """Send an event to the user's callbacks, on this thread. It needs no open session."""

@@ -12,15 +12,15 @@ from gradientmail.exchange.records import MOST_METRICS, is_metric
 from gradientmail.session.session import Session
 
 
-def pass_evaluation(session: Session | None, metrics: Mapping[str, Any]) -> None:
-    """Store a trainer's scalar metrics in the run, losses first.
+def pass_evaluation(session: Session | None, metrics: Mapping[str, Any], first: str = "") -> None:
+    """Store a trainer's scalar metrics in the run: ``first``, the losses, and the others.
 
     Does nothing after a stop signal: time is short, and the evaluation may have been interrupted.
     """
     if session is None or session.stop_signal:
         return
     numbers: dict[str, float] = {}
-    for name in sorted(metrics, key=lambda name: "loss" not in name):
+    for name in sorted(metrics, key=lambda name: (name != first, "loss" not in name)):
         if is_metric(name) and len(numbers) < MOST_METRICS - 1:
             with suppress(TypeError, ValueError, RuntimeError):  # it is not one number
                 numbers[name] = float(metrics[name])

@@ -63,6 +63,8 @@ class TrainerPlan(NamedTuple):
     """The steps in the checkpoint that it resumes from."""
     epochs: float = 1
     """The passes over the data. A stream may have none, or more than it has steps."""
+    best: tuple[str, str] | None = None
+    """The metric by which it chooses its best checkpoint, and "min" or "max"."""
 
 
 class TrainerSession:
@@ -141,6 +143,7 @@ class TrainerSession:
             step_samples=step_samples,
             done=plan.done,
             epochs=epochs,
+            best=plan.best,
         )
         self._early_stop = Statement(
             early_stopping=early_stopping or {},
@@ -155,6 +158,7 @@ class TrainerSession:
             if arguments.resume:
                 statement = replace(self._early_stop, describe=statement.describe)
         self._end_predecessor()
+        arguments.begin_training()
         session = PlannedSession(
             model,
             arguments.mailbox,
@@ -370,7 +374,7 @@ class TrainerSession:
 
     def log_evaluation(self, metrics: Mapping[str, Any]) -> None:
         """Store an evaluation's results in the run, unless ``abandon`` was called."""
-        pass_evaluation(self._evaluated, metrics)
+        pass_evaluation(self._evaluated, metrics, self._plan.best[0] if self._plan.best else "")
 
     @property
     def awaits_signal(self) -> bool:

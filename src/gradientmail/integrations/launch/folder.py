@@ -49,6 +49,15 @@ class LaunchFolder:
         """Return what a process has passed to ``write_failure``; empty if none has."""
         return max((path.read_text() for path in self.path.glob("*.failure")), default="")
 
+    def write_trials(self, count: int) -> None:
+        """Store the number of the trial with which the command's next process begins."""
+        (self.path / "trials").write_text(str(count))
+
+    def read_trials(self) -> int:
+        """Return what ``write_trials`` has stored, or 0."""
+        path = self.path / "trials"
+        return int(path.read_text()) if path.exists() else 0
+
     def mark(self, stage: Stage) -> None:
         """Record that this process has reached ``stage``."""
         descriptor = os.open(self.path / f"{os.getpid()}.{stage}", os.O_WRONLY | os.O_CREAT)

@@ -12,10 +12,40 @@ from gradientmail.events import JobCaution
 from gradientmail.events.process import announce_in_process
 from gradientmail.events.reporting import print_from
 from gradientmail.events.spelling import use_flags
+from gradientmail.integrations.common.sweep import Sweep, Trial
 from gradientmail.integrations.launch.folder import LaunchFolder
+from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
 from gradientmail.utils.process_start import note_launcher
+
+_trials: list[int] = []
+"""In a process that counts trials: the number of its first one, and of each next one."""
+
+
+class _CommandSweep(Sweep):
+    """A sweep whose trials may be in several processes, one after the other.
+
+    A process that dies in a trial is taken to start over, as under ``torchrun --max-restarts``.
+    """
+
+    def _count(self) -> int:
+        if not _trials:
+            _trials.append(LaunchFolder.inherited().read_trials())
+        return _trials[-1]
+
+    def begin(self, trial: Trial) -> None:
+        if _trials:  # else this is another rank
+            _trials.append(trial.number + 1)
+            LaunchFolder.inherited().write_trials(_trials[0])
+
+    def mailbox_at(self, address: str) -> Mailbox | str:
+        return _with_key(address)
+
+
+def _with_key(address: str) -> Mailbox | str:
+    customer_key = os.environ.get(KEY_VARIABLE)
+    return open_with_key(address, customer_key) if customer_key else address
 
 
 def use_terminal() -> None:
@@ -31,14 +61,21 @@ def make_callback[T](callback_class: Callable[..., T], stop_on: list[int], **mor
     use_flags()
     use_terminal()
     arguments = LaunchFolder.inherited().read_arguments()
-    del arguments["level"]
     note_launcher(arguments.pop("started_at"))
+    del arguments["level"]
+    arguments.pop("model_files", None)
     if arguments.get("backend"):
         arguments["backend"] = getattr(backends, arguments["backend"])()
-    customer_key = os.environ.get(KEY_VARIABLE)
-    if customer_key:
-        arguments["mailbox"] = open_with_key(arguments["mailbox"], customer_key)
+    if arguments.pop("sweep", False):
+        arguments["sweep"] = _CommandSweep(arguments["mailbox"])
+    else:
+        arguments["mailbox"] = _with_key(arguments["mailbox"])
     return callback_class(**arguments, **more, stop_on=stop_on)
+
+
+def keeps_model_files() -> bool:
+    """Whether the run may keep the model's configuration and tokenizer."""
+    return LaunchFolder.inherited().read_arguments().get("model_files", True)
 
 
 def stop_signals() -> list[int]:
@@ -48,12 +85,13 @@ def stop_signals() -> list[int]:
 
 
 def refuse_second() -> None:
-    """Raise ``GradientMailError`` if the command has ended a training already."""
-    if LaunchFolder.inherited().has_reached("finished"):
+    """Raise ``GradientMailError`` if the command has ended its only training already."""
+    folder = LaunchFolder.inherited()
+    if folder.has_reached("finished") and not folder.read_arguments().get("sweep"):
         raise GradientMailError(
             "this command starts a second training job, whose model would be overwritten by the "
-            "result of the first. Start each job with its own gradientmail run and mailbox, or "
-            "give each trainer a GradientMailCallback"
+            "result of the first. To give each job a run of its own, start the command with "
+            "gradientmail run NEW_URL --sweep"
         )
 
 
@@ -104,4 +142,6 @@ def end(stop_signal: int | None) -> None:
         if callable(signal.getsignal(stop_signal)):
             signal.raise_signal(stop_signal)
         sys.exit(128 + stop_signal)
+    if _trials:
+        folder.write_trials(_trials[-1])
     folder.mark("finished")

@@ -20,7 +20,7 @@ class _AddedCallback(GradientMailCallback):
     """A ``GradientMailCallback`` that also tells ``gradientmail run`` of its start and end."""
 
     def __init__(self, *, stop_on: list[int], **arguments: Any) -> None:
-        super().__init__(stop_on=stop_on, **arguments)
+        super().__init__(stop_on=stop_on, model_files=trainings.keeps_model_files(), **arguments)
         self._stop_on = stop_on
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:

@@ -8,9 +8,10 @@ from typing import Any
 from torch import Tensor
 
 from gradientmail.integrations.common.options import CallbackOptions
-from gradientmail.integrations.common.trainer_session import TrainerSession
+from gradientmail.integrations.common.trainer_session import TrainerSession, has_ended_stage
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer import run as lightning_run
+from gradientmail.integrations.lightning_trainer.best import save_best
 from gradientmail.integrations.lightning_trainer.checkpoints import LightningCheckpoints
 from gradientmail.integrations.lightning_trainer.data import (
     Loaders,
@@ -60,6 +61,8 @@ class Fit:
     def __init__(self, trainer: Any, model: Any, preparation: Preparation) -> None:
         self._checkpoints = preparation.checkpoints
         self._wrapping = preparation.wrapping
+        self._model = model
+        self._is_later_stage = has_ended_stage(model)
         self._plan = lightning_run.plan_of(trainer)
         self._undo = ExitStack()
         """Undoes the changes to the trainer."""
@@ -249,6 +252,9 @@ class Fit:
         before = self._metrics_before
         after = trainer.callback_metrics
         logged = {name: value for name, value in after.items() if value is not before.get(name)}
+        monitor = self._plan.best[0] if self._plan.best else None
+        if monitor in after:  # it may be logged during training
+            logged[monitor] = after[monitor]
         self.trainer_session.log_evaluation(logged)
 
     def _save_if_preempted(self, trainer: Any) -> None:
@@ -293,6 +299,7 @@ class Fit:
         """Leave the run if the session is still open; save the commit as the last checkpoint."""
         self.unhook()
         self._close(trainer)
+        has_length = self.trainer_session.position is not None
         self.trainer_session.abandon()  # later validations may be those of any model
         self._log(trainer)
         self._save(trainer, internals.savers(trainer))
@@ -301,6 +308,10 @@ class Fit:
                 internals.save_if_best(trainer, saver)
         if not self.trainer_session.repeats_early_stop:  # its validation must not use up patience
             self._checkpoints.write_notes()
+        is_cut_short = self.trainer_session.stop_signal or self.trainer_session.failure
+        is_stage = self._is_later_stage or self.trainer_session.is_stage
+        if has_length and not (is_cut_short or is_stage):
+            save_best(trainer, self._model, self.trainer_session)
 
     def _close(self, trainer: Any) -> None:
         if self.trainer_session.session is not None:

@@ -12,6 +12,7 @@ from gradientmail.events import JobCaution
 from gradientmail.exchange.jobs import Settings
 from gradientmail.integrations.common.trainer_session import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
+from gradientmail.integrations.lightning_trainer.best import ranking_saver
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop.run_schedule import RunSchedule, can_follow
 
@@ -84,12 +85,14 @@ def plan_of(trainer: Any) -> TrainerPlan:
     loader = internals.train_loaders(trainer)[0]
     parts = loader, getattr(loader, "batch_sampler", None)
     sizes = (getattr(part, "batch_size", None) for part in parts)
+    saver = ranking_saver(trainer)
     return TrainerPlan(
         steps=planned(trainer),
         batch_size=next((int(size) for size in sizes if isinstance(size, Integral)), 1),
         accumulation=int(trainer.accumulate_grad_batches),
         done=trainer.global_step // max(len(trainer.optimizers), 1),  # it counts each optimizer
         epochs=planned(trainer, "epoch"),
+        best=None if saver is None else (saver.monitor, saver.mode),
     )
 
 

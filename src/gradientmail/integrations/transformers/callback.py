@@ -14,6 +14,7 @@ from typing import Any
 from transformers import PrinterCallback, ProgressCallback, Trainer, TrainerCallback
 
 from gradientmail.backend.torch.zero import check_config
+from gradientmail.events.spelling import as_user_writes
 from gradientmail.integrations.common.counting import Count
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.planned_session import TotalSamples
@@ -24,7 +25,8 @@ from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
     checkpoint_to_load_manually,
 )
-from gradientmail.integrations.transformers.saved import Saved
+from gradientmail.integrations.transformers.model_files import store_model_files
+from gradientmail.integrations.transformers.saved import Saved, ask
 from gradientmail.integrations.transformers.train_call import TrainCall
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.session import Session
@@ -51,6 +53,10 @@ class GradientMailCallback(TrainerCallback):
         deal: as in ``Session.batches``. Data is sharded only if the run has a length.
         resume: whether to restore the optimizer and the best metric from this node's newest
             checkpoint, if the script names none.
+        sweep: whether each training gets a run of its own below ``mailbox``: ``trial-0``,
+            ``trial-1``, and so on.
+        model_files: whether the run keeps the model's configuration and tokenizer, for
+            ``gradientmail export``.
         options: passed to ``Session``.
 
     """
@@ -58,6 +64,9 @@ class GradientMailCallback(TrainerCallback):
     _trainer_session: TrainerSession | None = None
     """Manages the session of the latest call of ``train``."""
     _training: TrainCall | None = None
+    _stores_files = True
+    _current: CallbackOptions | None = None
+    """The options of the ``train`` call that is under way."""
     _requested: Saved | None = None
     """The script's checkpoint, if the callback must load it instead of the trainer."""
 
@@ -69,11 +78,14 @@ class GradientMailCallback(TrainerCallback):
         count: Count = "auto",
         deal: bool | str = True,
         resume: bool = True,
+        sweep: bool = False,
+        model_files: bool = True,
         **options: Any,
     ) -> None:
         self._arguments = CallbackOptions.checked(
-            mailbox, count, total_samples, options, deal=deal, resume=resume
+            mailbox, count, total_samples, options, deal=deal, resume=resume, sweep=sweep
         )
+        self._stores_files = model_files
         offer_checkpoints()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -98,7 +110,8 @@ class GradientMailCallback(TrainerCallback):
     def _train(self, method: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Call ``Trainer.train``, withholding a checkpoint that the callback must load itself."""
         choice = args[0] if args else kwargs.get("resume_from_checkpoint")
-        if saved := checkpoint_to_load_manually(trainer, self._arguments, choice):
+        self._current = self._arguments.for_training(ask)
+        if saved := checkpoint_to_load_manually(trainer, self._current, choice):
             self._requested = saved
             if args:
                 args = (None, *args[1:])
@@ -112,6 +125,8 @@ class GradientMailCallback(TrainerCallback):
             ):  # the script may still close an open session itself
                 self._trainer_session.keep_steps()
             raise
+        finally:
+            self._current = None
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Refuse a configuration of DeepSpeed before the trainer builds its engine."""
@@ -124,10 +139,11 @@ class GradientMailCallback(TrainerCallback):
             self._training.detach()
         trainer, checkpoint = internals.calling_trainer(Trainer)
         internals.check(trainer)
-        if state.is_hyper_param_search:
+        arguments = self._current or self._arguments.for_training(ask)
+        if state.is_hyper_param_search and arguments.sweep is None:
             raise ValueError(
-                "the trials of a hyperparameter search would all train one run; search without "
-                "GradientMailCallback"
+                "the trials of a hyperparameter search would all train one run. To give each its "
+                + as_user_writes("own, pass sweep=True")
             )
         requested = self._requested
         self._requested = None
@@ -135,9 +151,11 @@ class GradientMailCallback(TrainerCallback):
         undo = ExitStack()
         undo.callback(setattr, self, "_training", None)
         try:
-            checkpoints = TransformersCheckpoints(trainer, self._arguments, undo, loaded, requested)
-            training = TrainCall(trainer, self._arguments, checkpoints, undo)
+            checkpoints = TransformersCheckpoints(trainer, arguments, undo, loaded, requested)
+            training = TrainCall(trainer, arguments, checkpoints, undo)
             training.follow_run(kwargs["train_dataloader"])
+            if self._stores_files:
+                store_model_files(trainer, training.trainer_session)
         except BaseException:
             undo.close()
             raise

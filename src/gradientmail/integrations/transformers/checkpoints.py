@@ -126,8 +126,6 @@ class TransformersCheckpoints:
             self._resuming.tensors.inherit(self._resumed.origin.trained)
         if self._is_of_another_node(self._resumed):  # it may delete its best checkpoint any time
             vars(trainer.state).update(dict.fromkeys(BEST))
-        self.had_best = trainer.state.best_metric is not None
-        """Whether the trainer has a best metric from before this restart."""
 
     def _own_newest(self) -> Saved | None:
         folder = self._folder
@@ -228,13 +226,6 @@ class TransformersCheckpoints:
         is_writer = trainer_session.is_completed and self._trainer.is_world_process_zero()
         if is_writer and self._folder and (saved := newest_in(self._folder, self._folders.is_run)):
             _write_origin(saved.path, replace(saved.origin, is_completed=True))
-
-    def of_other_nodes(self) -> list[Saved]:
-        """Return other nodes' latest checkpoints that use the same metric. Not collective."""
-        folders = set(self._folders.of_all_nodes(self._root)) - {self._folder}
-        newest = (newest_in(folder, self._folders.is_run) for folder in sorted(folders))
-        change = self._resuming.change
-        return [saved for saved in newest if saved and not change(saved.origin, "best")]
 
     def _of_this_run(self, path: Path) -> Saved | None:
         saved = ask(partial(saved_in, path))

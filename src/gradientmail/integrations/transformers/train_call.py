@@ -19,7 +19,7 @@ from gradientmail.integrations.common.trainer_session import (
 )
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.transformers import internals
-from gradientmail.integrations.transformers.best import load_best
+from gradientmail.integrations.transformers.best import load_best, own_metric
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
     exchanged_model,
@@ -242,8 +242,9 @@ class TrainCall:
         is_cut_short = self.trainer_session.stop_signal or self.trainer_session.failure
         if self._has_length and not is_cut_short:
             self._checkpoints.mark_if_completed(self.trainer_session)
-            if self._loads_best:
-                load_best(self._trainer, self._checkpoints, self.trainer_session)
+            is_stage = self._checkpoints.is_later_stage or self.trainer_session.is_stage
+            if self._loads_best and not is_stage:  # the run's best may be of another stage
+                load_best(self._trainer, self.trainer_session)
 
     def detach(self) -> None:
         """Leave the run at once, and undo all changes to the trainer."""
@@ -397,6 +398,7 @@ def _plan_of(args: Any, state: Any, *, has_skipped: bool) -> TrainerPlan:
         accumulation=int(args.gradient_accumulation_steps),
         done=state.global_step if has_skipped else 0,
         epochs=state.num_train_epochs,
+        best=own_metric(args),
     )
 
 

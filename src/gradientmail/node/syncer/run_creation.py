@@ -65,6 +65,8 @@ class Counting:
     """The job's length, which a new run gets unless its options have one."""
     optimizer: OptimizerKind | None = None
     """The kind of the optimizer, if the session can adjust it."""
+    best: tuple[str, str] | None = None
+    """The trainer's own ``best_metric`` and ``best_mode``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -282,9 +282,11 @@ class Admission:
 
     def _fork_advice(self) -> str:
         total = self._run.algorithm.total_samples
-        length = f" --set total_samples=N (this run has {total})" if total else ""
-        command = f"gradientmail fork {self._address or 'URL'} NEW_URL{length}"
-        return f"To train on from the run's model, start the job in a fork: {command}"
+        command = f"gradientmail fork {self._address or 'URL'} NEW_URL"
+        advice = f"To start it from the run's model, train in a fork: {command} --new-job"
+        if total:
+            advice += f"\nTo lengthen the run's job: {command} --set total_samples=N (over {total})"
+        return advice
 
 
 def _distinct(found: Iterable[Difference]) -> list[Difference]:

@@ -38,6 +38,8 @@ class JobPlan:
     """False if the size of the data may differ between nodes or between epochs."""
     stands_in: str = ""
     """``steps`` or ``epochs``, if a loop knows no batch size, and counts those as its samples."""
+    best: tuple[str, str] | None = None
+    """As in ``Counting``."""
 
     @property
     def sets_length(self) -> bool:
@@ -52,7 +54,8 @@ class JobPlan:
     def counting(self, algorithm: DiLoCo | None) -> Counting:
         """Return the length and the counting of a run that this node creates."""
         if not self.sets_length:
-            return Counting(Unit(self.count) if self.count else None, shares_steps=False)
+            unit = Unit(self.count) if self.count else None
+            return Counting(unit, shares_steps=False, best=self.best)
         if not 0 < self.steps < math.inf:
             raise ValueError(
                 'total_samples="trainer" needs a trainer that knows its number of steps: limit its '
@@ -62,4 +65,5 @@ class JobPlan:
         unit = Unit(self.count, self.step_samples) if self.count == "trainer" else None
         if self.stands_in:
             unit = Unit(self.stands_in)
-        return Counting(unit, done=total * self.done // int(self.steps), total=total)
+        done = total * self.done // int(self.steps)
+        return Counting(unit, done=done, total=total, best=self.best)
