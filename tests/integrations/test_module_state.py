@@ -178,7 +178,7 @@ def test_lightning_maps_its_checkpoint_and_keeps_nothing_that_points_into_it(rat
         return pl.ModelCheckpoint(monitor="held_out")
 
     lightning(Keeping(dies_at=12), saver())
-    script = Keeping()
+    script = Keeping(changes=["lr"])
     script.rate = rate
     with whole_reads() as reads:
         lightning(script, saver())

@@ -112,7 +112,7 @@ def test_without_a_length_a_second_start_is_warned_of_its_rate_and_its_batches(s
 
 
 def test_a_constant_rate_on_other_batches_draws_no_warning():
-    transformers(Node(None), max_steps=5)
+    transformers(Node(None), max_steps=5, lr_scheduler_type="constant")
     second = transformers(Node(None, "b"), max_steps=5, lr_scheduler_type="constant", seed=1)
     assert not kit.of_kind(second.events, gm.events.SameBatches)
     assert second.cautions == []
@@ -251,6 +251,7 @@ def test_a_late_node_unfreezes_by_the_progress_of_the_run():
     with pytest.raises(ZeroDivisionError):
         lightning(Node(24, dies_at=6))
     node = Node(24, "b")
+    node.options |= {"changes": ["lr", "schedulers"], "deal": "other"}
     module = Module()
     node.watch(module.model, module.optimizers)
     module.configure_optimizers = lambda: torch.optim.SGD(module.parameters(), lr=0.0)
@@ -264,6 +265,7 @@ def test_the_progress_of_the_run_can_be_read_in_any_hook():
     with pytest.raises(ZeroDivisionError):
         lightning(Node(24, dies_at=6))
     node = Node(24, "b")
+    node.options |= {"changes": ["lr", "schedulers"], "deal": "other"}
     seen = []
     callback = test_lightning.GradientMailCallback(RUN, submodule="model", **node.options)
     hooks = "on_fit_start", "on_train_epoch_start", "on_train_end"

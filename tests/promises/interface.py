@@ -121,8 +121,11 @@ def _broken_name(path: str, before: dict[str, list[str]]) -> tuple[str, set[str]
     own = {names.rpartition(".")[2]}
     try:
         member = reduce(getattr, names.split("."), import_module(module))
-    except (ImportError, AttributeError):
+    except ImportError:
         return "it is gone", own
+    except AttributeError:  # naming a class that is gone covers its members
+        owner = names.partition(".")[0]
+        return "it is gone", own if hasattr(import_module(module), owner) else {owner}
     now = described(member)
     why = lacking(before, now)
     changed = {argument.partition("=")[0] for argument in _arguments(before) - _arguments(now)}

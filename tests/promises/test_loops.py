@@ -39,7 +39,8 @@ def test_a_finished_loop_gets_its_result_again(release, method, tmp_path, monkey
     assert run_script(folder, method) == {"steps": [], "weights": result}
 
 
-def test_a_sealed_run_takes_no_further_step(release, tmp_path):
+def test_a_sealed_run_takes_no_further_step(release, tmp_path, monkeypatch):
+    monkeypatch.setattr(gm, "Session", partial(gm.Session, restart=True))
     folder = copied(release, "sealed", tmp_path)
     result = json.loads((folder / "result.json").read_text("utf-8"))
     model = SUMMING.model()

@@ -88,7 +88,8 @@ def with_lightning():
 def launches(train):
     folder = LaunchFolder(Path(f"launch-{dist.get_rank()}").absolute())
     folder.path.mkdir()
-    folder.write_arguments({"mailbox": "run", "total_samples": "trainer", "level": STORY})
+    launch = {"level": STORY, "started_at": 0.0}
+    folder.write_arguments({"mailbox": "run", "total_samples": "trainer"} | launch)
     with (
         patch.dict(os.environ, {VARIABLE: str(folder.path)}),
         patch("gradientmail.events.spelling._in_use", {}),

@@ -130,6 +130,7 @@ def stored(pattern="**/*"):
     [
         ({"rate": 0.001}, r'lr is 0.001 here, and 0.01 in the run(.|\n)*changes=\["lr"\]'),
         ({"rate": 0.001, "batch_size": 4}, "lr is 0.001 here"),
+        ({"rate": 0.005, "batch_size": 16}, "lr is 0.005 here"),
         ({"optimizer": torch.optim.AdamW}, "AdamW here, and Adam in the run"),
         ({"epochs": 10}, r"epochs is 10 here, and 2 in the run(.|\n)*fork"),
         ({"schedule_epochs": 20}, "T_max is 240 here, and 24 in the run"),

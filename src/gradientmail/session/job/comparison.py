@@ -17,6 +17,7 @@ from gradientmail.session.job.settings import SCALED
 
 ROUNDING = 0.1
 """The relative difference in sample counts that rounding to different batch sizes can explain."""
+_RATES = ("lr", "initial_lr", "learning_rate", "peak_lr")
 _OPTIMIZER = re.compile(r"optimizer(\.\d+)?")
 """The settings that hold an optimizer's class."""
 _DEVICE = re.compile(r"fused|paged|cpu|deepspeed|torch|\d+bit", re.IGNORECASE)
@@ -62,10 +63,14 @@ def differences(own: Job, run: Job) -> list[Difference]:
     return [*_length(own, run), *_settings(own, run), *_data(own, run), *frozen]
 
 
-def _factor(own: Job, run: Job) -> float:
+def _ratios(own: Job, run: Job) -> list[float]:
+    """Return how many times larger the node's batch size, accumulation and ranks are."""
+    return [ours / theirs for ours, theirs in zip(own.batching, run.batching, strict=False)]
+
+
+def _factor(ratios: list[float]) -> float:
     """Return how far a number that a script scales with its batching may differ."""
-    ratios = [max(a / b, b / a) for a, b in zip(own.batching, run.batching, strict=False)]
-    return math.prod(ratios) if ratios else math.inf
+    return math.prod(max(ratio, 1 / ratio) for ratio in ratios) if ratios else math.inf
 
 
 def _is_within(own: float, theirs: float, factor: float) -> bool:
@@ -82,7 +87,7 @@ def _length(own: Job, run: Job) -> Iterator[Difference]:
         if own.epochs != run.epochs:
             yield Difference("length", "the number of epochs", f"{own.epochs:g}", f"{run.epochs:g}")
     elif own.steps and run.steps:
-        is_scaled = _is_within(own.steps, run.steps, _factor(own, run))
+        is_scaled = _is_within(own.steps, run.steps, _factor(_ratios(own, run)))
         if not (is_scaled or _has_other_data(own, run)):
             yield Difference("length", "the number of steps", str(own.steps), str(run.steps))
 
@@ -93,8 +98,8 @@ def _has_other_data(own: Job, run: Job) -> bool:
 
 
 def _settings(own: Job, run: Job) -> Iterator[Difference]:
-    strides = sorted((max(own.stride, 1), max(run.stride, 1)))
-    factor = _factor(own, run) * strides[1] / strides[0]
+    ratios = _ratios(own, run)
+    ratios += [max(own.stride, 1) / max(run.stride, 1)] if ratios else []
     left_to_library = set(own.defaults) & set(run.defaults)
     found = [
         Difference("settings", name, value, run.settings[name])
@@ -116,7 +121,10 @@ def _settings(own: Job, run: Job) -> Iterator[Difference]:
             return False
         is_open = ours.is_integer() and theirs.is_integer() and not has_one_size
         is_scaled = SCALED.search(difference.name) is not None
-        return is_scaled and (is_open or _is_within(ours, theirs, factor))
+        causes = ratios
+        if difference.short_name in _RATES:  # a larger batch explains no lower rate
+            causes = [ratio if (ratio > 1) == (ours > theirs) else 1.0 for ratio in ratios]
+        return is_scaled and (is_open or _is_within(ours, theirs, _factor(causes)))
 
     explained = list(filter(is_explained, found))
     for difference in found:
