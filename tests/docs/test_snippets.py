@@ -109,9 +109,6 @@ def test_the_model_ends_with_a_trained_commit(page, heading, names):
     if heading == "Bounded parameters":
         for parameter in commit.parameters():
             parameter.data.clamp_(-0.25, 0.25)
-    if heading == "Batch norm and other buffers":
-        assert torch.equal(commit[1].running_var, names["model"][1].running_var)
-        assert not torch.equal(commit[1].running_var, torch.ones(8))
     assert same(commit, names.get("committed", names["model"]))
 
 

@@ -12,7 +12,15 @@ import pytest
 import safetensors
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.exchange.wire import foreign_bytes, library_bytes, own_bytes, random_data, specs, take
+from tests.exchange.wire import (
+    LIBRARY_DTYPES,
+    foreign_bytes,
+    library_bytes,
+    own_bytes,
+    random_data,
+    specs,
+    take,
+)
 
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.exchange.payload import PayloadLayout, Slot, sha256_hex
@@ -36,7 +44,7 @@ def tensors(buffer: bytes | memoryview, slots: Any) -> dict[str, bytes]:
     return {name: bytes(buffer[slot.start : slot.stop]) for name, slot in slots.items()}
 
 
-@given(chosen=specs(), seed=st.integers(0, 2**16))
+@given(chosen=specs(dtypes=tuple(LIBRARY_DTYPES)), seed=st.integers(0, 2**16))
 def test_bytes_are_those_of_the_library(chosen: list[TensorSpec], seed: int) -> None:
     data = random_data(chosen, seed)
     layout = PayloadLayout(chosen)
@@ -102,7 +110,7 @@ def test_blank_writes_into_the_buffer_that_it_takes() -> None:
         [TensorSpec("a", "F32", ()), TensorSpec("a", "F16", ())],
         [TensorSpec("__metadata__", "F32", ())],
         [TensorSpec("\ud800", "F32", ())],
-        [TensorSpec("a", "I64", ())],
+        [TensorSpec("a", "I128", ())],
         [TensorSpec("a", "F32", (-1,))],
         [TensorSpec("a", "F4", (3,))],
         [TensorSpec("a", "F4", ())],

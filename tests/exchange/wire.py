@@ -11,7 +11,7 @@ from tests.recordings import GOLDEN
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.utils.schema import BITS, TensorSpec
+from gradientmail.utils.schema import STATE_DTYPES, TensorSpec
 
 RUNS = sorted(path.parent.name for path in GOLDEN.glob("*/rounds"))
 
@@ -24,6 +24,9 @@ LIBRARY_DTYPES = {
     "F8_E8M0": "float8_e8m0fnu",
     "F4": "float4_e2m1fn_x2",
 }
+FRAGMENT_DTYPES = tuple(LIBRARY_DTYPES)
+"""Only a model's state has further formats, and it is never compressed."""
+LIBRARY_DTYPES |= {dtype: name for name, dtype in STATE_DTYPES.items()}
 
 
 def recorded(run: str, pattern: str) -> dict[str, bytes]:
@@ -46,12 +49,12 @@ def names() -> st.SearchStrategy[str]:
 
 
 @st.composite
-def specs(draw: st.DrawFn, max_size: int = 6) -> list[TensorSpec]:
+def specs(draw: st.DrawFn, max_size: int = 6, dtypes=FRAGMENT_DTYPES) -> list[TensorSpec]:
     """Distinct tensors of every format, scalars and empty ones among them."""
     chosen = draw(st.lists(names(), max_size=max_size, unique=True))
     result = []
     for name in chosen:
-        dtype = draw(st.sampled_from(sorted(BITS)))
+        dtype = draw(st.sampled_from(sorted(dtypes)))
         sizes = st.integers(0, 5)
         shape = draw(st.lists(sizes, min_size=1 if dtype == "F4" else 0, max_size=3))
         if dtype == "F4":
