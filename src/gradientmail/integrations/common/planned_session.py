@@ -76,6 +76,18 @@ class PlannedSession(Session):
         self.step(samples=self.job.convert(samples), loss=loss)
         self.job.add_step(samples)
 
+    @property
+    def _has_made_job(self) -> bool:
+        """Whether a trainer at its own limit takes the run's job to be done."""
+        return self.job.is_whole_job and not self.job.has_left_out_steps
+
+    def lacks_steps(self) -> bool:
+        """At the trainer's own limit, wait for the run's end. Return True if it needs more steps.
+
+        That is so if the trainer has counted steps that were lost, as with a node that has died.
+        """
+        return self._has_made_job and not self.stopping and self.job.worker.await_end()
+
     def finish(self, *, is_early: bool) -> TrainingIncomplete | None:
         """Close, and return the error of a failed job, to be raised once the trainer has saved.
 
@@ -84,7 +96,7 @@ class PlannedSession(Session):
         reason = StopReason.PROGRAM
         if is_early and not self.stopping:
             reason = StopReason.EARLY
-        elif self.job.is_whole_job and not self.job.has_left_out_steps:
+        elif self._has_made_job:
             reason = StopReason.DONE
         try:
             self._close(reason)

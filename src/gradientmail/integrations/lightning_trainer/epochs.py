@@ -22,9 +22,6 @@ class LightningEpochs:
         self._run_batches = 0
         """The number of batches of the current epoch that all nodes have trained on."""
         self._undo = ExitStack()
-        restored = trainer.global_step // max(len(trainer.optimizers), 1)
-        self._is_ahead = restored > position.step
-        """Whether the trainer's checkpoint counts steps that the run may have lost."""
 
     def skip_missed_epochs(self, callback: object) -> None:
         """Advance to the run's epoch. Call it from the ``on_train_epoch_start`` of ``callback``.
@@ -54,8 +51,6 @@ class LightningEpochs:
         This cannot wait for the step: schedulers and ``training_step`` ask for ``is_last_batch``.
         """
         trainer = self._trainer
-        if self._is_ahead:
-            self._make_up_for_lost_steps()
         before = max(self._run_batches, index)
         after = max(self._run_batches, index + 1)
         if (index + 1) % trainer.accumulate_grad_batches == 0:  # else gradients are pending
@@ -68,14 +63,6 @@ class LightningEpochs:
                 after = max(after, min(batches, trainer.num_training_batches - 1))
         self._run_batches = after
         self._validate_if_due(before, after)
-
-    def _make_up_for_lost_steps(self) -> None:
-        """At the trainer's last step, raise its limits by the steps that the run still lacks."""
-        trainer = self._trainer
-        lacking = math.ceil(self._position.last_step - self._position.step) - 1
-        if lacking > 0 and self._position.is_whole_job and internals.is_before_limit(trainer):
-            self._is_ahead = False
-            internals.raise_limits(trainer, lacking, math.ceil(lacking / self._epoch_steps()))
 
     def end_epoch(self) -> None:
         """Advance to the start of the next epoch, which may have a different length."""

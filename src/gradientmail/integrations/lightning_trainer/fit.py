@@ -191,6 +191,8 @@ class Fit:
             self._global_step = trainer.global_step
             self._step(trainer)
             self._save_if_preempted(trainer)
+        if internals.is_last_batch(trainer) and not trainer.should_stop and session.lacks_steps():
+            internals.raise_limits(trainer)
         if internals.is_last_batch(trainer):
             self._close(trainer)  # before the last validation, and before ModelCheckpoint saves
             if not self.trainer_session.stop_signal:

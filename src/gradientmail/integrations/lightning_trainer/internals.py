@@ -140,18 +140,12 @@ def is_last_batch(trainer: Any) -> bool:
     )
 
 
-def is_before_limit(trainer: Any) -> bool:
-    """Whether the batch that begins belongs to the last step that the trainer's limits allow."""
-    last_step = 0 <= trainer.max_steps <= trainer.global_step + len(trainer.optimizers)
-    return not trainer.should_stop and (last_step or is_last_batch(trainer))
-
-
-def raise_limits(trainer: Any, steps: int, epochs: int) -> None:
-    """Add to those of ``max_steps`` and ``max_epochs`` that are set."""
-    if trainer.max_steps >= 0:
-        trainer.fit_loop.epoch_loop.max_steps += steps * len(trainer.optimizers)
-    if trainer.max_epochs >= 0:
-        trainer.fit_loop.max_epochs += epochs
+def raise_limits(trainer: Any) -> None:
+    """After the last batch that ``max_steps`` or ``max_epochs`` allows, allow some more."""
+    if 0 <= trainer.max_steps <= trainer.global_step:
+        trainer.fit_loop.epoch_loop.max_steps = math.ceil(1.1 * trainer.global_step)
+    if is_last_batch(trainer):
+        trainer.fit_loop.max_epochs += 1
 
 
 def is_inside_epoch(trainer: Any) -> bool:

@@ -19,7 +19,7 @@ from gradientmail.integrations.common.counting import Count
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.planned_session import TotalSamples
 from gradientmail.integrations.common.trainer_session import TrainerSession
-from gradientmail.integrations.common.wrapping import Method
+from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.checkpoints import (
     TransformersCheckpoints,
@@ -69,6 +69,7 @@ class GradientMailCallback(TrainerCallback):
     """The options of the ``train`` call that is under way."""
     _requested: Saved | None = None
     """The script's checkpoint, if the callback must load it instead of the trainer."""
+    _spare_epochs = 0
 
     def __init__(
         self,
@@ -118,7 +119,9 @@ class GradientMailCallback(TrainerCallback):
             else:
                 kwargs["resume_from_checkpoint"] = None
         try:
-            return method(trainer, *args, **kwargs)
+            with ExitStack() as undo:
+                wrap(trainer, "set_initial_training_values", self._with_spare_epoch, undo)
+                return method(trainer, *args, **kwargs)
         except KeyboardInterrupt:
             if (
                 self._trainer_session is not None
@@ -127,6 +130,12 @@ class GradientMailCallback(TrainerCallback):
             raise
         finally:
             self._current = None
+
+    def _with_spare_epoch(self, method: Method, *args: Any, **kwargs: Any) -> tuple[Any, ...]:
+        """Let the trainer's loop have one more epoch, in case that the run loses steps."""
+        epochs, *others = method(*args, **kwargs)
+        self._spare_epochs = 1
+        return epochs + 1, *others
 
     def on_init_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Refuse a configuration of DeepSpeed before the trainer builds its engine."""
@@ -147,12 +156,16 @@ class GradientMailCallback(TrainerCallback):
             )
         requested = self._requested
         self._requested = None
+        spare_epochs = self._spare_epochs
+        self._spare_epochs = 0
+        state.num_train_epochs -= spare_epochs
         loaded = None if checkpoint is None else Path(checkpoint)
         undo = ExitStack()
         undo.callback(setattr, self, "_training", None)
         try:
             checkpoints = TransformersCheckpoints(trainer, arguments, undo, loaded, requested)
             training = TrainCall(trainer, arguments, checkpoints, undo)
+            training.spare_epochs = spare_epochs
             training.follow_run(kwargs["train_dataloader"])
             if self._stores_files:
                 store_model_files(trainer, training.trainer_session)

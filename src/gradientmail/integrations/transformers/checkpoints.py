@@ -1,9 +1,8 @@
 """Chooses the checkpoint that a transformers ``Trainer`` resumes from, and marks new ones.
 
 When the trainer resumes by itself, it shortens its loop by the checkpoint's steps. That is wrong if
-the batch size has changed or the run has lost some of them, and it is decided before any callback
-runs. So the callback loads such a checkpoint itself, into a trainer that starts at its first epoch,
-and the run decides what is left.
+the batch size has changed, and it is decided before any callback runs. So the callback loads such a
+checkpoint itself, into a trainer that starts at its first epoch, and the run decides what is left.
 """
 
 import json
@@ -44,7 +43,7 @@ from gradientmail.integrations.transformers.saved import (
     newest_in,
     saved_in,
 )
-from gradientmail.session.lookup import ledger_in, run_id_in
+from gradientmail.session.lookup import run_id_in
 
 
 def checkpoint_to_load_manually(
@@ -59,17 +58,7 @@ def checkpoint_to_load_manually(
     if saved is None or saved.origin.run != ask(partial(run_id_in, arguments.mailbox)):
         return None
     has_other_steps = saved.origin.step_samples != _step_samples(trainer.args)
-    if has_other_steps or saved.step >= saved.origin.planned_steps:
-        return saved
-    return saved if ask(partial(_has_lost_steps, saved, arguments)) else None
-
-
-def _has_lost_steps(saved: Saved, arguments: CallbackOptions) -> bool:
-    """Whether a later commit has replaced steps of the checkpoint that the run still lacks."""
-    ledger = ledger_in(arguments.mailbox)
-    if ledger is None or ledger.latest is None or ledger.latest.round == saved.origin.round:
-        return False
-    return ledger.progress is not None and ledger.progress < saved.step / saved.origin.planned_steps
+    return saved if has_other_steps or saved.step >= saved.origin.planned_steps else None
 
 
 def exchanged_model(trainer: Any) -> Any:

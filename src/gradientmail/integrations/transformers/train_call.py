@@ -81,6 +81,8 @@ class TrainCall:
         self._saved_at = state.global_step or -1
         """The step of the newest checkpoint."""
         self._is_fresh = state.global_step == 0
+        self.spare_epochs = 0
+        """The epochs that the trainer's loop has beyond ``state.num_train_epochs``."""
         self._loads_best = args.load_best_model_at_end and internals.can_load_best(
             trainer, arguments.emit
         )
@@ -171,6 +173,10 @@ class TrainCall:
             scheduler.follow()
         elif self._is_fresh:
             self.trainer_session.see_rate(rate_of(self._trainer.optimizer))
+        is_at_limit = state.global_step >= state.max_steps and not self._stop_postponed
+        if is_at_limit and session.lacks_steps():
+            state.max_steps += math.ceil(state.max_steps / 10)  # the run's end comes first
+            control.should_training_stop = False
         if control.should_training_stop or self._stop_postponed or self.trainer_session.stopping:
             self._finish(args, state, control)
         self._leave_result_alone(control)
@@ -190,12 +196,24 @@ class TrainCall:
         is_last = control.should_training_stop or epochs >= state.num_train_epochs
         if self.trainer_session.stop_signal:
             self._save_and_leave(args, state, control)
+        elif is_last and self._takes_spare_epoch(state, control):
+            return
         elif self.trainer_session.session is not None and is_last:
             self._finish(args, state, control)
             if state.global_step == self._saved_at == state.best_global_step:
                 control.should_evaluate = False
                 control.should_save = False  # keep the best checkpoint
         self._leave_result_alone(control)
+
+    def _takes_spare_epoch(self, state: Any, control: Any) -> bool:
+        """After the last epoch, go on with a spare one if the run lacks steps."""
+        session = self.trainer_session.session
+        may_go_on = self.spare_epochs and not control.should_training_stop
+        if not (may_go_on and session is not None and session.lacks_steps()):
+            return False
+        self.spare_epochs -= 1
+        state.num_train_epochs += 1
+        return True
 
     def _leave_result_alone(self, control: Any) -> None:
         if self._has_result:

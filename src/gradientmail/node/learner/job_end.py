@@ -32,7 +32,7 @@ MOST_REPEATED = 4
 NO_NODE_FOR_DATA = (
     "one of the job's named data sets has no node left, and training on without it would make the "
     "model forget it. The run stays open, and holds this node's training: start the nodes of all "
-    "data sets again"
+    "data sets again, each with the deal= that it had before"
 )
 
 
