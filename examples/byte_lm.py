@@ -138,7 +138,7 @@ def train(
 ) -> None:
     """The training loop. Nodes split its ``total`` steps; the baseline has no session."""
     text = source_text(0, parts=1)
-    steps = session.steps(total, samples=STEP_BYTES) if session else range(total)
+    steps = session.steps(total, samples=STEP_BYTES, every=()) if session else range(total)
     for own_steps, step in enumerate(steps, 1):
         warmup = min(own_steps / WARMUP, 1)  # a node that joins late has a new optimizer too
         decay = 0.55 + 0.45 * math.cos(math.pi * step / total)

@@ -26,7 +26,7 @@ def main() -> None:
     options = parser.parse_args()
 
     text = read_text()
-    training = np.array(draw(text[: -len(text) // 10], 200_000, Random()), "int32")
+    training = np.array(draw(text[: -len(text) // 10], 200_000, Random(1)), "int32")
     held_out = np.array(draw(text[-len(text) // 10 :], 4096, Random(0)), "int32")
     model = keras.Sequential(
         [
@@ -44,9 +44,7 @@ def main() -> None:
         learning_rate=lambda progress: 4e-3 * (1 - progress),
     )
     model.fit(
-        training[:, :-1],
-        training[:, -1],
-        batch_size=64,
+        callback.shard(training[:, :-1], training[:, -1], batch_size=64),
         epochs=1000,
         verbose=2,
         callbacks=[callback],

@@ -80,7 +80,7 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
         stop_on=signals,
         restart=os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0",
     ) as session:
-        steps = session.steps(math.ceil(samples / step_samples), samples=step_samples)
+        steps = session.steps(math.ceil(samples / step_samples), samples=step_samples, every=())
         random = Random(session.seed + dist.get_rank())
         first = session.rounds_seen + 1
         say(f"{session.learner_id} trains on {ranks} ranks ({device.type}), from round {first} on")

@@ -334,7 +334,7 @@ def train(options: argparse.Namespace, device: torch.device) -> int:
         changes=options.change,
         stop_on=(signal.SIGTERM, signal.SIGHUP),
     ) as session:
-        run_steps = session.steps(total_steps, samples=step_tokens)
+        run_steps = session.steps(total_steps, samples=step_tokens, every=())
         evaluate(session, model, held_out, session.rounds_seen)
         step = resume(session, optimizers, checkpoint)
         data = itertools.batched(session.batches(loader), options.accumulation)

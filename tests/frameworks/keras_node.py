@@ -24,7 +24,7 @@ if __name__ == "__main__":
     name = keras.backend.backend()
     options = {"algorithm": gm.DiLoCo(10, 2), "buffers": "average", "lease_timeout": 5}
     pause = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_, **__: time.sleep(0.05))
-    callbacks = [GradientMailCallback("run", learner_id=name, **options), pause]
+    callbacks = [GradientMailCallback("run", learner_id=name, deal=False, **options), pause]
     model.fit(X, Y, epochs=1000, callbacks=callbacks, verbose=0)
     assert name == "torch" or "torch" not in sys.modules
     print(model.evaluate(X, Y, verbose=0))

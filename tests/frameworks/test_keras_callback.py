@@ -280,3 +280,49 @@ def test_a_validation_of_the_moving_average_is_not_called_that_of_the_commit():
     callbacks = GradientMailCallback("run"), keras.callbacks.SwapEMAWeights()
     fit(new_model(0, SGD(use_ema=True)), *callbacks, epochs=1, validation_data=(X, Y))
     assert {evaluation.model for evaluation in evaluations_in("run")} == {"node"}
+
+
+def rows_read_by(callback, data, *others):
+    """Fit for one epoch. Returns the numbers of the examples in the batches that it has drawn."""
+    drawn = []
+    draw = data.__getitem__
+
+    class Noting(keras.utils.PyDataset):
+        num_batches = len(data)
+
+        def __getitem__(self, index):
+            inputs, targets = draw(index)
+            if callback.session is not None:
+                drawn.extend(inputs[:, 0].astype(int).tolist())
+            return inputs, targets
+
+    model = new_model(optimizer=SGD(1e-6))
+    model.fit(Noting(), callbacks=[callback, WAITING, *others], verbose=0)
+    return drawn
+
+
+@pytest.mark.parametrize("kind", ["arrays", "batches"])
+def test_a_second_node_reads_the_examples_that_the_first_has_not(kind):
+    numbered = np.c_[np.arange(len(X)), X[:, 1:]].astype("float32")
+    batches = list(zip(np.split(numbered, 40), np.split(Y, 40), strict=True))
+    read = []
+    for stops_at in (19, None):
+
+        def stop(batch, logs, stops_at=stops_at):
+            callback.model.stop_training |= batch == stops_at  # noqa: B023
+
+        callback = GradientMailCallback("run", total_samples="trainer", batch_size=4)
+        given = (numbered, Y) if kind == "arrays" else (batches,)
+        data = callback.shard(*given, batch_size=4)
+        read.append(rows_read_by(callback, data, LambdaCallback(on_train_batch_end=stop)))
+    first, second = read
+    assert len(set(first)) == len(first) >= 80
+    assert set(first + second) == set(range(160))
+    assert set(first[:80]).isdisjoint(second[: 160 - len(first)])
+
+
+def test_a_node_that_does_not_shard_its_data_cannot_join_another():
+    with gm.Session(new_model(), "run", algorithm=QUICK, learner_id="first"):
+        with pytest.raises(RuntimeError, match=r"callback\.shard"):
+            fit(new_model(1), GradientMailCallback("run"))
+        assert fit(new_model(1), GradientMailCallback("run", deal=False))["loss"]

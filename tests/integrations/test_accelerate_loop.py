@@ -8,8 +8,6 @@ from tests.session.loop.scripts import Script, commit, run_at, values
 from tests.session.ranks.launch import on_ranks
 from torch.optim.lr_scheduler import LambdaLR
 
-IDLE = "a step at a learning rate of 0"
-
 
 def rank_trains(folder):
     rank = str(dist.get_rank())
@@ -23,7 +21,7 @@ def rank_trains(folder):
     ticks = []
 
     def note_tick(stepped, *_):
-        ticks.append(inner.last_epoch if stepped.param_groups[0]["lr"] else IDLE)
+        ticks.append(inner.last_epoch if stepped.param_groups[0]["lr"] else None)
 
     with script.session(folder, optimizer=optimizer, scheduler=scheduler) as session:
         loader = session.shard(loader, accumulation=2)
@@ -39,7 +37,7 @@ def rank_trains(folder):
 
 
 def test_two_ranks_join_late_and_their_scheduler_moves_twice_in_a_step(tmp_path):
-    run_at(15, 21, samples=16, store=tmp_path)
+    run_at(15, 21, samples=16, store=tmp_path, paces=(2,))
     first, second = on_ranks(2, rank_trains, tmp_path)
-    ticks = [IDLE] * 3 + list(range(30, 42, 2))
+    ticks = list(range(30, 42, 2))
     assert first == second == (ticks, 21 * 16, commit(tmp_path).tolist())

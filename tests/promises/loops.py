@@ -61,7 +61,7 @@ def run_script(folder: Path, method: str, *, leaves_after: int = EPOCHS) -> dict
             epochs = session.epochs(range(done, EPOCHS))
             batches = (rows for _ in epochs for rows in loader)
         else:
-            numbers = session.steps(range(done * BATCHES, EPOCHS * BATCHES), samples=4)
+            numbers = session.steps(range(done * BATCHES, EPOCHS * BATCHES), samples=4, every=())
             batches = (torch.arange(4) + number for number in numbers)
         if saved:
             session.load_state_dict(saved["session"])

@@ -227,7 +227,7 @@ def sharded_node(folder, fault):
     session = gm.Session(model, store, **options, lease_timeout=60 if fault == "nan" else 1)
     error = None
     try:
-        for step in session.steps(50):
+        for step in session.steps(50, every=()):
             optimizer.zero_grad()
             loss = model(torch.arange(9)).square().mean()
             (loss * (math.nan if (fault, step) == ("nan", 5) else 1)).backward()
@@ -341,7 +341,7 @@ def test_a_checkpoint_from_an_interrupted_step_has_the_scripts_own_settings():
 
     with gm.Session(model, gm.MemoryMailbox(), optimizer=optimizer, algorithm=algorithm) as session:
         optimizer.register_step_pre_hook(save)
-        for _ in session.steps(3):
+        for _ in session.steps(3, every=()):
             optimizer.step()
     applied, saved = seen[1]
     assert applied == 0.02
@@ -361,7 +361,7 @@ store = Unreliable()
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 session = gm.Session(model, store, optimizer=optimizer, rescue_dir=sys.argv[1], **IMPATIENT)
-for step in session.steps(100):
+for step in session.steps(100, every=()):
     store.strike("full")
     model(torch.ones(2)).backward()
     optimizer.step()

@@ -24,7 +24,7 @@ def train(script, steps, is_spoiled, algorithm=WAITING, **options):
     with script.session(
         store, algorithm=algorithm, ema=script.average, ema_decay=0.5, **options
     ) as session:
-        for step in session.steps(steps):
+        for step in session.steps(steps, every=()):
             script.step(ROWS * (math.nan if is_spoiled(step) else 1))
             for average, weight in zip(
                 script.average.parameters(), script.model.parameters(), strict=True

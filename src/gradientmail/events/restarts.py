@@ -73,15 +73,17 @@ class SameBatches(Event):
     learner: str
     other: str
     advice: str = ""
+    is_certain: bool = False
+    """Whether the examples and their order are equal. Beside a live node, that is an error."""
 
     def __str__(self) -> str:
         advice = self.advice or (
             "Read the batches from session.batches(loader), which shards them across nodes. Other "
-            "data, as in Keras's fit, needs a different order or shard on each node: seed it with "
-            "session.seed"
+            "data needs a different order or shard on each node: seed it with session.seed"
         )
+        verb = "reads" if self.is_certain else "seems to read"
         return (
-            f"{self.learner} seems to read the same examples as {self.other}, which wastes its "
+            f"{self.learner} {verb} the same examples as {self.other}, which wastes its "
             f"work. {as_user_writes(advice)}"
         )
 

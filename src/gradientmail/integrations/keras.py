@@ -29,13 +29,16 @@ except ModuleNotFoundError as error:
     raise MissingExtra("keras", "keras") from error
 
 from gradientmail.backend.keras import advance_averages, refuse_replicas
-from gradientmail.events import JobCaution
+from gradientmail.events import JobCaution, LoopCaution
 from gradientmail.exchange.jobs import Job
 from gradientmail.integrations.common import planned_session
+from gradientmail.integrations.keras_data import ShardedData
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.job.checks import warn_if_short
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.settings import shared
+from gradientmail.session.loop.cautions import refusal
 from gradientmail.session.session import Session
 from gradientmail.utils.checks import count_of
 
@@ -47,6 +50,19 @@ RATE_EVERY = 1e-3
 """The learning rate is set whenever the run's progress has grown by this much."""
 DESCRIBED_AT = (0.1, 0.5, 0.9)
 """A job is identified by its ``learning_rate`` at these values of the run's progress."""
+UNSHARDED = LoopCaution(
+    subject="data",
+    detail="fit reads its data in the same order in every process, so several nodes would all "
+    "train on the same examples",
+    advice="Write model.fit(callback.shard(x, y, batch_size=32), ...). If each node has data of "
+    "its own, pass deal=False to GradientMailCallback",
+)
+OWN_SCHEDULE = LoopCaution(
+    subject="scheduler",
+    detail="the optimizer's schedule follows this node's steps, not the run's total_samples",
+    advice="Give the optimizer a constant learning rate, and pass the schedule to "
+    "GradientMailCallback as learning_rate=",
+)
 
 
 @dataclass(slots=True)
@@ -120,7 +136,7 @@ class GradientMailCallback(keras.callbacks.Callback):
     """Makes ``model.fit`` train as one node of the run in ``mailbox``.
 
     It leaves the run after the last batch, so the last validation and checkpoint use the final
-    merged model.
+    merged model. Pass the training data through ``shard``, so that the nodes share it.
 
     Args:
         mailbox: the run's mailbox: a folder, ``s3://bucket/prefix``, or a store.
@@ -131,6 +147,8 @@ class GradientMailCallback(keras.callbacks.Callback):
             must have ``total_samples``.
         batch_size: the samples in a batch. Default: what the model's loss metric counts. Pass it
             if you have your own ``train_step``.
+        deal: as in ``Session.batches``. False states that each node has data of its own, which then
+            need not go through ``shard``.
         options: passed to ``Session``.
 
     """
@@ -142,6 +160,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         total_samples: planned_session.TotalSamples = None,
         learning_rate: Callable[[float], Any] | None = None,
         batch_size: int | None = None,
+        deal: bool | str = True,
         **options: Any,
     ) -> None:
         super().__init__()
@@ -153,6 +172,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._learning_rate = learning_rate
         self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
+        self._deal = checked_deal(deal)
+        self._data: ShardedData | None = None
         self.session: planned_session.PlannedSession | None = None
         """The open session; None before and after training."""
         self.stop_signal: int | None = None
@@ -161,6 +182,26 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._state: Mapping[str, Any] = {}
         self._fit = _Fit()
         self._epoch = _Epoch()
+
+    def shard(
+        self, x: Any, y: Any = None, sample_weight: Any = None, *, batch_size: int = 32
+    ) -> keras.utils.PyDataset:
+        """Return the training data for ``fit``, of which the nodes together read each batch once.
+
+        Args:
+            x: arrays, as in ``fit``, or batches: a ``PyDataset``, a list or a ``tf.data.Dataset``.
+                Arrays are shuffled into batches once, and those are reshuffled in each epoch.
+            y: the targets, if ``x`` are arrays.
+            sample_weight: the weight of each example, if ``x`` are arrays.
+            batch_size: the examples in a batch, if ``x`` are arrays.
+
+        """
+        arrays = tuple(each for each in (x, y, sample_weight) if each is not None)
+        if y is None and sample_weight is not None:
+            raise ValueError("sample_weight needs y")
+        size = count_of("batch_size", batch_size)
+        self._data = ShardedData(arrays, size, self._deal, lambda: self.session)
+        return self._data
 
     def state_dict(self) -> dict[str, Any]:
         """Return the session's state for a checkpoint; empty after the node has left the run."""
@@ -196,8 +237,9 @@ class GradientMailCallback(keras.callbacks.Callback):
             fit.steps = epochs * self.params["steps"] // fit.accumulation
             left = (epochs - epoch) * self.params["steps"] // fit.accumulation
             fit.steps_done = int(fit.steps - left)
-        if self.model.built and (self._batch_size or not self._is_planned):
-            self._join((self._batch_size or 0) * fit.accumulation)
+        batch_size = self._batch_size or (None if self._data is None else self._data.batch_size)
+        if self.model.built and (batch_size or not self._is_planned):
+            self._join((batch_size or 0) * fit.accumulation)
         elif self._learning_rate is not None:
             self.model.optimizer.learning_rate = float(self._learning_rate(0.0))
 
@@ -234,24 +276,28 @@ class GradientMailCallback(keras.callbacks.Callback):
             if state:
                 session.load_state_dict(state)
             self._set_rate(session)
+            self._check_habits(session)
         except BaseException:
             self._leave(publish=False)
             raise
-        optimizer = self._optimizer()
-        has_schedule = optimizer and not isinstance(optimizer.learning_rate, keras.Variable)
-        if has_schedule and session.progress is not None:
-            session.job.worker.emit(
-                JobCaution(
-                    subject="schedule",
-                    detail="the optimizer's schedule follows this node's steps, not the run's "
-                    "total_samples",
-                    advice="Give the optimizer a constant learning rate, and pass the schedule to "
-                    "GradientMailCallback as learning_rate=",
-                )
-            )
         if session.stopping:
             fit.final_weights = self.model.get_weights()
         return session
+
+    def _check_habits(self, session: planned_session.PlannedSession) -> None:
+        """Warn a lone node of what would spoil a shared run. Raise on one that joins another."""
+        worker = session.job.worker
+        optimizer = self._optimizer()
+        has_schedule = optimizer and not isinstance(optimizer.learning_rate, keras.Variable)
+        habits = {
+            UNSHARDED: self._deal and self._data is None,
+            OWN_SCHEDULE: has_schedule and session.progress is not None,
+        }
+        for habit, is_found in habits.items():
+            if is_found and not worker.run_state.is_finished:
+                if worker.run_state.live > 1:
+                    raise refusal(habit)
+                worker.emit(habit)
 
     def _job(self, plan: JobPlan) -> Job:
         """Describe the optimizer and the learning rate."""

@@ -60,7 +60,9 @@ class DataServices:
         coordinator = ShardCoordinator(node.syncer, node.shared_state, random, thread.notify)
         for task in (units, coordinator):
             thread.submit(task.run())
-        comparison = StartComparison(node.syncer, thread, own, emit, has_resumed)
+        comparison = StartComparison(
+            node.syncer, thread, own, emit, node.shared_state.fail, has_resumed
+        )
         idle = None if has_ranks else units.idle
         peers = Peers(is_ending=node.shared_state.will_stop, has_read=units.add, idle=idle)
         return cls(comparison.first_batches, coordinator, peers, (units, coordinator, comparison))

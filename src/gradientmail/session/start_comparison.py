@@ -23,7 +23,7 @@ class StartComparison:
     """Detects nodes that train on identical data, by fingerprints of their first batches.
 
     It uploads this node's fingerprints, compares them with the other nodes', and emits one warning
-    if they match.
+    if they are alike. It fails the node if a live one has begun with the very same examples.
     """
 
     def __init__(
@@ -32,11 +32,13 @@ class StartComparison:
         thread: LoopThread,
         own: Parameters,
         emit: Callback,
+        fail: Callable[[Exception], None],
         has_resumed: Callable[[], bool],
     ) -> None:
         self._syncer = syncer
         self._thread = thread
         self._emit = emit
+        self._fail = fail
         self._has_resumed = has_resumed
         self._has_warned = False
         self._short: Start | None = None
@@ -59,7 +61,11 @@ class StartComparison:
             )
             if losses:
                 self._short = own if len(finite) == FEW_LOSSES else None
-            self._warn(await compare(syncer.exchange, own, counts))
+            event = await compare(syncer.exchange, own, counts)
+            if event and event.is_certain and syncer.poller.roster.lives(event.other):
+                self._fail(RuntimeError(str(replace(event, advice=self.first_batches.advice))))
+            else:
+                self._warn(event)
 
         self._thread.notify(partial(syncer.advise, work))
 

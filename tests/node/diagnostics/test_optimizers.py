@@ -16,7 +16,7 @@ def test_the_checks_are_not_compiled_with_the_optimizers_step():
 
     step = torch.compile(lambda: optimizer.step(), backend=backend)  # noqa: PLW0108
     with gm.Session(model, gm.MemoryMailbox(), optimizer=optimizer) as session:
-        for _ in session.steps(4, samples=8):
+        for _ in session.steps(4, samples=8, every=()):
             model(torch.randn(8, 16)).sum().backward()
             step()
     assert any("adam.py" in trace for trace in traced)

@@ -65,7 +65,7 @@ class TestEpochs(LoopContract):
 
 class TestSteps(LoopContract):
     def batches(self, script, session, loader):
-        for _ in session.steps(script.steps, samples=script.batch_size):
+        for _ in session.steps(script.steps, samples=script.batch_size, every=()):
             yield ROWS[: script.batch_size]
 
 

@@ -154,6 +154,8 @@ class Update(NamedTuple):
     """The steps that this process's scaler has skipped before it."""
     last_skips: int
     """Those of them that were the last of a pass."""
+    tries: int
+    """The steps that this process has made or skipped before it."""
 
 
 class Handover(Exception):
@@ -168,7 +170,7 @@ class NoSession:
     def shard(self, loader, **_):
         return loader
 
-    def epochs(self, numbers):
+    def epochs(self, numbers, **_):
         return numbers
 
     steps = epochs
@@ -255,7 +257,6 @@ class Process:
             "next": number + 1,
             "epochs": self.epoch + 1 if self.habits.has_epochs else 0,
             "schedule": self.by_step[0].last_epoch // self.habits.updates if self.by_step else 0,
-            "skips": self.skips,
             "weights": self.weights(),
             "states": copy.deepcopy([each.state_dict() for each in self._stateful()]),
             "session": self.session.state_dict() if has_state else None,
@@ -352,7 +353,7 @@ class Process:
         habits = self.habits
         per_step = habits.accumulation if habits.has_global_counter else 1
         total = habits.steps * per_step
-        numbers = self.session.steps(range(self.start, habits.first + total))
+        numbers = self.session.steps(range(self.start, habits.first + total), every=())
         self._restore_session()
         batches = self._loader()
         for number in numbers:
@@ -405,7 +406,7 @@ class Process:
     def _step(self):
         habits = self.habits
         step = self.session.global_step
-        skips = self.skips, self.last_skips
+        skips = self.skips, self.last_skips, self.tries
         overflows = self.tries in habits.overflows
         has_rate = isinstance(self.session, NoSession) or not self.session._loop.is_idle
         if overflows:

@@ -3,6 +3,7 @@
 import copy
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import torch
 from torch import nn
@@ -10,10 +11,9 @@ from torch.optim.lr_scheduler import OneCycleLR
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
+from gradientmail.session.session import worker_of
 
 ROWS = torch.randn(96, 4, generator=torch.Generator().manual_seed(0))
-PROBES = [0] * 3
-"""The rates of the steps in which a late node learns how its schedulers are stepped."""
 
 
 class Script:
@@ -80,12 +80,20 @@ def commit(store):
     return values(model)
 
 
-def run_at(step, total, *, samples=8, store=None):
-    """A run of ``total`` steps, whose only node has left after ``step`` of them."""
+def run_at(step, total, *, samples=8, store=None, paces=()):
+    """A run of ``total`` steps, whose only node has left after ``step`` of them.
+
+    It has recorded the ``paces`` of some schedulers, which are their moves in a step.
+    """
     store = store or gm.MemoryMailbox()
     script = Script(seed=5)
     with script.session(store, learner_id="earlier") as session:
-        next(numbers := session.steps(range(step - 1, total), samples=samples))
+        next(numbers := session.steps(range(step - 1, total), samples=samples, every=()))
+        worker = worker_of(session)
+        report = worker.report_loop
+        worker.report_loop = lambda state: report(
+            replace(state, paces=paces, offsets=(0,) * len(paces))
+        )
         script.step()
         numbers.close()
     return store

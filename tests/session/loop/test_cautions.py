@@ -19,7 +19,7 @@ def cautions_of(make, *, epochs=2, loop="epochs", **options):
     given, after_step, after_epoch = make(optimizer)
     with script.session(gm.MemoryMailbox(), scheduler=given, **options) as session:
         if loop == "steps":
-            for step in session.steps(12):
+            for step in session.steps(12, every=()):
                 script.step()
                 after_step(session, step)
             return script.cautions()

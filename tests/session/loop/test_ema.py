@@ -67,7 +67,7 @@ def test_an_average_that_is_updated_every_fourth_step_keeps_its_memory(stated, w
         average = marked(script.model)
         options = {"ema": average, "ema_decay": stated, "algorithm": run, "learner_id": name}
         with script.session(store, **options) as session:
-            for count, _ in enumerate(session.steps(96), 1):
+            for count, _ in enumerate(session.steps(96, every=()), 1):
                 if count == 1:
                     meeting.wait()
                 script.step()

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 import torch
-from tests.session.loop.scripts import PROBES, ROWS, Script, commit, run_at, together, values
+from tests.session.loop.scripts import ROWS, Script, commit, run_at, together, values
 from tests.session.ranks.launch import on_ranks
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR
 from torch.utils.data import DataLoader, DistributedSampler
@@ -55,9 +55,9 @@ def test_a_lone_node_gets_every_epoch_and_counts_its_steps(first, accumulation):
 
 def test_a_late_node_gets_only_the_remaining_epochs_at_their_rates():
     script = Script()
-    steps = train(script, script.session(run_at(30, 48), scheduler=script.scheduler))
+    steps = train(script, script.session(run_at(30, 48, paces=(1,)), scheduler=script.scheduler))
     assert steps == {2: 36, 3: 48}
-    assert script.rates == [*PROBES, *plain_rates()[30:]]
+    assert script.rates == plain_rates()[30:]
     assert script.cautions() == []
 
 
@@ -68,9 +68,8 @@ def test_a_script_that_resumes_needs_no_range(saved_at):
         script.step()
         script.scheduler.step()
     script.rates.clear()
-    train(script, script.session(run_at(30, 48), scheduler=script.scheduler))
-    rates = plain_rates()
-    assert script.rates == [*PROBES, *(rates[max(step, saved_at)] for step in range(30, 48))]
+    train(script, script.session(run_at(30, 48, paces=(1,)), scheduler=script.scheduler))
+    assert script.rates == plain_rates()[30:]
 
 
 @pytest.mark.parametrize(("saved_after", "halvings"), [(0, [2, 3]), (1, [2, 3]), (3, [3, 3])])
@@ -81,14 +80,14 @@ def test_a_scheduler_by_epochs_is_advanced_over_the_missed_ones(saved_after, hal
         script.step()
         scheduler.step()
     script.rates.clear()
-    session = script.session(run_at(30, 48), scheduler=scheduler)
+    session = script.session(run_at(30, 48, paces=(0,)), scheduler=scheduler)
     loader = session.shard(script.loader)
     for _ in session.epochs(4):
         for rows in loader:
             script.step(rows)
         scheduler.step()
     third, fourth = (0.08 / 2**count for count in halvings)
-    assert script.rates == PROBES + [third] * 6 + [fourth] * 12
+    assert script.rates == [third] * 6 + [fourth] * 12
     assert script.cautions() == []
 
 
@@ -103,7 +102,7 @@ def test_at_a_finished_run_the_last_iteration_holds_the_result(kind, loop):
     session = script.session(store)
     held = {}
     if loop == "steps":
-        for step in session.steps(48, samples=8):
+        for step in session.steps(48, samples=8, every=()):
             script.step()
             held[step] = values(script.model)
     else:
@@ -292,40 +291,50 @@ def with_break(loader):
         yield rows
 
 
-@pytest.mark.parametrize("cap", [with_break, lambda loader: itertools.islice(loader, 8)])
-def test_nodes_share_capped_epochs_and_keep_the_scripts_length(cap):
-    scripts = [Script(batch_size=2) for _ in range(2)]
-    for script in scripts:
-        script.scheduler = linear(script, 96)
-    results = together(
-        lambda *node: rates_by_step(*node, epochs=12, batches=cap)[0],
-        *scripts,
-        scheduler=lambda script: script.scheduler,
-    )
-    check_shared(
-        [(rates, values(each.model)) for rates, each in zip(results, scripts, strict=True)], 96
-    )
+def capped(script, session, cap, *, leaves_at=None):
+    """Train on 8 batches in each of 6 epochs, and return the epochs that the script gets."""
+    loader = session.shard(script.loader)
+    epochs = []
+    for epoch in session.epochs(6):
+        if epoch == leaves_at:
+            break
+        epochs.append(epoch)
+        for rows in cap(loader):
+            script.step(rows)
+            script.scheduler.step()
+    return epochs
 
 
-def test_a_restart_knows_that_epochs_are_capped():
+def test_a_node_that_leaves_its_epochs_early_cannot_join_another():
     store = gm.MemoryMailbox()
-    got = []
+    first, second = Script(batch_size=2), Script(batch_size=2)
+    first.scheduler, second.scheduler = linear(first, 48), linear(second, 48)
+    with first.session(store, scheduler=first.scheduler, learner_id="a") as session:
+        loader = session.shard(first.loader)
+        next(iter(session.epochs(6)))
+        with (
+            pytest.raises(RuntimeError, match="max_steps"),
+            second.session(store, scheduler=second.scheduler, learner_id="b") as other,
+        ):
+            capped(second, other, with_break)
+    assert (len(second.rates), len(loader)) == (8, 48)
+
+
+@pytest.mark.parametrize("cap", [with_break, lambda loader: itertools.islice(loader, 8)])
+def test_a_lone_node_that_leaves_its_epochs_early_keeps_its_schedule_over_a_restart(cap):
+    store = gm.MemoryMailbox()
+    epochs = []
+    rates = []
     for leaves_at in (4, None):
         script = Script(batch_size=2)
         script.scheduler = linear(script, 48)
         with script.session(store, scheduler=script.scheduler) as session:
-            loader = session.shard(script.loader)
-            for epoch in session.epochs(6):
-                if epoch == leaves_at:
-                    break
-                got.append(epoch)
-                for rows in itertools.islice(loader, 8):
-                    script.step(rows)
-                    script.scheduler.step()
-    assert got == [0, 1, 2, 3, 4, 5]
-    rates = [0.08 * (1 - step / 48) for step in range(32, 45)]  # idle steps use up the cap too
-    assert script.rates == pytest.approx(PROBES + rates)
-    assert session.progress == 1
+            epochs += capped(script, session, cap, leaves_at=leaves_at)
+        rates += script.rates
+        assert script.cautions() == ["left epoch"]
+    assert epochs == [0, 1, 2, 3, 4, 5]
+    assert rates == pytest.approx([0.08 * (1 - step / 48) for step in range(48)])
+    assert (session.global_step, session.progress) == (48, 1)
 
 
 def test_one_epoch_that_is_left_early_does_not_shorten_the_others():
@@ -347,7 +356,7 @@ def test_a_scalers_first_skips_do_not_mislead_a_late_node(is_fused, steps_schedu
     script.optimizer = torch.optim.AdamW(script.model.parameters(), 0.08, fused=is_fused)
     scheduler = LambdaLR(script.optimizer, lambda step: 1 - step / 48)
     scaler = torch.amp.GradScaler("cpu")
-    session = script.session(run_at(30, 48), scheduler=scheduler)
+    session = script.session(run_at(30, 48, paces=(1,)), scheduler=scheduler)
     loader = session.shard(script.loader)
     tries = itertools.count()
     rates = {}
@@ -483,7 +492,7 @@ def test_a_loop_that_is_run_again_after_an_exception_continues():
     assert (script.rates, session.samples_seen) == (plain_rates(), 384)
 
 
-def test_a_stateful_loader_keeps_its_position_through_idle_steps():
+def test_a_stateful_loader_of_a_late_node_keeps_its_position():
     class Stateful(DataLoader):
         position = 0
 
@@ -502,7 +511,7 @@ def test_a_stateful_loader_keeps_its_position_through_idle_steps():
     script = Script(epochs=1)
     loader = Stateful(range(96), 8)
     loader.load_state_dict({"position": 7})
-    session = script.session(run_at(7, 12), scheduler=script.scheduler)
+    session = script.session(run_at(7, 12, paces=(1,)), scheduler=script.scheduler)
     loader = session.shard(loader)
     trained = []
     for _ in session.epochs(1):
@@ -526,9 +535,9 @@ def rank_trains(folder):
 
 
 def test_the_ranks_of_ddp_get_the_same_epochs_and_steps(tmp_path):
-    run_at(30, 48, store=tmp_path)
+    run_at(30, 48, store=tmp_path, paces=(1,))
     first, second = on_ranks(2, rank_trains, tmp_path)
-    rates = [*PROBES, *plain_rates()[30:]]
+    rates = plain_rates()[30:]
     assert first == second == ({2: 36, 3: 48}, rates, commit(tmp_path).tolist())
 
 

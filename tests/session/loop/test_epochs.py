@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from tests.session.loop.scripts import PROBES, Script, commit, run_at, values
+from tests.session.loop.scripts import Script, commit, run_at, values
 
 import gradientmail as gm
 from gradientmail.commands import main
@@ -42,30 +42,29 @@ def test_a_lone_node_does_what_the_plain_script_does(accumulation):
 @pytest.mark.parametrize(("batch_size", "accumulation"), [(8, 1), (4, 1), (4, 3)])
 def test_a_late_node_makes_the_remaining_steps_at_their_rates(batch_size, accumulation):
     options = {"batch_size": batch_size, "accumulation": accumulation}
-    store = run_at(30, 48)
+    store = run_at(30, 48, paces=(1,))
     script = Script(**options)
     with script.session(store, scheduler=script.scheduler) as session:
         loader = session.shard(script.loader)
         for _ in session.epochs(4):
             script.epoch(loader)
     rates = plain(**options).rates
-    assert script.rates == [*PROBES, *rates[len(rates) * 30 // 48 :]]
+    assert script.rates == rates[len(rates) * 30 // 48 :]
     assert session.samples_seen == 4 * 96
 
 
 @pytest.mark.parametrize(("first_epoch", "run_step"), [(2, 30), (2, 28), (0, 30)])
-def test_a_schedule_that_is_ahead_of_the_run_waits_for_it(first_epoch, run_step):
+def test_a_cycle_that_is_ahead_of_the_run_goes_back(first_epoch, run_step):
     script = Script()
     for _ in range(30):  # the checkpoint is from the middle of an epoch
         script.step()
         script.scheduler.step()
     script.rates.clear()
-    with script.session(run_at(run_step, 48), scheduler=script.scheduler) as session:
+    with script.session(run_at(run_step, 48, paces=(1,)), scheduler=script.scheduler) as session:
         loader = session.shard(script.loader)
         for _ in session.epochs(range(first_epoch, 4)):
             script.epoch(loader)
-    rates = plain().rates
-    assert script.rates == PROBES + [rates[30]] * (30 - run_step) + rates[30:]
+    assert script.rates == plain().rates[run_step:]
 
 
 @pytest.mark.parametrize("run_step", [None, 23, 24])
@@ -84,7 +83,7 @@ def test_a_checkpoint_goes_on_in_a_new_run_and_in_one_that_is_a_little_behind(ru
 
 def test_the_last_checkpoint_of_another_run_leaves_no_step_of_this_one_out():
     script = Script()
-    with script.session(run_at(12, 48)) as session:
+    with script.session(run_at(12, 48, paces=(1,)), scheduler=script.scheduler) as session:
         loader = session.shard(script.loader)
         for _ in session.epochs(range(4, 4)):
             script.epoch(loader)

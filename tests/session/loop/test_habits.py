@@ -16,7 +16,6 @@ from hypothesis import given, settings
 from tests.session.loop.habits import Habits, Handover, Process, all_habits
 
 import gradientmail as gm
-from gradientmail.session.loop.loop_clock import PROBES
 from gradientmail.session.session import worker_of
 
 pytestmark = [
@@ -28,8 +27,6 @@ pytestmark = [
 SYNC_EVERY = 3
 """The sync interval of nodes that train at the same time."""
 LONE_SYNC_EVERY = 8
-FIRST_STEPS = 8
-"""By then a node has seen two ordinary steps in a row, and knows how many batches one has."""
 
 
 def run_on(store, process, name, nodes=1):
@@ -106,46 +103,43 @@ def check_rates(habits, process):
     """Each update has the rate that the plain script has at its global step, and in its epoch."""
     plain = Process(replace(habits, overflows=(), stop="never")).run()
     planned = {(update.step, update.repeat): update for update in plain.updates}
-    restored = process.restored or {"schedule": 0, "epochs": 0, "skips": 0}
+    restored = process.restored or {"schedule": 0, "epochs": 0}
     decay = process.by_epoch[0].gamma if process.by_epoch else 1
 
-    def rate_at(step, update):
-        """A checkpoint that is ahead of the run waits for it."""
-        theirs = planned[max(step, restored["schedule"]), update.repeat]
-        return theirs.rate * decay ** (max(update.epoch, restored["epochs"]) - theirs.epoch)
+    def rates_at(step, update):
+        """A checkpoint that is ahead of the run waits for it, or goes back."""
+        for theirs in (planned[step, update.repeat], planned[max(step, ahead), update.repeat]):
+            yield theirs.rate * decay ** (max(update.epoch, restored["epochs"]) - theirs.epoch)
 
+    ahead = min(restored["schedule"], habits.steps - 1)
     updates = [update for update in trained(process) if is_step_known(habits, process, update)]
-    # At the job's end, a node repeats its last step for those that the run lacks.
-    while updates and updates[-1][1:3] in [update[1:3] for update in updates[:-1]]:
-        updates.pop()
     steps = [update.step for update in updates if not update.repeat]
-    assert steps == sorted(set(steps)), f"the global step does not grow: {steps}"
+    # At the job's end, a node repeats its last step for those that the run lacks.
+    before_end = [step for step in steps if step < habits.steps - 2]
+    assert before_end == sorted(set(before_end)), f"the global step does not grow: {steps}"
     for update in updates:
-        # A scheduler may be left alone in a skipped step. And a step that is skipped at the end of
-        # a pass looks like batches without a step, so the global step may lack it.
-        held = update.skips + restored["skips"] if habits.waits_for_update else 0
-        near = range(update.step - held, update.step + update.last_skips + 1)
-        if max(near[-1], restored["schedule"]) < habits.steps:
-            expected = [rate_at(step, update) for step in near]
+        # A scheduler may be left alone in a skipped step, on this node or on the one before it.
+        held = len(habits.overflows) * (1 + process.is_late) if habits.waits_for_update else 0
+        # A pass that is left right after a skipped step seems not to have used its last batch.
+        hidden = update.last_skips if habits.is_capped else 0
+        if update.step + hidden < habits.steps:
+            near = range(max(update.step - held, 0), update.step + hidden + 1)
+            expected = [rate for step in near for rate in rates_at(step, update)]
             assert update.rate in map(pytest.approx, expected), f"rate: {update}, not {expected}"
-        elif not (habits.is_capped or habits.spared_steps):  # nodes cannot foresee those limits
-            assert update.step < habits.steps + has_extra_step(process), f"past the end: {update}"
+        else:  # nodes cannot foresee the script's own limits
+            assert habits.is_capped or habits.spared_steps, f"past the end: {update}"
 
 
 def is_step_known(habits, process, update):
-    """At first, a node cannot tell accumulated batches from skipped steps, unless it is told."""
-    if process.is_late and update.skips > 2 and habits.accumulation > 1:  # it may have gone back
-        return False
-    if habits.steps_on_rest or process.updates.index(update) >= FIRST_STEPS * habits.updates:
+    """A node cannot tell accumulated batches from skipped steps until it has made two in a row."""
+    if habits.steps_on_rest or not (habits.has_epochs or habits.has_global_counter):
         return True
-    if habits.has_epochs:
-        return not (update.skips or (habits.accumulation > 1 and process.is_late))
-    return habits.accumulation == 1 or not habits.has_global_counter
-
-
-def has_extra_step(process):
-    """Idle batches shift a script's count, so that it may take another batch for its last."""
-    return process.habits.steps_on_rest and process.updates != trained(process)
+    if not update.tries:
+        return habits.accumulation == 1 or (habits.has_epochs and not process.is_late)
+    made = [step for step in range(update.tries) if step not in habits.overflows]
+    if habits.has_epochs and not process.is_late:
+        made.append(-1)  # the job's start is as good as a step
+    return any(step - 1 in made for step in made)
 
 
 # What holds for the run
@@ -158,24 +152,15 @@ def check_run(habits, store, processes, *, fewer, more):
     if habits.stop == "never":
         excess = sum(each.steps for each in processes) - Process(habits).run().steps
         assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
-    if is_cap_known_too_late(habits, processes):  # the first to know leaves before the others count
-        processes = [max(processes, key=lambda each: each.session.progress)]
     for process in processes:
         if process.updates and not (habits.stop == "break" or process.has_left):
             check_result(habits, store, process)
 
 
-def is_cap_known_too_late(habits, processes):
-    """Whether several nodes have made the job's steps within the two epochs that show a cap."""
-    early = [update for each in processes for update in trained(each) if update.epoch < 2]
-    return habits.is_capped and len(early) >= habits.steps * habits.updates
-
-
 def check_result(habits, store, process):
     result = committed(store)
     assert torch.equal(process.result, result), "the node ends without the run's result"
-    is_all_skipped = process.skips and not trained(process)  # the run then stays open
-    if habits.stop == "never" and not is_all_skipped:
+    if habits.stop == "never":
         assert process.session.progress == 1, "the run is not finished"
         if process.checkpoint and process.has_read_last_pass:
             saved = process.checkpoint["weights"]
@@ -190,7 +175,7 @@ def check_last_step(habits, process, *, fewer=0):
         fewer += habits.epochs
     if process.updates and is_step_known(habits, process, process.updates[-1]):
         excess = process.session.global_step - habits.steps
-        assert -fewer <= excess <= has_extra_step(process), f"last step: {excess:+}"
+        assert -fewer <= excess <= 0, f"last step: {excess:+}"
 
 
 # The ways to run a script
@@ -256,14 +241,10 @@ def check_in_turn(habits):
     fewer = more = (habits.accumulation > 1) + first.skips + second.skips
     if habits.crashes:
         more += LONE_SYNC_EVERY
-    if habits.is_capped:  # idle steps use up the cap, and the second may have to learn it
-        fewer += PROBES
+    if habits.is_capped:
         more += 2 * habits.epoch_steps
         if first.epochs == [0, 1] and habits.epochs == 2 and not habits.crashes:
             fewer += habits.epoch_steps  # with the cap still unknown, its ``break`` looks like one
-    if not habits.has_epochs:  # idle steps use up step numbers, and batches
-        fewer += PROBES if habits.has_global_counter else 1
-        more += PROBES
     check_run(habits, store, [first, second], fewer=fewer, more=more)
     check_last_step(habits, second)
     gaps = [habits.crashes, habits.is_capped, first.skips, second.skips, not habits.has_epochs]
@@ -307,12 +288,11 @@ def run_together(habits, store, *, is_late):
 def check_together(habits, *, is_late=False):
     """Several nodes share the steps and the data, and end with one model."""
     store = gm.MemoryMailbox()
+    habits = replace(habits, cap="none")  # nodes that share a run refuse it
     processes = run_together(habits, store, is_late=is_late)
 
     lag = habits.nodes * (SYNC_EVERY + 1)
     more = lag + habits.nodes * len(habits.overflows)
-    if habits.is_capped:  # each has to reach the cap twice
-        more += 2 * (habits.nodes - 1) * habits.epoch_steps
     # Nodes make only whole steps of an epoch's batches. Of step numbers, the last is idle.
     has_rest = habits.batches % habits.accumulation > 0
     fewer = habits.epochs * has_rest if habits.has_epochs else 1
@@ -353,10 +333,6 @@ def test_the_last_global_step_is_right_if_a_node_has_seen_only_one_ordinary_step
 
 def test_step_numbers_from_1_with_accumulation_give_the_plain_global_step():
     check_alone(Habits(loop="steps", first=1, accumulation=2, rest="global counter"))
-
-
-def test_a_late_node_keeps_a_cap_that_it_hears_of_in_the_middle_of_an_epoch():
-    check_late(Habits(epochs=3, batches=10, overflows=(0, 1, 2), cap="break before", nodes=3))
 
 
 @pytest.mark.parametrize(("batches", "resumes"), [(17, "no"), (10, "model and range")])

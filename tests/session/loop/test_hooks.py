@@ -103,7 +103,7 @@ def test_all_groups_get_the_factor_until_the_session_closes(is_compiled):
     run = gm.DiLoCo.auto(rate_factor=2.0)
     script.session(gm.MemoryMailbox(), optimizer=optimizer, algorithm=run)  # a cell's first run
     with script.session(gm.MemoryMailbox(), optimizer=optimizer, algorithm=run) as session:
-        for _ in session.steps(3):
+        for _ in session.steps(3, every=()):
             assert moves() == pytest.approx([0.5] * 6)
     step = optimizer.step
     assert moves() == pytest.approx([0.25] * 6)
@@ -213,7 +213,7 @@ def test_snapshots_claim_no_rate_factor_once_the_steps_are_replayed():
     run = gm.DiLoCo.auto(rate_factor=2.0)
     applied = []
     with script.session(gm.MemoryMailbox(), algorithm=run) as session:
-        for step in session.steps(4):
+        for step in session.steps(4, every=()):
             if step:
                 for weight in script.model.parameters():
                     weight.data += 1
@@ -231,7 +231,7 @@ def test_replays_that_the_script_never_reports_count_after_a_while():
     events = []
     run = gm.DiLoCo(8, 2, overlap_steps=0, flush_on_close=True, outer_lr=1, outer_momentum=0)
     with script.session(gm.MemoryMailbox(), algorithm=run, callbacks=[events.append]) as session:
-        for _ in session.steps(100):
+        for _ in session.steps(100, every=()):
             for weight in script.model.parameters():
                 weight.data += 1
     assert (steps_in(events), bias.item()) == (36, pytest.approx(expected))
@@ -271,6 +271,6 @@ def test_a_loop_that_leaves_a_part_frozen_is_told_to_unfreeze_it():
     script = Script()
     refusal = pytest.raises(ValueError, match=r"requires_grad_\(True\) before the iteration ends")
     with refusal, script.session(gm.MemoryMailbox()) as session:
-        for _ in session.steps(1000):
+        for _ in session.steps(1000, every=()):
             script.model[2].requires_grad_(False)
             script.step()

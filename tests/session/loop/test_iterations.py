@@ -4,7 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import torch
-from tests.session.loop.scripts import PROBES, Script, commit, run_at, together, values
+from tests.session.loop.scripts import Script, commit, run_at, together, values
 
 import gradientmail as gm
 
@@ -31,7 +31,7 @@ def test_a_loop_that_makes_all_its_steps_reports_the_run_as_finished():
     seen = []
     for script in Script(), Script():
         with script.session(store, callbacks=[seen.append]) as session:
-            for _ in session.steps(20):
+            for _ in session.steps(20, every=()):
                 script.step()
     reasons = [event.reason for event in seen if isinstance(event, gm.events.Closed)]
     states = [event.state for event in seen if isinstance(event, gm.events.RunResumed)]
@@ -72,11 +72,11 @@ def test_a_late_node_uses_no_stale_rate():
     for _ in range(4):
         alone.epoch(alone.loader)
     script = Script()
-    with script.session(run_at(30, 48), scheduler=script.scheduler) as session:
-        for _ in session.steps(48, samples=8):
+    with script.session(run_at(30, 48, paces=(1,)), scheduler=script.scheduler) as session:
+        for _ in session.steps(48, samples=8, every=()):
             script.step()
             script.scheduler.step()
-    assert script.rates == [*PROBES, *alone.rates[30:]]
+    assert script.rates == alone.rates[30:]
 
 
 def test_an_average_makes_up_for_a_billion_steps_at_once():
@@ -85,7 +85,7 @@ def test_an_average_makes_up_for_a_billion_steps_at_once():
     saved = Script(seed=3).model
     before = values(saved)
     with script.session(store, ema=saved, ema_decay=0.5**1e-9) as session:
-        assert next(session.steps(10**10, samples=8)) == 10**9
+        assert next(session.steps(10**10, samples=8, every=())) == 10**9
     torch.testing.assert_close(values(saved), (before + commit(store)) / 2)
 
 
@@ -93,14 +93,14 @@ def test_an_average_that_is_a_fresh_copy_gets_the_runs_weights():
     store = run_at(1, 48)
     script = Script()
     with script.session(store, ema=script.average, ema_decay=0.9999) as session:
-        next(session.steps(48, samples=8))
+        next(session.steps(48, samples=8, every=()))
     assert torch.equal(values(script.average), commit(store))
 
 
 def test_two_nodes_that_count_from_one_keep_the_schedule():
     def node(script, session, meet):
         rates = {}
-        for step in session.steps(range(1, 49)):
+        for step in session.steps(range(1, 49), every=()):
             meet()
             assert session.global_step == step - 1
             script.step()

@@ -239,7 +239,7 @@ def test_a_new_run_chooses_its_rule_by_the_optimizer(new_optimizer, options, exp
     algorithm = gm.DiLoCo.auto(**options | ({} if has_loop else {"total_samples": 80}))
     with script.session(store, algorithm=algorithm) as session:
         if has_loop:
-            next(session.steps(10, samples=8))
+            next(session.steps(10, samples=8, every=()))
         run = session.algorithm
     assert (run.rate_factor, run.merge, run.outer_momentum) == expected
     with Script().session(store, algorithm=algorithm) as session:

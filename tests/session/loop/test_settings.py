@@ -33,7 +33,7 @@ class NotesRequests(WrappedMailbox):
 
 def test_the_description_and_departures_cost_requests_per_node_and_none_per_round():
     def train(script, session, meet):
-        for _ in session.steps(144):
+        for _ in session.steps(144, every=()):
             meet()
             script.step()
 
@@ -52,12 +52,12 @@ def test_the_description_and_departures_cost_requests_per_node_and_none_per_roun
 def test_larger_batches_explain_fewer_steps(steps, samples, message):
     refusal = pytest.raises(gm.RunConfigMismatch, match=message) if message else nullcontext()
     with refusal, Script().session(run_at(1, 96, samples=4)) as session:
-        assert next(session.steps(steps, samples=samples)) <= 1
+        assert next(session.steps(steps, samples=samples, every=())) <= 1
 
 
 def test_a_loop_that_has_joined_before_its_first_step_is_compared_then():
     session = Script().session(run_at(1, 96, samples=1))
-    numbers = session.steps(48)
+    numbers = session.steps(48, every=())
     assert session.rounds_seen >= 0
     with pytest.raises(gm.RunConfigMismatch, match=r"(?s)48 here.*as samples="):
         next(numbers)
@@ -81,7 +81,7 @@ def test_messages_name_what_the_run_counts(loop, so_far, speed, tmp_path, capsys
                 session.seed  # noqa: B018 - it joins
                 script.epoch(session.shard(script.loader))
         else:
-            for _ in session.steps(48, samples=8 if loop == "samples" else 1):
+            for _ in session.steps(48, samples=8 if loop == "samples" else 1, every=()):
                 script.step(ROWS[:8])
     until(lambda: of_kind(script, events.Closed))
     (closed,) = of_kind(script, events.Closed)

@@ -154,7 +154,7 @@ def test_a_break_is_noticed_if_the_loop_is_kept_in_a_variable():
 
 def test_a_loop_in_a_variable_can_be_continued():
     script = Script()
-    steps = script.session(gm.MemoryMailbox()).steps(9)
+    steps = script.session(gm.MemoryMailbox()).steps(9, every=())
     seen = [next(steps)]
     script.step()
     for _ in range(3):
@@ -216,7 +216,7 @@ def test_only_the_runs_creator_keeps_the_scripts_random_numbers():
         script = Script()
         torch.manual_seed(1)
         with script.session(store) as session:
-            next(session.steps(10))
+            next(session.steps(10, every=()))
             return torch.rand(1).item(), random.random(), session.seed
 
     creator, second, third = (first_draw() for _ in range(3))
@@ -285,7 +285,7 @@ def test_both_nodes_of_a_short_job_hear_that_they_read_the_same_batches():
 
     def train(script, session, meet):
         stream = iter(batches)
-        for _ in session.steps(100):
+        for _ in session.steps(100, every=()):
             meet()
             script.step(next(stream))
 

@@ -43,7 +43,7 @@ def job(mailbox, update, *, steps=12, pace=lambda: None, saved=None, is_inside=F
     with gm.Session(
         whole, mailbox, optimizer=optimizer, rescue_dir=None, **QUICK, **options
     ) as session:
-        for _ in session.steps(steps, samples=4):
+        for _ in session.steps(steps, samples=4, every=()):
             (model(torch.randn(4, 8)) - 1).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad(set_to_none=False)
@@ -101,7 +101,7 @@ def test_pytorchs_average_is_found_beside_compiled_code(caplog):
     average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
     evaluate = torch.compile(model, backend="eager", fullgraph=True)
     with gm.Session(model, gm.MemoryMailbox(), optimizer=optimizer, **QUICK) as session:
-        for _ in session.steps(4, samples=4):
+        for _ in session.steps(4, samples=4, every=()):
             model(torch.randn(4, 8)).sum().backward()
             optimizer.step()
             average.update_parameters(model)

@@ -30,7 +30,7 @@ def train(folder, shared, group):
         with gm.Session(
             model, folder, optimizer=optimizer, poll_interval=0.02, **options
         ) as session:
-            for _ in session.steps(20):
+            for _ in session.steps(20, every=()):
                 if not made:
                     dist.barrier()
                 optimizer.zero_grad()
@@ -80,3 +80,26 @@ def train_one_row(folder):
 
 def test_separate_nodes_with_sparse_gradients_train(tmp_path):
     assert on_ranks(2, train_one_row, tmp_path) == ["trained"] * 2
+
+
+def train_in_bfloat16(folder):
+    """The first updates are below the rounding of all weights but one, which moves alike."""
+    model = torch.nn.Linear(16, 16).bfloat16()
+    torch.nn.init.ones_(model.weight)
+    torch.nn.init.ones_(model.bias)
+    model.bias.data[0] = 0
+    optimizer = torch.optim.Adam(model.parameters(), 1e-5)
+    batches = torch.Generator().manual_seed(dist.get_rank())
+    run = gm.DiLoCo(100, 1, flush_on_close=True)
+    with gm.Session(model, folder, algorithm=run) as session:
+        for _ in range(6):
+            dist.barrier()
+            optimizer.zero_grad()
+            model(torch.randn(8, 16, generator=batches).bfloat16()).sum().backward()
+            optimizer.step()
+            session.step(samples=8)
+    return True
+
+
+def test_separate_nodes_whose_updates_are_rounded_away_train(tmp_path):
+    assert on_ranks(2, train_in_bfloat16, tmp_path) == [True, True]

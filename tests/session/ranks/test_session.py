@@ -295,7 +295,7 @@ def recovering(folder):
     heard = []
     options = QUICK | {"callbacks": [heard.append], "algorithm": lockstep()}
     with gm.Session(model, folder, optimizer=optimizer, **options) as session:
-        for step in session.steps(24):
+        for step in session.steps(24, every=()):
             for weight in model.parameters():
                 weight.grad = torch.full_like(weight, math.nan if step == 5 else 1.0)
             optimizer.step()

@@ -115,7 +115,10 @@ async def compare(
             if other.learner == own.learner:
                 break
             if warning is None and counts(other.learner):
-                warning = SameBatches(learner=own.learner, other=other.learner)
+                is_certain = own.examples == other.examples and len(set(own.examples)) > 1
+                warning = SameBatches(
+                    learner=own.learner, other=other.learner, is_certain=is_certain
+                )
                 if len(own.losses) != FEW_LOSSES:  # else the other node looks for this one too
                     break
     return warning

@@ -113,6 +113,7 @@ class Counts:
                 counters.committed_tokens = self.tokens
             elif self.discarded_tokens > FORGIVEN * total:
                 counters.committed, counters.committed_tokens = self.step, self.tokens
+        self.trail.forget(self.committed())  # or the node would wait for them at the job's end
 
     def merged(self) -> int:
         """The steps that commits have merged in this session, summed over the fragments."""

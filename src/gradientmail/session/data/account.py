@@ -92,6 +92,8 @@ class Account:
         # no step is complete yet, as while the loader's workers prefetch
         if not grant_queue.stepped:
             batches = grant_queue.drawn // per_batch
+        if grant_queue.source.epoch is not None:  # so that the nodes end each epoch together
+            batches = min(batches, grant_queue.source.pass_positions // (per_batch * TURNS * live))
         return max(batches, fewest) * per_batch
 
     def receive(self, claimed: Spans) -> None:

@@ -127,6 +127,8 @@ class Assignments:
 
     def sort_out(self) -> None:
         """Unpair the loaders that no longer keep pace with the first. Runs once per step."""
+        if len(self.bookmarks) == 1 and self.bookmarks[0] is self.first:
+            return
         last_step = self._sorted_at
         self._sorted_at = self.age
         if last_step == self._sorted_at:

@@ -45,6 +45,10 @@ class Source:
     """The positions in all of the job's epochs, if it trains on whole epochs of this data."""
     given_name: str = ""
     """The name that the script has given the data, if any."""
+    epoch: int | None = None
+    """As in ``ShardOptions``. A new cursor then begins with the pass of that number."""
+    pass_positions: int = 0
+    """The positions in one pass, shuffled or not. It is needed only with ``epoch``."""
 
 
 class PositionRange(NamedTuple):

@@ -10,6 +10,7 @@ from typing import Any
 from gradientmail.session.data import samplers
 from gradientmail.session.data.assignments import Bookmark
 from gradientmail.session.data.generators import generators_of
+from gradientmail.session.data.order import EPOCH_CYCLE
 from gradientmail.session.data.pairs import BY_NUMBER, Pairing
 from gradientmail.session.data.parts import length_of, parts_of
 from gradientmail.session.data.reader import Reader
@@ -29,6 +30,8 @@ class ShardOptions:
     """The maximum number of batches in a pass."""
     epochs: int = 0
     """The job's passes over this loader, if it consists of whole ones that all lie ahead."""
+    epoch: int | None = None
+    """The epoch that the loader was made for, if other epochs may have other data."""
     waiting: tuple[Pairing, ...] = ()
     """The sequential loaders with ``deal=False`` that have not started yet."""
 
@@ -72,6 +75,21 @@ class LoaderShard:
         If the data is sharded by index, the next pass begins with the batches that it has not.
         """
         raise NotImplementedError
+
+    def epoch_of_batch(self, ahead: int) -> int | None:
+        """Return the epoch of the batch that comes this many after the next uncounted one.
+
+        That needs ``ShardOptions.epoch``, and data whose passes have a known length.
+        """
+        bookmark = self._bookmark
+        if bookmark is None or not self._pass_positions():
+            return None
+        spans = bookmark.assignments.at(bookmark.used + ahead).spans
+        return (spans[-1][1] - 1) // self._pass_positions() % EPOCH_CYCLE if spans else None
+
+    def _pass_positions(self) -> int:
+        """The positions in one pass over the data; 0 if that is unknown."""
+        return 0
 
     def deal_next_pass(self) -> None:
         """Prepare one pass for a trainer that iterates over the loader instead of ``epoch``."""

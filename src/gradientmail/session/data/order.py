@@ -10,6 +10,8 @@ from struct import unpack
 
 POSITIONS = 2**61
 """A cursor begins below this, so that its positions fit into 64 bits."""
+EPOCH_CYCLE = 2**24
+"""Data that is made for one epoch begins at a pass whose number, modulo this, is that epoch."""
 _WORD = 2**64 - 1
 
 

@@ -24,7 +24,7 @@ from gradientmail.session.data import claims
 from gradientmail.session.data.account import Account, Moment
 from gradientmail.session.data.contents import digest
 from gradientmail.session.data.grant_queue import Bounds, GrantQueue, Source
-from gradientmail.session.data.order import random_epoch
+from gradientmail.session.data.order import EPOCH_CYCLE, random_epoch
 from gradientmail.session.data.recognizer import CursorQuery, FoundCursor, Recognizer
 from gradientmail.upgrade import cursors as upgrade
 from gradientmail.upgrade.grants import uncommitted
@@ -229,7 +229,9 @@ class ShardCoordinator:
 
     def _new_cursor(self, source: Source) -> Cursor:
         """Begin a data set. It gets a goal if the job's epochs all lie ahead of it."""
-        first = random_epoch(source.length, self._random) if source.length else 0
+        cycle = 1 if source.epoch is None else EPOCH_CYCLE
+        first = random_epoch(source.length * cycle, self._random) if source.length else 0
+        first += (source.epoch or 0) * source.pass_positions
         ledger = self._context.poller.ending.ledger
         is_fresh = bool(ledger.goals) or ledger.latest is None
         has_goal = source.job_positions and is_fresh and not source.start and ledger.total

@@ -5,9 +5,8 @@ from collections.abc import Sequence
 from gradientmail.exchange.jobs import Job, Settings
 from gradientmail.session.data.fingerprint import fingerprints_of, size_of
 from gradientmail.session.job.admission import Statement
-from gradientmail.session.loop.loop_progress import LoopData, plan_of
 from gradientmail.session.loop.script import Script
-from gradientmail.session.loop.timeline import LoopLength
+from gradientmail.session.loop.timeline import LoopData, LoopLength, plan_of
 
 type ShardCall = tuple[object, bool | str]
 """The ``loader`` and the ``deal`` of a call of ``Session.shard``."""

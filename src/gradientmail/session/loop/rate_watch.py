@@ -44,7 +44,7 @@ class RateWatch:
         self._changed_by_hand.discard(key)
         if rate == last_rate or is_idle:
             return
-        if not self._schedulers.steers(optimizer) and _has_scheduler(optimizer):
+        if key not in self._schedulers.steered and _has_scheduler(optimizer):
             self._warn(cautions.UNKNOWN_SCHEDULER)
         elif is_within_pass and positions == last_positions:
             self._changed_by_hand.add(key)

@@ -167,6 +167,7 @@ class _Scaling:
         power: Callable[[], float],
     ) -> None:
         self._optimizer = optimizer
+        self._has_modes = _has_modes(optimizer)
         self._factor = factor
         self._power = power
         self._replaced: list[_Replaced] = []
@@ -201,7 +202,7 @@ class _Scaling:
     def _apply(self) -> None:
         self.restore()
         factor = self._factor()
-        power = 1.0 if _has_modes(self._optimizer) else self._power()
+        power = 1.0 if self._has_modes else self._power()
         if factor == power == 1:
             return
         for group in self._optimizer.param_groups:

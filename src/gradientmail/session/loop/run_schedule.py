@@ -2,10 +2,11 @@
 
 import warnings
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from gradientmail.session.job.progress import JobProgress
 
@@ -28,11 +29,18 @@ def position_of(scheduler: Any) -> Any:
 
 
 def move_to(scheduler: Any, target: int, advance: Callable[[], object]) -> None:
-    """Bring ``scheduler`` to position ``target``. Each call of ``advance`` moves it on by one."""
-    if isinstance(scheduler, LambdaLR):  # it needs no history, so it can also go back
+    """Bring ``scheduler`` to position ``target``. Each call of ``advance`` moves it on by one.
+
+    Loops and trainers both place their schedulers with it.
+    """
+    is_first = not position_of(scheduler)  # PyTorch then warns if the optimizer has not stepped
+    if isinstance(scheduler, LambdaLR | OneCycleLR):  # they need no history, so they can go back
         scheduler.last_epoch = target - 1
-    for _ in range(target - position_of(scheduler)):
-        advance()
+    with warnings.catch_warnings() if is_first else nullcontext():
+        if is_first:
+            warnings.filterwarnings("ignore", ".*optimizer.step", UserWarning)
+        for _ in range(target - position_of(scheduler)):
+            advance()
 
 
 def rate_of(optimizer: Any) -> float:
@@ -57,9 +65,7 @@ class RunSchedule:
 
     def __post_init__(self) -> None:
         """Catch up with the run, before the optimizer's first step."""
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", ".*optimizer.step", UserWarning)
-            self.follow()
+        self.follow()
 
     def follow(self) -> None:
         """Advance to the run's position, but not past the end, where some schedulers raise."""

@@ -1,15 +1,13 @@
-"""Moves a script's learning-rate schedulers over the steps and epochs of other nodes.
+"""Places a script's learning-rate schedulers where one machine would have them.
 
-The script keeps stepping its schedulers. Each is moved from where the script left it, by what the
-script would have done in the skipped part: its usual move for each step or, if it does not move in
-steps, one for each epoch.
+A scheduler's position is ``offset + pace · steps`` or, if its pace is 0, ``offset + epochs``. The
+script keeps stepping its schedulers, and the pace is how far it moves one in an optimizer step.
 """
 
 import copy
 import inspect
 import math
 import operator
-import warnings
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol, runtime_checkable
@@ -19,9 +17,6 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from gradientmail.session.loop.rates import innermost
 from gradientmail.session.loop.run_schedule import move_to, position_of
-
-TRIAL_ROOM = 16
-"""The moves that a script may make in a step that is undone afterwards."""
 
 
 @runtime_checkable
@@ -35,15 +30,15 @@ class _Stepped(Protocol):
 class _Saved(NamedTuple):
     """The state of all schedulers, and the settings of the parameter groups that they change."""
 
+    positions: list[int]
     states: list[dict[str, Any]]
     groups: list[tuple[dict[str, Any], dict[str, Any]]]
 
 
 class Schedulers:
-    """Observes how a script steps its learning-rate schedulers, and advances them further.
+    """The schedulers that were passed to ``Session``, with the pace and the offset of each.
 
-    It holds the schedulers that were passed to ``Session``. Its truth value is False if none of
-    them counts steps, which ``ReduceLROnPlateau`` does not.
+    Its truth value is False if none of them counts steps, which ``ReduceLROnPlateau`` does not.
     """
 
     def __init__(self, given: Iterable[Any]) -> None:
@@ -53,97 +48,123 @@ class Schedulers:
         self._plateaus = [each for each in found if isinstance(each, ReduceLROnPlateau)]
         self._counting = [each for each in found if position_of(each) is not None]
         self.has_foreign = len(self._plateaus) + len(self._counting) < len(found)
-        """Whether one cannot be advanced, so that only the script can set its rate."""
-        self._cycles = [
-            each for each in enumerate(self._counting) if isinstance(each[1], OneCycleLR)
-        ]
+        """Whether one cannot be placed, so that only the script can set its rate."""
         self._positions = [
             partial(getattr, each, "last_epoch")
             if isinstance(each, LRScheduler)
             else partial(position_of, each)
             for each in self._counting
         ]
-        self._steered = {id(innermost(scheduler.optimizer)) for scheduler in found}
-        self._owed = [0.0] * len(self._counting)
-        """The moves that each scheduler is behind the run; negative if it is ahead."""
+        self.steered = {id(innermost(scheduler.optimizer)) for scheduler in found}
+        """The ``id`` of each optimizer that has one of the schedulers."""
+        self.paces = (0,) * len(self._counting)
+        self.offsets = self.paces
+        self.knows_paces = not self._counting
+        self.follows = False
+        """Whether they are placed. Until the node skips, they stay where the script has them."""
         self._before = self.positions()
         self._saved: _Saved | None = None
-        self._is_trial = False
 
     def __bool__(self) -> bool:
         return bool(self._counting)
 
     def positions(self) -> list[int]:
         """Return how often each scheduler has been stepped."""
-        return [position() for position in self._positions]
-
-    def steers(self, optimizer: object) -> bool:
-        """Whether one of the schedulers belongs to ``optimizer``."""
-        return id(optimizer) in self._steered
-
-    def allow_step(self, paces: Sequence[float] | None) -> None:
-        """Take a ``OneCycleLR`` back from its end, where it raises if it is stepped again.
-
-        ``paces`` are the schedulers' moves in a step, if they are known.
-        """
-        for index, cycle in self._cycles:
-            room = max(math.ceil(paces[index]) if paces else 1, TRIAL_ROOM * self._is_trial, 1)
-            if (excess := cycle.last_epoch + room - cycle.total_steps) > 0:
-                cycle.last_epoch -= excess
-                self._before[index] -= excess
-
-    def watch(self, *, is_trial: bool = False) -> None:
-        """Begin to watch the script. In a trial, ``take_moves`` undoes what it does."""
-        self._before = self.positions()
-        self._is_trial = is_trial
-        self._saved = self._save() if is_trial or min(self._owed, default=0) <= -1 else None
-
-    def moves(self) -> tuple[int, ...]:
-        """Return how far the script has moved each scheduler since ``watch``."""
-        return tuple(map(operator.sub, self.positions(), self._before))
+        return list(map(operator.call, self._positions))
 
     def take_moves(self) -> tuple[int, ...]:
-        """Like ``moves``. Undoes them after a trial, or if a scheduler waits for the run."""
-        moves = self.moves()
+        """Return how far the script has moved each scheduler since the last call or placing."""
+        before = self._before
+        self._before = self.positions()
+        return tuple(map(operator.sub, self._before, before))
+
+    def have_moved(self) -> bool:
+        """Whether the script has moved a scheduler since ``take_moves`` or the last placing."""
+        return self.positions() != self._before
+
+    def adopt(self, paces: Sequence[int], offsets: Sequence[int]) -> None:
+        """Take over what another node has found, if it has as many schedulers."""
+        if len(paces) == len(offsets) == len(self._counting):
+            self.paces = tuple(paces)
+            self.offsets = tuple(offsets)
+            self.knows_paces = self.follows = True
+
+    def learn(self, moves: tuple[int, ...], *, is_whole: bool, is_sure: bool) -> bool:
+        """Take a step's ``moves`` as the paces. Return False if they contradict earlier ones.
+
+        A step ``is_whole`` if it has the usual iterations. Unless the node ``is_sure`` of its
+        paces, the newest step counts.
+        """
+        if not is_whole:
+            if not self.knows_paces:  # the script may have moved them in skipped steps too
+                self.paces = tuple(min(move, 1) for move in moves)
+            return True
+        if is_sure and self.knows_paces and list(map(bool, moves)) != list(map(bool, self.paces)):
+            return False
+        self.paces = moves
+        self.knows_paces = True
+        return True
+
+    def measure_offsets(self, steps: int, epochs: int) -> None:
+        """Note that the schedulers are where they belong after this many steps and epochs."""
+        moves = (pace * steps if pace else epochs for pace in self.paces)
+        self.offsets = tuple(map(operator.sub, self.positions(), moves))
+
+    def begin_to_follow(self) -> None:
+        """From now on, place the schedulers in each step."""
+        self.follows = True
+
+    def follow(self, steps: int, epochs: int, *, is_sure: bool, may_repeat: bool) -> None:
+        """Place the schedulers for the next step, and keep a state that they may have to return to.
+
+        Until the node ``is_sure`` of its steps, that is the state before it first placed them.
+        """
+        if not self.follows:
+            self._save()
+            return
+        if not is_sure and self._saved is None:
+            self._save()
+        is_ahead = self._place(steps, epochs)
+        if is_sure and (is_ahead or may_repeat):
+            self._save()
+        elif is_sure:
+            self._saved = None
+
+    def _place(self, steps: int, epochs: int) -> bool:
+        """Bring the schedulers to their positions. Return whether one is still ahead of that.
+
+        Most schedulers cannot go back, except to the state that was saved. A ``OneCycleLR``
+        keeps room for one more step, since it raises beyond its end.
+        """
+        targets = []
+        for scheduler, pace, offset in zip(self._counting, self.paces, self.offsets, strict=False):
+            target = offset + (pace * steps if pace else epochs)
+            if isinstance(scheduler, OneCycleLR):
+                target = min(target, scheduler.total_steps - max(pace, 1))
+            targets.append(max(target, 0))
+        if self.positions() == targets:
+            self._before = targets
+            return False
         saved = self._saved
-        self._saved = None
-        if saved is None:
-            return moves
-        if self._is_trial:
+        if saved and any(map(operator.gt, self.positions(), map(max, targets, saved.positions))):
             self._restore(saved)
-        elif any(move and owed <= -1 for move, owed in zip(moves, self._owed, strict=True)):
-            self._restore(saved)
-            self.advance(moves)
-        return moves
+        for scheduler, target in zip(self._counting, targets, strict=True):
+            if position_of(scheduler) != target:
+                move_to(scheduler, target, scheduler.step)
+        self._before = self.positions()
+        return self._before != targets
 
-    def advance(self, moves: Sequence[float]) -> None:
-        """Move each scheduler on. A negative number holds it back in the script's next moves."""
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", ".*optimizer.step", UserWarning)
-            for index, scheduler in enumerate(self._counting):
-                self._owed[index] += moves[index]
-                if (whole := int(self._owed[index])) > 0:
-                    self._owed[index] -= whole
-                    target = position_of(scheduler) + whole
-                    if isinstance(scheduler, OneCycleLR):
-                        target = min(target, scheduler.total_steps)
-                    move_to(scheduler, target, scheduler.step)
+    def place_at_end(self, steps: int) -> None:
+        """Move the schedulers that count steps on to the job's end, for a last checkpoint."""
+        for scheduler, pace, offset in zip(self._counting, self.paces, self.offsets, strict=False):
+            target = min(offset + pace * steps, getattr(scheduler, "total_steps", math.inf))
+            if pace and position_of(scheduler) < target:
+                move_to(scheduler, int(target), scheduler.step)
 
-    def ignore_next_metric(self) -> None:
-        """Keep an epoch without training from counting as a plateau."""
-        for scheduler in self._plateaus:
-            scheduler.cooldown_counter = max(scheduler.cooldown_counter, 1)
-
-    def clear(self) -> None:
-        """Drop the schedulers, and with them their optimizers."""
-        for held in (self.all, self._plateaus, self._counting, self._cycles, self._positions):
-            held.clear()
-        self._owed.clear()
-        self.watch()
-
-    def _save(self) -> _Saved:
+    def _save(self) -> None:
         groups = [group for each in self._counting for group in each.optimizer.param_groups]
-        return _Saved(
+        self._saved = _Saved(
+            positions=self.positions(),
             states=[copy.copy(scheduler.state_dict()) for scheduler in self._counting],
             groups=[(group, _settings_of(group)) for group in groups],
         )
@@ -157,6 +178,17 @@ class Schedulers:
                     group[name].copy_(value)
                 else:
                     group[name] = value
+
+    def ignore_next_metric(self) -> None:
+        """Keep an epoch without training from counting as a plateau."""
+        for scheduler in self._plateaus:
+            scheduler.cooldown_counter = max(scheduler.cooldown_counter, 1)
+
+    def clear(self) -> None:
+        """Drop the schedulers, and with them their optimizers."""
+        for held in (self.all, self._plateaus, self._counting, self._positions):
+            held.clear()
+        self._saved = None
 
 
 def _settings_of(group: dict[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from gradientmail.session.data.samplers import has_state, indexed_loader
 from gradientmail.session.data.streams import StreamShard
 from gradientmail.session.loader_readers import note_batch, open_shard
 from gradientmail.session.loop.batch_size import samples_or_one
-from gradientmail.session.loop.loop_progress import LoopData
+from gradientmail.session.loop.timeline import LoopData
 from gradientmail.session.loop.training_loop import TrainingLoop
 
 _END: Any = object()
@@ -20,7 +20,8 @@ _END: Any = object()
 class ShardedLoader[T]:
     """The result of ``Session.shard``: a loader whose training passes yield this node's batches.
 
-    Its length and its other attributes are those of the wrapped loader.
+    Its attributes are those of the wrapped loader. So is its length, except from the end of a
+    training pass to the end of that epoch: then it is the number of batches in the pass.
     """
 
     def __init__(self, reader: "BatchReader[T]", iterate: Callable[..., Iterator[T]]) -> None:
@@ -67,10 +68,13 @@ class BatchReader[T]:
         self.accumulation = accumulation
         self.length_reads = 0
         """How often the script has called ``len``."""
+        self._pass_length: int | None = None
+        """The batches in the training pass that has just ended, by which scripts divide sums."""
         self.is_companion = False
         """Whether the script reads it beside the loader whose passes are the epochs."""
         self._loop = loop
         self._epochs = 0
+        self._epoch: int | None = None
         self._loader_shard: LoaderShard | None = None
         self._batches: Iterator[T] = iter(())
         self._drawn = 0
@@ -87,14 +91,21 @@ class BatchReader[T]:
     def length_for_script(self) -> int:
         """Return the loader's length, and note that the script has asked for it."""
         self.length_reads += 1
-        return len(self.loader)
+        return self._pass_length or len(self.loader)
 
-    def begin_pass(self, *, is_companion: bool = False, epochs: int = 0) -> None:
+    def forget_pass(self) -> None:
+        """Let the script see the loader's whole length again."""
+        self._pass_length = None
+
+    def begin_pass(
+        self, *, is_companion: bool = False, epochs: int = 0, epoch: int | None = None
+    ) -> None:
         """Restart the workers, so that they see the script's changes to its data set.
 
-        ``epochs`` is as in ``ShardOptions``.
+        ``epochs`` and ``epoch`` are as in ``ShardOptions``.
         """
         self._epochs = epochs
+        self._epoch = epoch
         self.is_companion |= is_companion
         if self._loader_shard is not None and self._loader_shard.is_dealt:
             self._batches = iter(())
@@ -124,8 +135,20 @@ class BatchReader[T]:
             self._batches = iter(())
             self._drawn = 0
 
-    def end_pass(self) -> None:
-        """Let the loader run the code that it may have after its last batch."""
+    def epochs_ahead(self, *, of_last: bool = False) -> int | None:
+        """Return by how many epochs the next batch, or the last one, is ahead of this pass.
+
+        None if it belongs to an earlier epoch, or if the data's order does not show that.
+        """
+        if self._loader_shard is None or self._epoch is None:
+            return None
+        epoch = self._loader_shard.epoch_of_batch(self._uncounted - of_last)
+        lead = -1 if epoch is None else epoch - self._epoch
+        return lead if 0 <= lead <= self._epochs else None
+
+    def end_pass(self, length: int | None) -> None:
+        """Let the loader run the code after its last batch. A complete pass has a ``length``."""
+        self._pass_length = length
         self.count()
         self._close_spares()
         if self._drawn == len(self.loader):
@@ -152,7 +175,7 @@ class BatchReader[T]:
 
     def _open_shard(self) -> LoaderShard:
         if self._loader_shard is None:
-            options = replace(self.options, epochs=self._epochs)
+            options = replace(self.options, epochs=self._epochs, epoch=self._epoch)
             self._loader_shard = open_shard(self._loop.worker, self.loader, options)
         return self._loader_shard
 

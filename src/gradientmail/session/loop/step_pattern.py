@@ -1,88 +1,83 @@
-"""Learns how many batches and scheduler steps a script makes in an ordinary optimizer step.
+"""Measures how many iterations a script makes in an optimizer step.
 
-One step proves nothing: a ``GradScaler`` may have skipped some before it, and the first step of a
-pass may include what the script does once per epoch. So two steps in a row must agree.
+To a hook, a step that a ``GradScaler`` skips looks like accumulated batches. But a skipped step
+only lengthens the gap between two others, so the accumulation is the *smallest* gap so far.
 """
 
-from statistics import fmean
-from typing import NamedTuple
+from dataclasses import replace
 
 from gradientmail.session.loop.timeline import Rest, Timeline
 
-MOST_OBSERVED = 12
-"""If no two of this many steps in a row agree, their mean stands for the usual step."""
-
-
-class Step(NamedTuple):
-    """What the script did from one optimizer step to the next."""
-
-    iterations: int
-    """Those of the present pass."""
-    moves: tuple[float, ...]
-    """How far it moved each of its schedulers."""
+MOST_UNUSUAL = 16
+"""No ``GradScaler`` lengthens more gaps than this, and more than a quarter of all."""
 
 
 class StepPattern:
-    """A script's gradient accumulation, and how far it steps its schedulers per optimizer step.
+    """Counts the iterations between a script's optimizer steps, and fits a ``Timeline`` to them."""
 
-    Both are learned by observing the script, and are needed to skip the steps of other nodes.
-    """
-
-    def __init__(self, accumulation: int | None, *, has_schedulers: bool) -> None:
-        """``accumulation`` is the number of iterations in a step, if the user has stated it."""
-        self.stated = accumulation
-        self.accumulation = accumulation or 1
-        """The iterations in a step. It is a guess until it is stated or ``usual`` is known."""
-        self.usual = Step(accumulation, ()) if accumulation and not has_schedulers else None
-        self.holds = self.usual is not None
-        """Whether the last step was a ``usual`` one, so that the next ones will be too."""
-        self.rest = Rest.LEFT_OVER if accumulation is None else Rest.STEPPED
-        self._observed: list[Step] = []
-        self._is_mean = False
+    def __init__(self, *, is_stated: bool, is_adopted: bool) -> None:
+        self.is_stated = is_stated
+        """Whether the script has stated its accumulation."""
+        self.is_adopted = is_adopted
+        """Whether the timeline begins with a likely accumulation, which holds for one step."""
+        self._is_fixed = False
+        self.gap = 0
+        """The iterations since the last step, including the current one."""
+        self.open = 0
+        """Those of them that are in the current pass."""
+        self.steps = 0
+        self._smallest = 0
+        self._unusual = 0
 
     @property
-    def knows_accumulation(self) -> bool:
-        """Whether ``accumulation`` is more than a guess."""
-        return self.stated is not None or self.usual is not None
+    def is_known(self) -> bool:
+        """Whether the accumulation is more than a guess."""
+        return self.is_stated or self._smallest > 0
 
-    def steps_before(self, timeline: Timeline, iteration: int) -> int:
-        """Return the number of optimizer steps that one machine makes before ``iteration``."""
-        return timeline.steps_before(iteration, self.accumulation, self.rest)
+    @property
+    def varies(self) -> bool:
+        """Whether the script's steps have no one size."""
+        return self._unusual > max(MOST_UNUSUAL, self.steps / 4)
 
-    def adopt(self, accumulation: int, rest: Rest) -> None:
-        """Begin with what another node has learned, unless the script has stated it."""
-        if self.stated is None and accumulation > 1:
-            self.accumulation = accumulation
-            self.rest = rest
+    def fitted(self, timeline: Timeline, position: int, *, has_epochs: bool) -> Timeline:
+        """Return the timeline that agrees with a step at ``position``. It may be called again."""
+        gap = self.gap
+        accumulation = timeline.accumulation
+        if self.is_stated or self._is_fixed or not gap:
+            return timeline
+        rest = timeline.rest
+        ends_epoch = has_epochs and position == timeline.start_of(timeline.epoch_of(position))
+        is_short = self.open % accumulation == timeline.epoch_length % accumulation != 0
+        if self._smallest and ends_epoch and is_short and gap % accumulation:
+            return replace(timeline, rest=Rest.STEPPED)
+        if has_epochs or self.steps or position - gap == timeline.origin:
+            # Otherwise the first step number may have been in the middle of a step.
+            self._smallest = min(self._smallest or gap, gap)
+        if not (self.is_adopted and not self.steps and gap % accumulation == 0):
+            accumulation = self._smallest or accumulation
+        if self.open % accumulation and not gap % accumulation:
+            rest = Rest.CARRIED
+        return replace(timeline, accumulation=accumulation, rest=rest)
 
-    def guess(self) -> None:
-        """Take the accumulation from a single step, since the job ends before a second one."""
-        if self._observed and not self.knows_accumulation:
-            self.accumulation = self._observed[-1].iterations
+    def fix(self) -> None:
+        """Stop fitting, since the loop repeats its last steps."""
+        self._is_fixed = True
 
-    def note_rest(self, rest: Rest) -> None:
-        """Note what the script has done with the last batches of an epoch."""
-        self.rest = rest
+    def add(self, iterations: int) -> None:
+        """Count iterations. A negative number takes them back."""
+        self.gap += iterations
+        self.open += iterations
 
-    def observe(self, step: Step, *, is_evidence: bool) -> None:
-        """Note a step. Unless it ``is_evidence``, it can only confirm the usual step."""
-        if is_evidence and step != self.usual:
-            self._learn(step)
-        elif is_evidence and not self._is_mean:
-            self._observed.clear()
-        self.holds = self._is_mean or step == self.usual
+    def begin_pass(self) -> None:
+        """Note that the script's index of its batches begins again."""
+        self.open = 0
 
-    def _learn(self, step: Step) -> None:
-        observed = self._observed
-        if self._is_mean:
-            return
-        observed.append(step)
-        if observed[-2:] == [step, step]:
-            self.usual = step
-            observed.clear()
-        elif len(observed) == MOST_OBSERVED:
-            moves = zip(*(each.moves for each in observed), strict=True)
-            self.usual = Step(min(each.iterations for each in observed), tuple(map(fmean, moves)))
-            self._is_mean = True
-        if self.usual is not None and self.stated is None:
-            self.accumulation = self.usual.iterations
+    def drop_open(self) -> None:
+        """Forget the iterations since the last step, because they were idle."""
+        self.gap = self.open = 0
+
+    def end_step(self, accumulation: int) -> None:
+        """Note that the open iterations have made a step."""
+        self._unusual += self.open > accumulation
+        self.steps += 1
+        self.gap = self.open = 0

@@ -1,13 +1,18 @@
 """Implements ``Session.steps``: yields step numbers, and skips those that other nodes make."""
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from functools import partial
 
 from gradientmail.events.units import STEPS
 from gradientmail.session.loader_readers import shift_seeds
+from gradientmail.session.loop import cautions
 from gradientmail.session.loop.loop_numbers import LoopNumbers
-from gradientmail.session.loop.loop_progress import LoopData, plan_of
-from gradientmail.session.loop.timeline import LoopLength, checked_count, checked_range
+from gradientmail.session.loop.timeline import (
+    LoopData,
+    LoopLength,
+    checked_count,
+    checked_range,
+    plan_of,
+)
 from gradientmail.session.loop.training_loop import TrainingLoop
 
 
@@ -19,34 +24,39 @@ def step_numbers(
     data = LoopData(batches=length.span.stop, samples=checked_count("samples", samples))
     if data.samples == 1:
         data = data._replace(stands_in=STEPS)
-    intervals = every if isinstance(every, Iterable) else [every]
-    intervals = [checked_count("every", interval) for interval in intervals]
+    intervals = None
+    if every is not None:
+        listed = every if isinstance(every, Iterable) else [every]
+        intervals = [checked_count("every", interval) for interval in listed]
     loop.set_length(length, lambda: plan_of(length, data))
     return LoopNumbers(_numbers(loop, data, intervals), loop.note_left)
 
 
-def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Generator[int]:
+def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None) -> Generator[int]:
     """Yield this node's step numbers in increasing order, starting at the run's current step."""
     clock = loop.clock
     if clock is None:
         clock = loop.start_clock(data)
-        shift_seeds(loop.worker.run_state)
+        shift_seeds(clock.run_state)
+    if intervals is None and not clock.is_over:
+        clock.habits.note(cautions.UNSTATED_NUMBERS)
     loop.note_begun()
     clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
+    clock.refresh()
     last = clock.timeline.stop - 1
     while clock.position <= last or clock.goes_on():
-        if clock.progress.is_ended:
-            clock.forfeit_to(last)
-        step = clock.position
-        if clock.progress.is_interrupted:
+        if clock.is_over and not clock.is_ended:
+            clock.skip_to(last)
+        step = last if clock.is_ended else clock.position
+        if clock.run_state.is_interrupted:
             if not loop.lifecycle.has_block:  # otherwise the script may first save a checkpoint
                 loop.leave()
             return
-        is_complete = clock.progress.is_shared or clock.is_over
-        if step == last and is_complete and clock.goes_on() and last:
+        is_final = step == last and (clock.is_shared or clock.is_over)
+        if is_final and clock.goes_on() and last:
             continue
         clock.begin_iteration()
-        if step == last and is_complete:  # the script may save before this step, or after it
+        if is_final:  # the script may save before this step, or after it
             loop.finish()
             clock.freeze()
         try:
@@ -56,7 +66,9 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int]) -> Ge
             raise
         if loop.has_ended_run and loop.is_released:  # by a `break` after `end_run`
             return
-        clock.end_iteration(partial(_next_required, step + 1, last, intervals))
+        clock.end_iteration(_next_required(step + 1, last, intervals or ()))
+        if is_final:
+            break
     loop.finish()
     loop.release()
     loop.raise_failure()

@@ -1,6 +1,6 @@
 """One pass over a sharded loader, in which the node trains on its share of an epoch."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from gradientmail.session.loop import cautions
@@ -12,52 +12,51 @@ from gradientmail.session.loop.training_loop import TrainingLoop
 class TrainingPass:
     """One epoch's pass over a sharded loader, which ends when the nodes have finished the epoch.
 
-    It has at least one optimizer step, and at most as many batches as the loader. That limit does
-    not count *idle* steps, which a late node makes with a learning rate of 0.
+    It has at least one optimizer step, and at most as many batches as the loader, unless the run
+    lacks steps at its end. A loader that is made for one epoch may have a size of its own. So its
+    pass does not end by the run's progress, but when all of its batches are handed out.
     """
 
     def __init__(
-        self, loop: TrainingLoop, clock: LoopClock, reader: BatchReader[Any], epoch: int
+        self, loop: TrainingLoop, clock: LoopClock, reader: BatchReader[Any], *, is_lasting: bool
     ) -> None:
+        """Call it after ``clock.begin_pass``. The loader ``is_lasting`` if all epochs have it."""
         self._loop = loop
         self.clock = clock
         self.reader = reader
-        self.epoch = epoch
         self.batches = len(reader.loader)
         self.is_live = True
         """False once the script has dropped the iterator."""
         self.is_complete = False
         """Whether the script has read the pass to its end."""
-        self.is_shortened = clock.position > clock.timeline.start_of(epoch)
+        self.is_shortened = clock.position > clock.timeline.start_of(clock.epoch)
         """Whether other nodes have trained on a part of the epoch."""
-        self.is_missed = clock.is_over or self._end() <= clock.joined_at
+        self.is_missed = clock.is_over or clock.end <= clock.position
         """Whether the epoch has nothing left for this node to train on."""
+        self.is_last = clock.end == clock.timeline.stop
         self.iterations = 0
         self.steps = 0
-        self._real_iterations = 0
-        self._real_steps = 0
         self._is_in_iteration = False
         self._length_reads = reader.length_reads
-        reader.begin_pass(epochs=clock.progress.whole_epochs)
-        if self.is_missed:
-            loop.script.schedulers.ignore_next_metric()
-
-    def _end(self) -> int:
-        timeline = self.clock.timeline
-        return min(timeline.start_of(self.epoch + 1), timeline.stop)
-
-    @property
-    def is_last(self) -> bool:
-        """Whether this is the job's last epoch."""
-        return self._end() == self.clock.timeline.stop
+        self._ends_by_data = not (is_lasting or reader.options.name) and clock.is_from_start
+        reader.begin_pass(
+            epochs=clock.whole_epochs, epoch=clock.epoch if self._ends_by_data else None
+        )
 
     @property
     def has_trained(self) -> bool:
         """Whether the script has made an optimizer step, or has tried to."""
-        if self.steps or (self._is_in_iteration and self._loop.script.hooks.stepped):
+        script = self._loop.script
+        if self.steps or (self._is_in_iteration and script.hooks.stepped):
             return True
-        accumulates = self.batches < (self.clock.pattern.stated or 0)
-        return self.is_complete and (accumulates or self.clock.has_moved_schedulers)
+        accumulates = self.batches < (self.reader.accumulation or 0)
+        return self.is_complete and (accumulates or script.schedulers.have_moved())
+
+    @property
+    def was_left_early(self) -> bool:
+        """Whether the script has dropped the pass before the epoch's end."""
+        is_unread = not self.is_complete and self.iterations < self.batches
+        return is_unread and self.clock.position < self.clock.end and not self.clock.is_over
 
     def set_live(self, is_live: bool) -> None:
         """Note that the script has dropped the pass's iterator, or goes on with another."""
@@ -70,88 +69,106 @@ class TrainingPass:
     def take_over(self, batches: Iterator[Any], drawn: int) -> None:
         """Continue a pass of the plain loader, after the script's first step in it."""
         self.steps = 1
-        if not self.clock.is_idle:
+        if not self.is_missed:
             self.reader.continue_from(batches, drawn)
-            self.clock.add_batches(drawn)
-            self.iterations = self._real_iterations = drawn
-            self._real_steps = 1
+            self.clock.add_iterations(drawn)
+            self.iterations = drawn
+        self.clock.count_step()
 
     def is_over(self) -> bool:
         """Whether the node has had its share of the epoch."""
         clock = self.clock
-        pending = clock.count.open
-        if self._real_iterations >= self.batches:
+        if self.iterations >= self.batches:
             return True
-        if pending >= max(self.batches, clock.pattern.accumulation):  # the script makes no steps
-            return True
-        if self.steps and not pending and (self.is_missed or clock.is_over):
-            return True
-        if self.is_missed or clock.position < self._end():
+        is_at_end = self.is_missed or clock.position >= clock.end or clock.run_state.is_finished
+        if self._ends_by_data and self.steps and not (clock.pending or self.is_missed):
+            is_at_end = self._is_data_at_end(is_at_end)
+        if not is_at_end:
             return False
-        if not self.is_shortened:  # a script that caps its epochs ends them itself
-            return clock.progress.cap is None or self.is_last
-        if pending:
-            return clock.pattern.knows_accumulation and pending >= clock.pattern.accumulation
-        return self.steps > 0 and not clock.is_stale
+        if not clock.pending:
+            return self.steps > 0
+        is_skipped_step = clock.pattern.is_known and not clock.pending % clock.timeline.accumulation
+        return not self.is_missed and (is_skipped_step or not self.is_shortened)
+
+    def _is_data_at_end(self, is_at_end: bool) -> bool:
+        """Whether the node's next batch belongs to a later epoch. The position follows that."""
+        clock = self.clock
+        lead = self.reader.epochs_ahead()
+        if lead is None or clock.run_state.is_finished:
+            return is_at_end
+        if lead and not is_at_end:
+            self.is_shortened = True
+            clock.skip_to(clock.end)
+        elif is_at_end and not lead:
+            clock.go_back()
+        return lead > 0
 
     def extend(self) -> bool:
         """If this pass ends the job, wait for the run. Return True if it needs one more step."""
         if not (self.is_last and self.has_trained and self.clock.goes_on()):
             return False
-        self.is_missed = False
+        self.is_missed = self._ends_by_data = False
         self.is_shortened = True
-        self._real_iterations = min(self._real_iterations, self.batches - 1)
-        self.batches = max(self.batches, self._real_iterations + self.clock.pattern.accumulation)
+        self.batches = self.iterations + 2 * self.clock.timeline.accumulation
         return True
 
     def next_batch(self) -> Any:
         """Begin an iteration, and return its batch."""
-        self.clock.begin_iteration(is_idle=self.is_missed)
+        clock = self.clock
+        if not self.iterations:
+            return self._first_batch()
+        clock.begin_iteration(is_missed=self.is_missed)
         self._is_in_iteration = True
-        return self.reader.draw(is_idle=self.clock.is_idle)
+        return self.reader.draw(is_idle=clock.is_idle)
+
+    def _first_batch(self) -> Any:
+        """Only a batch shows whether the other nodes have taken all of the epoch's data."""
+        clock = self.clock
+        batch = self.reader.draw(is_idle=self.is_missed)
+        if self._ends_by_data and not self.is_missed and self.reader.epochs_ahead(of_last=True):
+            self.reader.put_back(1, restarts=True)
+            self.is_missed = self.is_shortened = True
+            clock.skip_to(clock.end)
+        if self.is_missed:
+            self._loop.script.schedulers.ignore_next_metric()
+        clock.begin_iteration(is_missed=self.is_missed)
+        self._is_in_iteration = True
+        return batch
 
     def end_iteration(self) -> None:
         """Count the iteration. After a step, skip what the other nodes have done meanwhile."""
         clock = self.clock
-        has_passed_cap = self._real_iterations >= clock.timeline.epoch_length and not clock.is_idle
-        if clock.progress.cap and has_passed_cap:
-            clock.progress.set_cap(None, self.epoch, clock.position)
         position = clock.position
-        if not self._count_iteration(None if self.is_missed else self._end) or self.is_missed:
-            return
-        # A cap that the node has just heard of may have moved the epoch's end.
-        self.is_shortened |= clock.position > min(position, self._end())
-        if self.is_shortened and self._end() - clock.position < clock.pattern.accumulation:
-            clock.skip_to(self._end())  # the script cannot tell that its last step is a partial one
-
-    def _count_iteration(
-        self, skip_limit: Callable[[], int] | None = None, *, is_overdue: bool = False
-    ) -> bool:
-        is_real = not self.clock.is_idle
-        has_stepped = self.clock.end_iteration(skip_limit, is_overdue=is_overdue)
+        has_stepped = clock.end_iteration(None if self.is_missed else clock.end)
         self._is_in_iteration = False
         self.iterations += 1
-        self._real_iterations += is_real
         self.steps += has_stepped
-        self._real_steps += has_stepped and is_real
-        return has_stepped
+        self.is_shortened |= clock.position > position
+        is_partial = 0 < clock.end - clock.position < clock.timeline.accumulation
+        if has_stepped and self.is_shortened and is_partial and not self.is_missed:
+            # The script could not tell that its last step is a partial one, so nobody makes it.
+            clock.credit(0 if clock.is_shared else clock.end - clock.position)
+            clock.skip_to(clock.end)
 
     def close(self) -> bool:
         """Take back the batches that the script has not trained on. Returns ``has_trained``."""
         clock = self.clock
         untrained = 0
-        if self._is_in_iteration and not self._count_iteration(is_overdue=True):
-            self.iterations -= 1
-            untrained = 1
+        if self._is_in_iteration:
+            has_stepped = clock.end_iteration(is_overdue=True)
+            self._is_in_iteration = False
+            self.iterations += has_stepped
+            self.steps += has_stepped
+            untrained = int(not has_stepped)
         has_trained = self.has_trained
         if not has_trained:
-            untrained = clock.count.open
-        clock.take_back(untrained)
-        if not self.clock.is_idle:
+            untrained = clock.pattern.open
+        clock.add_iterations(-untrained)
+        if not clock.is_idle:
             self.reader.put_back(untrained, restarts=not has_trained)
         self._check_length_reads()
-        self.reader.end_pass()
-        clock.end_pass()
+        self.reader.end_pass(self.iterations if self.is_complete else None)
+        clock.end_pass(is_whole=self.is_complete and has_trained)
         return has_trained
 
     def _check_length_reads(self) -> None:
@@ -161,6 +178,7 @@ class TrainingPass:
         """
         reads = self.reader.length_reads - self._length_reads
         has_reason = self._loop.rate_watch is None or self.reader.accumulation is not None
-        is_short = self._real_steps and self.is_shortened
+        is_short = self.steps and self.is_shortened and not self.is_missed
         if is_short and not has_reason and reads > max(self.iterations / 2, 2):
-            self._loop.script.caution(cautions.pass_is_shorter(self.iterations, self.batches))
+            batches = len(self.reader.loader)
+            self._loop.script.caution(cautions.pass_is_shorter(self.iterations, batches))

@@ -8,7 +8,6 @@ collective call is made, since ranks that really are separate nodes do not step 
 
 from collections.abc import Callable, Sequence
 
-import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -16,7 +15,9 @@ from gradientmail.backend.torch.samples import fingerprint_of, sample_of
 from gradientmail.session.ranks.rendezvous import default_store
 
 MOST_STEPS = 32
-"""If this many steps leave the weights unchanged, the ranks are not compared."""
+"""If this many steps have hardly changed the weights, only the gradients are compared."""
+FEW_WEIGHTS = 64
+"""Separate nodes may change this many sampled weights alike, if most updates are rounded away."""
 
 
 class ReplicaCheck:
@@ -27,7 +28,7 @@ class ReplicaCheck:
         self._store = dist.PrefixStore(f"gradientmail/replicas/{run_id}", default_store())
         self._fail = fail
         self._steps = 0
-        self._weights: Tensor | None = None
+        self._first_weights: Tensor | None = None
         self._own = set[str]()
 
     def observe(self, parameters: Sequence[Tensor]) -> bool:
@@ -40,14 +41,17 @@ class ReplicaCheck:
             self._compare()
             return False
         self._steps += 1
-        before = self._weights
-        self._weights = sample_of(parameters)
-        if before is not None and not torch.equal(before, self._weights):
+        weights = sample_of(parameters)
+        if self._first_weights is None:
+            self._first_weights = weights
+        changed = int((weights != self._first_weights).sum())
+        has_moved = changed > min(FEW_WEIGHTS, len(weights) // 2)
+        if has_moved or self._steps == MOST_STEPS:
             gradients = [each.grad for each in parameters if each.grad is not None]
             of_gradients = fingerprint_of(gradients)
             if gradients and not of_gradients:  # only weight decay has moved the sampled weights
                 return self._steps < MOST_STEPS
-            self._own = {fingerprint_of(parameters), of_gradients} - {""}
+            self._own = {fingerprint_of(parameters) if has_moved else "", of_gradients} - {""}
             self._store.set(str(dist.get_rank()), " ".join(self._own))
         return bool(self._own) or self._steps < MOST_STEPS
 

@@ -1,0 +1,239 @@
+"""A loop has one position, and a habit that would spoil a shared run is refused."""
+
+import itertools
+import math
+from collections import Counter
+
+import pytest
+import torch
+from tests.session.loop.scripts import ROWS, Script, commit, run_at, together, values
+from torch.optim.lr_scheduler import ExponentialLR
+from torch.utils.data import DataLoader
+
+import gradientmail as gm
+from gradientmail.session.session import worker_of
+
+pytestmark = pytest.mark.filterwarnings("ignore:Detected call of")
+
+
+def with_decay(script):
+    script.optimizer = torch.optim.SGD(script.model.parameters(), 0.05)
+    script.scheduler = ExponentialLR(script.optimizer, 0.9)
+    return script
+
+
+def scaled_step(script, scaler, *, overflows):
+    scaler.scale(script.loss(ROWS) * (math.inf if overflows else 1)).backward()
+    scaler.step(script.optimizer)
+    scaler.update()
+    script.optimizer.zero_grad()
+
+
+def test_no_pattern_of_skipped_steps_shifts_the_global_step(sized):
+    patterns = [each for count in range(4) for each in itertools.combinations(range(6), count)]
+    for overflows in [(0, 2, 4), (1, 3, 5), *patterns][: sized(4, 44)]:
+        script = Script()
+        scaler = torch.amp.GradScaler("cpu")
+        session = script.session(gm.MemoryMailbox())
+        loader = session.shard(script.loader)
+        tries = itertools.count()
+        steps = []
+        for _ in session.epochs(2):
+            for _ in loader:
+                scaled_step(script, scaler, overflows=next(tries) in overflows)
+            steps.append(session.global_step)
+        assert steps == [12, 24], overflows
+
+
+def test_a_restart_whose_steps_are_all_skipped_finishes_the_run():
+    script = with_decay(Script())
+    scaler = torch.amp.GradScaler("cpu")
+    with script.session(run_at(46, 48, paces=(1,)), scheduler=script.scheduler) as session:
+        for _ in session.steps(48, samples=8, every=()):
+            scaled_step(script, scaler, overflows=True)
+            script.scheduler.step()
+    assert session.progress == 1
+
+
+def test_in_a_run_that_has_no_pace_only_a_late_nodes_first_step_lacks_its_rate():
+    script = with_decay(Script())
+    session = script.session(run_at(30, 48), scheduler=script.scheduler)
+    loader = session.shard(script.loader)
+    for _ in session.epochs(4):
+        script.epoch(loader)
+    assert script.rates == pytest.approx([0, *(0.05 * 0.9**step for step in range(31, 48))])
+
+
+def test_a_step_that_the_run_lacks_at_its_end_has_the_last_rate():
+    """A NaN costs the node its steps since the last commit."""
+    script = with_decay(Script())
+    with script.session(gm.MemoryMailbox(), scheduler=script.scheduler) as session:
+        loader = session.shard(script.loader)
+        for _ in session.epochs(1):
+            for rows in loader:
+                script.step(rows)
+                script.scheduler.step()
+                if len(script.rates) == 11:
+                    script.model[0].weight.data.fill_(math.nan)
+    assert len(script.rates) > 12
+    assert script.rates[11:] == pytest.approx([0.05 * 0.9**11] * len(script.rates[11:]))
+    assert (session.global_step, session.progress) == (12, 1)
+
+
+def test_after_a_pass_the_loaders_length_is_that_of_the_pass():
+    def node(script, session, meet):
+        loader = session.shard(script.loader)
+        passes = []
+        for _ in session.epochs(3):
+            meet()
+            assert len(loader) == 48
+            passes.append(len([script.step(rows) for rows in loader]))
+            assert len(loader) == passes[-1]
+            assert sum(1 for _ in loader) == len(loader) == 48
+        assert len(loader) == 48
+        return passes
+
+    for passes in together(node, Script(batch_size=2), Script(batch_size=2)):
+        assert min(passes) < 36
+
+
+def test_epochs_of_unequal_length_are_each_read_whole():
+    sizes = 8, 16, 48, 96, 96
+    read = Counter()
+
+    def node(script, session, meet):
+        for epoch in session.epochs(len(sizes)):
+            loader = session.shard(DataLoader(range(sizes[epoch]), 2, shuffle=True))
+            for numbers in loader:
+                meet()
+                script.step(ROWS[numbers])
+                if script.rates[-1]:
+                    read.update((epoch, number) for number in numbers.tolist())
+
+    together(node, Script(), Script())
+    distinct = Counter(epoch for epoch, _ in read)
+    assert [distinct[epoch] for epoch in range(4)] == list(sizes[:-1])
+    assert distinct[4] > 0.85 * sizes[-1]
+    assert read.total() < 1.15 * sum(sizes)
+
+
+@pytest.mark.parametrize("breaks_both_loops", [False, True])
+def test_nodes_that_break_at_the_last_step_finish_the_run(breaks_both_loops):
+    def node(script, session, meet):
+        loader = session.shard(script.loader)
+        for _ in session.epochs(2):
+            meet()
+            for rows in loader:
+                script.step(rows)
+                if session.global_step >= 96:
+                    break
+            if breaks_both_loops and session.global_step >= 96:
+                break
+        session.close()
+        return session.progress, values(script.model)
+
+    store = gm.MemoryMailbox()
+    for progress, result in together(node, Script(batch_size=2), Script(batch_size=2), store=store):
+        assert progress == 1
+        assert torch.equal(result, commit(store))
+
+
+def own_counter(script, session):
+    for count, _ in enumerate(session.steps(48, samples=8, every=())):
+        script.optimizer.param_groups[0]["lr"] = 0.01 / (1 + count)
+        script.step()
+
+
+def unknown_scheduler(script, session):
+    for _ in session.steps(48, samples=8, every=()):
+        script.step()
+        script.scheduler.step()
+
+
+def unstated_numbers(script, session):
+    for _ in session.steps(48, samples=8):
+        script.step()
+
+
+HABITS = [
+    (own_counter, "manual_lr"),
+    (unknown_scheduler, "scheduler="),
+    (unstated_numbers, "every="),
+]
+
+
+@pytest.mark.parametrize(("train", "remedy"), HABITS)
+def test_a_node_with_a_lone_nodes_habit_cannot_join_another(train, remedy):
+    store = gm.MemoryMailbox()
+    first, second = Script(), Script()
+    with first.session(store, learner_id="a") as session:
+        next(session.steps(48, samples=8, every=()))
+        with pytest.raises(RuntimeError, match=remedy), second.session(store) as other:
+            train(second, other)
+    assert len(second.rates) <= 3
+
+
+@pytest.mark.parametrize(("train", "remedy"), HABITS)
+def test_after_a_restart_only_a_habit_that_spoils_the_rate_is_refused(train, remedy):
+    script = Script()
+    session = script.session(run_at(30, 48))
+    if train is unstated_numbers:
+        train(script, session)
+        assert (len(script.rates), script.cautions()) == (18, ["every"])
+    else:
+        with pytest.raises(RuntimeError, match=remedy), session:
+            train(script, session)
+
+
+def test_a_node_that_began_alone_raises_before_it_skips_a_number():
+    store = gm.MemoryMailbox()
+    first, second = Script(), Script()
+    run = gm.DiLoCo(2, 1, flush_on_close=True)
+    numbers = []
+
+    def train(session):
+        for step in session.steps(10**6):
+            numbers.append(step)
+            first.step()
+            if step == 0:
+                next(others := other.steps(10**6, every=()))
+            if worker_of(session).run_state.live > 1:
+                second.step()
+                next(others)
+
+    with (
+        second.session(store, algorithm=run, learner_id="b") as other,
+        pytest.raises(RuntimeError, match="every="),
+        first.session(store, algorithm=run) as session,
+    ):
+        train(session)
+    assert numbers == list(range(len(numbers)))
+
+
+def test_steps_of_different_sizes_are_reported():
+    script = Script(batch_size=2)
+    session = script.session(gm.MemoryMailbox())
+    loader = session.shard(script.loader)
+    for _ in session.epochs(2):
+        for index, rows in enumerate(loader):
+            if index % 3:
+                script.step(rows)
+    assert script.cautions() == ["uneven steps"]
+
+
+def test_a_node_that_reads_the_very_batches_of_a_live_one_is_refused():
+    def train(script, session):
+        for rows in itertools.islice(session.batches(loader, deal=False), 2000):
+            script.step(rows)
+
+    loader = DataLoader(torch.randn(9600, 4), 48)
+    store = gm.MemoryMailbox()
+    first, second = Script(), Script()
+    with first.session(store, learner_id="a") as session:
+        for rows in itertools.islice(session.batches(loader, deal=False), 200):
+            first.step(rows)
+        with (
+            pytest.raises(RuntimeError, match="b reads the same examples as a"),
+            second.session(store, learner_id="b") as other,
+        ):
+            train(second, other)
