@@ -131,7 +131,7 @@ def test_early_stopping_is_an_early_stop_wherever_it_is_listed(is_listed_first):
 
 def test_a_finished_run_refuses_another_optimizer():
     fit(linear_model(keras.optimizers.SGD(0.01)), planning())
-    with pytest.raises(gm.RunConfigMismatch, match=r"0\.03 instead of 0\.01"):
+    with pytest.raises(gm.RunConfigMismatch, match=r"0\.03 here, and 0\.01"):
         fit(linear_model(keras.optimizers.SGD(0.03)), planning())
     with pytest.raises(gm.RunConfigMismatch, match="Adam instead of SGD"):
         fit(linear_model(keras.optimizers.Adam(0.01)), planning())

@@ -64,6 +64,8 @@ class TestMlxLm(JobContract):
             train(*arguments, training_callback=Observer())
         else:
             options = [f"--set={name}={value}" for name, value in script.run_options.items()]
+            options += [f"--change={name}" for name in script.node_options.get("changes", ())]
+            options += ["--restart"] * script.node_options.get("restart", False)
             self.launch("--node", script.name, *options)
             with pytest.MonkeyPatch.context() as patch, suppress(SystemExit):  # after the signal
                 observed = partial(make_callback, script, trainings.make_callback)

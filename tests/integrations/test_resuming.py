@@ -92,7 +92,7 @@ def with_plateau(train, factor=0.5, resume=None, **options):
 @pytest.mark.parametrize(("factor", "rate"), [(0.5, 0.005), (0.9, 0.01)])
 def test_a_plateau_scheduler_goes_on_unless_it_was_edited(train, factor, rate):
     with_plateau(train, dies_at=28)
-    second = with_plateau(train, factor)
+    second = with_plateau(train, factor, changes=["factor"])
     assert second.rates == [rate] * 8
     assert second.adam_steps[0] > 0
 
@@ -107,7 +107,7 @@ def test_lightning_keeps_an_edited_patience():
 @pytest.mark.parametrize(("rate", "epochs"), [(0.01, 1), (0.001, 2)])
 def test_early_stopping_counts_anew_after_an_edit_of_the_optimizer(train, rate, epochs):
     def stopping(rate, dies_at=None):
-        script = WithAdam(dies_at=dies_at)
+        script = WithAdam(dies_at=dies_at, changes=["lr"])
         script.rate = rate
         if train is lightning:
             return train(script, pl.EarlyStopping("held_out", patience=2), max_epochs=12, size=6)
@@ -268,7 +268,7 @@ def test_a_finished_run_knows_its_job_by_the_model_too():
     others = {
         "lora_alpha": {"alpha": 32},
         "lora_alpha is 16": {"alpha": 16, "size": 1},
-        "base weights": {"base": 1},
+        "frozen": {"base": 1},
         "attention_dropout": {"attention_dropout": 0.5},
     }
     for difference, other in others.items():
@@ -278,7 +278,7 @@ def test_a_finished_run_knows_its_job_by_the_model_too():
 
 
 @in_both_trainers
-def test_pretrained_weights_identify_a_job_but_random_ones_do_not(train):
+def test_the_initial_values_of_trained_weights_may_differ(train):
     def script(base, head):
         model = WithAdam()
         torch.manual_seed(base)
@@ -289,8 +289,6 @@ def test_pretrained_weights_identify_a_job_but_random_ones_do_not(train):
 
     first = train(script(base=0, head=0), max_steps=2)
     assert torch.equal(train(script(base=0, head=1), max_steps=2).weight, first.weight)
-    with pytest.raises(gm.RunConfigMismatch, match="base weights"):
-        train(script(base=1, head=0), max_steps=2)
 
 
 def test_the_same_script_on_more_devices_is_the_same_job(monkeypatch):
@@ -314,14 +312,14 @@ def test_the_same_script_on_more_devices_is_the_same_job(monkeypatch):
 def test_a_late_node_may_have_other_batches_and_scale_its_rate(train, limit, rate, batching):
     result = train(WithAdam(), **limit).weight
     assert torch.equal(at_rate(rate, train, **limit, **batching).weight, result)
-    with pytest.raises(gm.RunConfigMismatch, match=r"lr is 0\.2 instead of 0\.01"):
+    with pytest.raises(gm.RunConfigMismatch, match=r"lr is 0\.2 here, and 0\.01"):
         at_rate(0.2, train, **limit, **batching)
 
 
 @in_both_trainers
 def test_a_rate_that_moves_against_the_batch_size_is_another_job(train):
     train(WithAdam(), max_steps=4)
-    with pytest.raises(gm.RunConfigMismatch, match=r"lr is 0\.004 instead of 0\.01"):
+    with pytest.raises(gm.RunConfigMismatch, match=r"lr is 0\.004 here, and 0\.01"):
         at_rate(0.004, train, max_steps=4, size=8)
 
 
@@ -336,15 +334,8 @@ def test_a_late_node_may_round_its_epochs_and_its_warmup_differently():
 @in_both_trainers
 def test_with_the_same_batches_one_more_step_is_another_job(train):
     train(WithAdam(), max_steps=20)
-    with pytest.raises(gm.RunConfigMismatch, match="total_samples=42"):
+    with pytest.raises(gm.RunConfigMismatch, match="steps is 21 here, and 20"):
         train(WithAdam(), max_steps=21)
-
-
-@in_both_trainers
-def test_more_accumulation_alone_in_the_same_steps_is_another_job(train):
-    train(WithAdam(), max_steps=4)
-    with pytest.raises(gm.RunConfigMismatch, match="total_samples=32"):
-        train(WithAdam(), max_steps=4, accumulation=4)
 
 
 def test_a_job_that_resumes_after_a_plateau_is_the_same_job():

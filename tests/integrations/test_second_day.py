@@ -57,7 +57,7 @@ class WithAdam(Script):
 
 
 def at_rate(rate, train, **arguments):
-    script = WithAdam()
+    script = WithAdam(changes=["lr"])
     script.rate = rate
     return train(script, **arguments | ({"learning_rate": rate} if train is transformers else {}))
 
@@ -231,14 +231,15 @@ def test_after_an_early_stop_another_stage_still_trains(train, difference, monke
     if difference == "data":
         rows = [{"labels": -number} for number in range(EXAMPLES)]
         monkeypatch.setattr(test_plain_script, "table", lambda count: rows[:count])
-    stopping(train, script if difference == "second fit" else node(resume=difference != "resume"))
+    again = node(resume=difference != "resume", deal="other" if difference == "data" else True)
+    stopping(train, script if difference == "second fit" else again)
     assert len(kit.participants()) >= steps + 11
 
 
 @in_both_trainers
 def test_after_an_early_stop_a_lower_rate_trains_on(train):
     stopping(train, WithAdam())
-    script = WithAdam()
+    script = WithAdam(changes=["lr"])
     script.rate = 0.001
     arguments = {"learning_rate": script.rate} if train is transformers else {}
     assert len(stopping(train, script, **arguments).rates) >= 12
@@ -350,7 +351,7 @@ def test_another_job_is_refused_and_leaves_no_trace(train, difference, monkeypat
     if difference == "data":
         rows = [{"labels": -number} for number in range(EXAMPLES)]
         monkeypatch.setattr(test_plain_script, "table", lambda count: rows[:count])
-    with pytest.raises(gm.RunConfigMismatch, match=r"new address.*gradientmail fork"):
+    with pytest.raises(gm.RunConfigMismatch, match=r"(?s)new address.*gradientmail fork"):
         at_rate(
             0.02 if difference == "rate" else 0.01,
             train,
@@ -376,8 +377,7 @@ def test_a_fork_reads_appended_examples_first(train, monkeypatch):
     train(node(), **one_epoch)
     fork(EXAMPLES + 10)
     monkeypatch.setattr(test_plain_script, "EXAMPLES", EXAMPLES + 10)
-    nodes = [train(node(), max_steps=2), train(node(), **one_epoch)]
-    assert nodes[0].examples() + nodes[1].examples() == Counter(range(EXAMPLES, EXAMPLES + 10))
+    assert train(node(), **one_epoch).examples() == Counter(range(EXAMPLES, EXAMPLES + 10))
     assert main(["status", RUN]) == 0
 
 

@@ -183,7 +183,7 @@ class JobContract:
             with pytest.raises(gm.RunConfigMismatch, match="another job") as raised:
                 self.finish(script)
             assert script.saved_files() == [], script.name
-        changes = json.loads(re.search(r"changes=(\[.*\])", str(raised.value))[1])
+        changes = re.findall(r'(?:"|--change )(\w+)', str(raised.value).partition("on purpose")[2])
         changed = self.started("changed", rate=0.03, node_options={"changes": changes})
         assert changed.stop_reasons() == ["finished"]
 
