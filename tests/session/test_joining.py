@@ -4,6 +4,8 @@ import asyncio
 import itertools
 import json
 import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
@@ -614,6 +616,28 @@ def test_any_host_name_or_task_id_names_a_node() -> None:
     unusual = ["x" * 64 + "1", "x" * 64 + "2", "узел", "тест", "узел"]
     ids = list(map(id_of, unusual))
     assert (len(set(ids)), ids[2]) == (4, ids[4])
+
+
+def test_a_task_of_a_slurm_array_keeps_its_name_and_its_nodes_differ(tmp_path, monkeypatch):
+    from gradientmail.exchange.node_ids import array_task_id
+
+    variables = {"SLURM_ARRAY_JOB_ID": "4711", "SLURM_ARRAY_TASK_ID": "2", "TMPDIR": str(tmp_path)}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr("tempfile.tempdir", None)
+    code = "from gradientmail.exchange.node_ids import array_task_id; print(array_task_id())"
+
+    def in_another_process():
+        return subprocess.check_output([sys.executable, "-c", code], text=True).strip()
+
+    assert in_another_process() == "slurm-4711-2"
+    array_task_id.cache_clear()
+    try:
+        with session(MemoryMailbox(), learner_id=None) as requeued:
+            assert requeued.learner_id == "slurm-4711-2"
+            assert in_another_process() == "slurm-4711-2-0-1"
+    finally:
+        array_task_id.cache_clear()
 
 
 def test_beats_come_at_half_the_lease_timeout_at_least() -> None:

@@ -14,6 +14,7 @@ from gradientmail.events import Callback, Closed, Event, HungUp, NeverClosed, Ta
 from gradientmail.events.reporting import EventEmitter, in_words, logger, shown_address
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
 from gradientmail.exchange.jobs import JobLog, early_stop
+from gradientmail.exchange.node_ids import array_task_id
 from gradientmail.exchange.records import LoopState
 from gradientmail.exchange.speedups import speedup_of
 from gradientmail.mailbox.blocking import BlockingMailbox
@@ -224,6 +225,8 @@ class MainWorker(Worker):
         """Check the node's options, and add what depends on its ranks and its machine."""
         processes = [open_sessions.process_tag()]
         local_ranks = 1
+        if options["learner_id"] is None:
+            options = {**options, "learner_id": array_task_id()}
         if self._leader is not None:
             members = self._leader.link.members
             processes += members.processes
