@@ -14,7 +14,7 @@ from gradientmail.integrations.common.trainer_session import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.best import ranking_saver
 from gradientmail.session.job.progress import JobProgress
-from gradientmail.session.loop.run_schedule import RunSchedule, can_follow
+from gradientmail.session.loop.schedulers import RunSchedule, can_follow
 
 
 def validate_now(trainer: Any, undo: ExitStack) -> None:

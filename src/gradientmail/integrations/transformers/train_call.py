@@ -30,7 +30,7 @@ from gradientmail.integrations.transformers.restorer import early_stopping_of, s
 from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.data.streams import StreamShard
 from gradientmail.session.loader_readers import open_shard
-from gradientmail.session.loop.run_schedule import RunSchedule, can_follow, rate_of
+from gradientmail.session.loop.schedulers import RunSchedule, can_follow, rate_of
 from gradientmail.session.session import Session, worker_of
 
 PRINTED = frozenset(PREFIX + name for name in ("round", "learners", "loss"))

@@ -7,13 +7,55 @@ stays the aggregator, and writes nothing to the mailbox. So ``abandon`` may drop
 
 import asyncio
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 
+from gradientmail.errors import GradientMailError
 from gradientmail.events import RoundSuperseded
+from gradientmail.exchange.records import SnapshotRecord
 from gradientmail.exchange.sealing import Payload
-from gradientmail.node.syncer.aggregation import prefetch
 from gradientmail.node.syncer.aggregation.election import RoundClaim
 from gradientmail.node.syncer.context import Context
 from gradientmail.node.syncer.round import Commit, RoundParts, Stage, close_round
+from gradientmail.utils.daemon_calls import all_ended
+
+
+def _pays_to_prefetch(context: Context, round_number: int) -> bool:
+    """Whether deltas are small enough to hold, and transfers or merges nearly limit the period."""
+    latest = context.poller.commit_log.latest
+    period = latest.period if latest else None
+    fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
+    return fragment.is_quantized and period is not None and 2 * period.sized > period.even
+
+
+async def _download_deltas(context: Context, round_number: int) -> list[Payload | None]:
+    """Download a round's stored deltas, and keep as many in memory as a ``Collector`` does.
+
+    The cache finds them again while the result is held. The round's ``Collector`` repeats and
+    reports whatever fails here.
+    """
+    snapshots = context.poller.snapshots
+    fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
+    in_memory, at_once = context.deltas_in_memory(fragment)
+    beyond_memory = asyncio.Semaphore(at_once)
+
+    async def fetch(raw: bytes) -> Payload | None:
+        with suppress(GradientMailError):
+            ref = SnapshotRecord.from_bytes(raw).payload
+            return await context.payloads.fetch(ref, fragment.delta)
+        return None
+
+    async def fetch_into_file(raw: bytes) -> Payload | None:
+        async with beyond_memory:
+            payload = await fetch(raw)
+            if payload is not None:
+                await context.overflow.set_aside(payload)
+            return payload
+
+    with suppress(GradientMailError):
+        await snapshots.ask_for_all(round_number)
+    found = [raw for _, raw in sorted(snapshots.of(round_number).items())]
+    downloads = [*map(fetch, found[:in_memory]), *map(fetch_into_file, found[in_memory:])]
+    return await all_ended(downloads)
 
 
 class Pipeline:
@@ -66,8 +108,8 @@ class Pipeline:
 
     def _prefetch(self, round_number: int) -> None:
         self._prefetching = None
-        if prefetch.is_worthwhile(self._context, round_number):
-            downloads = prefetch.prefetch(self._context, round_number)
+        if _pays_to_prefetch(self._context, round_number):
+            downloads = _download_deltas(self._context, round_number)
             self._prefetching = asyncio.ensure_future(downloads)
 
     async def abandon(self) -> None:
