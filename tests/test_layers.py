@@ -240,4 +240,4 @@ def test_no_object_of_a_session_or_its_loop_assigns_the_fields_of_another():
         and isinstance(node.ctx, ast.Store)
         and ast.unparse(node.value) != "self"
     }
-    assert assigned == {"cycle.last_epoch", "scheduler.last_epoch", "scheduler.cooldown_counter"}
+    assert assigned == {"scheduler.last_epoch", "scheduler.cooldown_counter"}

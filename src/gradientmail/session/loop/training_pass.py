@@ -99,7 +99,7 @@ class TrainingPass:
         if lead and not is_at_end:
             self.is_shortened = True
             clock.skip_to(clock.end)
-        elif is_at_end and not lead:
+        elif is_at_end and not lead and self.is_last:
             clock.go_back()
         return lead > 0
 
