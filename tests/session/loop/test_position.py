@@ -237,3 +237,15 @@ def test_a_node_that_reads_the_very_batches_of_a_live_one_is_refused():
             second.session(store, learner_id="b") as other,
         ):
             train(second, other)
+
+
+def test_a_node_that_gets_only_the_last_step_number_can_still_read_a_batch():
+    store = run_at(48, 48)
+    script = Script()
+    with script.session(store) as session:
+        numbers = session.steps(48, samples=8, every=())
+        batches = session.batches(script.loader)
+        for _ in numbers:
+            script.step(next(batches))
+    assert script.rates == [0]
+    assert torch.equal(values(script.model), commit(store))

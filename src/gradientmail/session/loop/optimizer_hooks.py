@@ -212,6 +212,10 @@ class OptimizerHooks:
         self._has_fired = True
         return True
 
+    def look_for(self, average: UnknownAverage | None) -> None:
+        """Begin to look for a moving average that the session was not given."""
+        self.average = average
+
     def forget_average(self) -> None:
         """Stop looking for a moving average."""
         if self.average is not None:

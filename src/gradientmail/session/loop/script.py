@@ -92,7 +92,7 @@ class Script:
             yield
         if unknown is not None:
             unknown.note_joined()
-        self.hooks.average = unknown
+        self.hooks.look_for(unknown)
         self.hooks.begin_iteration()
 
     def drop_gradients(self) -> None:
