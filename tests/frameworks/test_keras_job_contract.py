@@ -133,7 +133,7 @@ def test_a_finished_run_refuses_another_optimizer():
     fit(linear_model(keras.optimizers.SGD(0.01)), planning())
     with pytest.raises(gm.RunConfigMismatch, match=r"0\.03 here, and 0\.01"):
         fit(linear_model(keras.optimizers.SGD(0.03)), planning())
-    with pytest.raises(gm.RunConfigMismatch, match="Adam instead of SGD"):
+    with pytest.raises(gm.RunConfigMismatch, match="Adam here, and SGD"):
         fit(linear_model(keras.optimizers.Adam(0.01)), planning())
 
 

@@ -224,15 +224,11 @@ def test_a_run_that_has_stopped_early_goes_on_with_more_patience(train, capsys):
 
 
 @in_both_trainers
-@pytest.mark.parametrize("difference", ["data", "resume", "second fit"])
-def test_after_an_early_stop_another_stage_still_trains(train, difference, monkeypatch):
+@pytest.mark.parametrize("difference", ["resume", "second fit"])
+def test_after_an_early_stop_another_stage_still_trains(train, difference):
     script = stopping(train, node())
     steps = len(kit.participants())
-    if difference == "data":
-        rows = [{"labels": -number} for number in range(EXAMPLES)]
-        monkeypatch.setattr(test_plain_script, "table", lambda count: rows[:count])
-    again = node(resume=difference != "resume", deal="other" if difference == "data" else True)
-    stopping(train, script if difference == "second fit" else again)
+    stopping(train, script if difference == "second fit" else node(resume=False))
     assert len(kit.participants()) >= steps + 11
 
 

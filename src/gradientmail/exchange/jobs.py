@@ -61,7 +61,7 @@ class Job:
 
     def lines(self) -> Iterator[str]:
         """Describe the job to its user, without the settings that it leaves to a library."""
-        lengths = [f"{self.epochs:g} epochs"] if self.epochs else []
+        lengths = [f"{self.epochs:g} epoch{'s' * (self.epochs != 1)}"] if self.epochs else []
         lengths += [f"{self.steps} steps"] if self.steps else []
         if lengths:
             yield f"length: {', '.join(lengths)}"
@@ -71,7 +71,7 @@ class Job:
         if self.frozen:
             yield f"frozen tensors: {len(self.frozen)}"
         for name, value in sorted(self.settings.items()):
-            if name not in self.defaults:
+            if name not in self.defaults and not name.endswith(".keys"):
                 yield f"{name}: {value}"
 
 

@@ -193,6 +193,14 @@ def test_a_stated_change_becomes_the_runs_and_is_in_its_timeline(capsys):
         Job(rate=0.1).run(changes=["lr"], restart=True)
 
 
+def test_an_attempt_that_has_trained_nothing_fixes_no_setting_and_no_length():
+    with pytest.raises(IndexError):
+        Job(labels=(7, 8, 9), deal=False).run(learner_id="attempt")
+    Job(rate=0.1, epochs=3, deal=False).run(4)
+    with pytest.raises(gm.RunConfigMismatch, match=r"(?s)2 here, and 3.*0\.01 here, and 0\.1 in"):
+        Job(deal=False).run()
+
+
 def test_named_data_may_differ_from_other_names_but_not_in_length_from_its_own():
     Job(deal="a").run(2)
     Job(deal="b", rows=range(100, 140), schedule_epochs=2).run(1)

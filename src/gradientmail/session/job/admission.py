@@ -34,6 +34,9 @@ from gradientmail.utils.process_start import started_at
 MOST_SHOWN = 8
 """An error lists at most this many differences."""
 
+_REPLACED = ("length", "settings")
+"""The parts of a description that a node replaces, if nothing was ever trained by them."""
+
 _joined = set[str]()
 """The ids of the runs that this process has joined."""
 
@@ -165,6 +168,8 @@ class Admission:
             found = differences(own, described.job)
             named = [each for each in found if each.is_among(self._intent.changes)]
             stated = [each for each in found if each in named or any(map(each.repeats, named))]
+            if found and await self._is_unused():
+                stated = [each for each in found if each in stated or each.part in _REPLACED]
             if self._is_finished:  # it is too late to change how the model is trained
                 stated = [each for each in stated if each.part == "frozen"]
             if refused := self._certain([each for each in found if each not in stated], own):
@@ -188,6 +193,13 @@ class Admission:
                 break
         if changes:
             inform(f"this node has changed the run's job: {', '.join(changes)}")
+
+    async def _is_unused(self) -> bool:
+        """Whether the job was only attempted: the run has no commit, and no other node."""
+        if self._poller.next_round:
+            return False
+        beats = map(layout.parse_beat_key, await self._exchange.mailbox.list(layout.LEASES))
+        return all(beat[0] == self._learner for beat in beats if beat)
 
     # Frozen tensors
 
@@ -303,7 +315,7 @@ def _revised(run: Job, own: Job, stated: list[Difference], *, is_first: bool) ->
     Settings are taken whole, since they suit one batching. A frozen tensor that may differ is no
     longer compared.
     """
-    is_changed = any(each.part == "settings" for each in stated)
+    is_changed = any(each.part in _REPLACED for each in stated)
     base = own if own.settings and (is_first or is_changed or not run.settings) else run
     if base is own and not (own.epochs or own.steps):  # a node that leaves the length to the run
         base = replace(own, epochs=run.epochs, steps=run.steps * (own.batching == run.batching))
