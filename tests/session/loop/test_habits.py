@@ -339,3 +339,7 @@ def test_step_numbers_from_1_with_accumulation_give_the_plain_global_step():
 def test_steps_that_span_epochs_are_counted_from_epoch_1(batches, resumes):
     habits = Habits(first=1, batches=batches, accumulation=3, rest="global counter")
     check_in_turn(replace(habits, resumes=resumes))
+
+
+def test_a_late_nodes_second_step_may_be_skipped_in_a_loop_over_steps():
+    check_in_turn(Habits(loop="steps", epochs=2, batches=17, overflows=(1,)))

@@ -50,7 +50,7 @@ class StepPattern:
         is_short = self.open % accumulation == timeline.epoch_length % accumulation != 0
         if self._smallest and ends_epoch and is_short and gap % accumulation:
             return replace(timeline, rest=Rest.STEPPED)
-        if has_epochs or self.steps or position - gap == timeline.origin:
+        if has_epochs or self.steps or gap == accumulation or position - gap == timeline.origin:
             # Otherwise the first step number may have been in the middle of a step.
             self._smallest = min(self._smallest or gap, gap)
         if not (self.is_adopted and not self.steps and gap % accumulation == 0):
