@@ -94,6 +94,15 @@ def test_other_copies_and_a_teacher_in_the_model_are_no_fault(update, is_inside)
         job(mailbox, update, is_inside=is_inside)
 
 
+def test_noise_that_is_scaled_in_place_is_no_average(caplog):
+    def add_noise(_, weight):
+        weight.add_(torch.randn_like(weight).mul(100).mul_(0.1), alpha=1e-4)
+
+    caplog.set_level("INFO", "gradientmail")
+    job(gm.MemoryMailbox(), add_noise)
+    assert "keeps a moving average" not in caplog.text
+
+
 def test_pytorchs_average_is_found_beside_compiled_code(caplog):
     caplog.set_level("INFO", "gradientmail")
     model = nn.Linear(8, 8)

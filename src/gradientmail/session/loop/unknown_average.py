@@ -2,7 +2,8 @@
 
 Scripts update such an average right after the optimizer's step. So after the first steps, a
 ``TorchFunctionMode`` sees which tensors they use. One that has then moved straight towards a
-weight, but only a part of the way, is its average.
+weight, but only a part of the way, may be its average. It is, if it later goes on from there: a
+temporary, such as noise that is scaled down, does not.
 """
 
 import threading
@@ -55,6 +56,8 @@ class UnknownAverage(TorchFunctionMode):
         self._steps_left = STEPS if usable else 0
         self._suspects: dict[int, tuple[Tensor, Tensor]] = {}
         """By their storage, the tensors in use, each with a sample from before that."""
+        self._reached: list[Tensor] = []
+        """Samples of the suspects that have approached the weight, from after that."""
         self._thread: int | None = None
         """The thread on which the mode is active."""
         self.is_found = False
@@ -95,17 +98,24 @@ class UnknownAverage(TorchFunctionMode):
     def end(self) -> None:
         """Stop watching. Raise ``ValueError`` for an average of weights that were replaced."""
         for tensor, before in self.stop():
-            if _has_approached(before, elements_of(tensor), elements_of(self._weight)):
+            after = elements_of(tensor)
+            if not _has_approached(before, after, elements_of(self._weight)):
+                continue
+            if torch.equal(before.bfloat16(), self._initial.bfloat16()):
+                self._steps_left = 0
+                raise ValueError(UNTRAINED)
+            if any(torch.equal(before, earlier) for earlier in self._reached):
                 self.is_found = True
                 self._steps_left = 0
-                if torch.equal(before.bfloat16(), self._initial.bfloat16()):
-                    raise ValueError(UNTRAINED)
                 logger.info(
                     "the script keeps a moving average of the weights, so the session raises once "
                     "another node trains too. %s",
                     REMEDY,
                 )
                 return
+            if not self._reached:
+                self._steps_left = STEPS
+            self._reached.append(after)
 
     @override
     def __torch_function__(
