@@ -18,6 +18,7 @@ from torch import nn
 import gradientmail as gm
 from gradientmail import commands
 from gradientmail.backend.numpy import NumpyBackend
+from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.verification import verify
 
 WAITING = gm.DiLoCo.auto(sync_every=2, sync_warmup=0, fragments=2, overlap_steps=0)
@@ -285,6 +286,33 @@ def test_a_lazy_buffer_is_in_the_run():
             session.step(samples=4)
     gm.align(other := make(), "run")
     assert_equal(other.state_dict(), model.state_dict())
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"),
+    [([0, 1, 2, 3], [0, 1, 2, 3]), ([0], [0, 1, 2]), ([5, 6, 7, 8], [0, 1, 2])],
+    ids=["a longer cache", "a shorter one", "other values"],
+)
+def test_the_runs_state_never_shortens_a_cache(own, expected):
+    def with_table(rows):
+        model = nn.Linear(2, 2)
+        model.register_buffer("table", torch.tensor(rows)[None, :, None])
+        return model
+
+    with gm.Session(model := with_table([0]), "run", algorithm=WAITING, **QUICK) as session:
+        model.table = with_table([0, 1, 2]).table
+        session.step(samples=1)
+    gm.Session(late := with_table(own), "run", **QUICK).close()
+    assert late.table.flatten().tolist() == expected
+
+
+def test_a_buffer_that_was_none_is_made_on_the_models_device():
+    model = nn.Linear(2, 2)
+    model.register_buffer("center", None)
+    parameters = ModuleParameters(model)
+    model.to("meta")
+    parameters.write_state({"center": np.ones(2, np.float32)})
+    assert model.center.is_meta
 
 
 class Merging(nn.Linear):

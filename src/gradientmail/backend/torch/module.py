@@ -180,7 +180,7 @@ class ModuleParameters(TorchParameters):
         found = self._state()
         for name, values in state.items():
             if name in found:
-                write(found[name], values)
+                write(found[name], values, next(self._model.parameters()).device)
             elif name.startswith(OUTSIDE):
                 self._optimizers.loaded[int(name.removeprefix(OUTSIDE))] = values
 

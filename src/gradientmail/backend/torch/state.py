@@ -64,21 +64,36 @@ def read(tensor: Tensor) -> Values:
     return words.view(dtype_name(whole.dtype)).reshape(whole.shape)
 
 
-def write(place: Place, values: Values) -> None:
-    """Write this rank's part of ``values`` into a tensor; in place, unless the shapes differ."""
+def write(place: Place, values: Values, device: Any = "cpu") -> None:
+    """Write this rank's part of ``values`` into a tensor; in place, unless the shapes differ.
+
+    A tensor that is still None is made on ``device``.
+    """
     words = torch.tensor(values.reshape(-1).view(f"i{values.itemsize}"), device="cpu")
     new = words.view(getattr(torch, values.dtype.name)).reshape(values.shape)
     old = place.tensor
     if torch.nn.parameter.is_lazy(old):
         old.materialize(new.shape)
     if old is None:
-        place.table[place.key] = new
+        place.table[place.key] = new.to(device)
     elif old.shape != new.shape:  # an observer's range gets its shape from the first batch
-        old.data = new.to(old)
+        if not _is_longer_cache(old, new):
+            old.data = new.to(old)
     else:
         target, source = stored_once(local(old).data, piece_of(place.name, old).of(new))
         with torch.inference_mode(target.is_inference()):
             target.copy_(source)
+
+
+def _is_longer_cache(old: Tensor, new: Tensor) -> bool:
+    """Whether ``old`` begins with ``new``. Its layer may count on the greater length.
+
+    The tolerance is for tables that another device has computed.
+    """
+    if old.ndim != new.ndim or not new.numel():
+        return False
+    start = old.data[tuple(map(slice, new.shape))].cpu()
+    return start.shape == new.shape and torch.allclose(start, new.to(start), 1e-2, 1e-3)
 
 
 def _words(tensor: Tensor) -> Tensor:
