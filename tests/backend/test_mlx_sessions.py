@@ -16,6 +16,7 @@ from tests.session.models import ALGORITHM, QUICK, Events, no_threads_left, toge
 
 import gradientmail as gm
 from gradientmail import events
+from gradientmail.backend.mlx import MlxBackend
 
 
 class Net(nn.Module):
@@ -222,3 +223,13 @@ def test_statistics_and_frozen_arrays_are_in_the_run_and_unfreezing_is_refused()
     model.unfreeze()
     with pytest.raises(ValueError, match="added or unfrozen"), session:
         session.step(samples=8)
+
+
+def test_statistics_keep_the_steps_after_their_snapshot_and_stay_positive():
+    model = nn.BatchNorm(3)
+    model.running_var = mx.array([5.0, 3.0, 0.5])
+    parameters = MlxBackend().bind(model)
+    parameters.select(parameters.defaults)
+    commit, origin = ({"running_var": mx.full((3,), value)} for value in (2.0, 3.0))
+    parameters.carry_over(commit, origin, 0.5)
+    assert model.running_var.tolist() == [4.0, 2.0, 0.5]

@@ -187,13 +187,14 @@ def test_statistics_and_other_changed_arrays_are_in_the_run_and_a_new_array_is_r
         session.step(samples=1)
 
 
-def test_buffers_get_the_commit_without_carried_steps():
-    tree = gm.Tree({"w": jnp.full(1, 5.0), "mean": jnp.full(1, 5.0)}, buffers="mean")
+@pytest.mark.parametrize(("own", "expected"), [(5.0, 4.0), (3.0, 2.0), (0.5, 0.5)])
+def test_buffers_keep_their_later_steps_within_bounds(own, expected):
+    tree = gm.Tree({"w": jnp.full(1, 5.0), "mean": jnp.full(1, own)}, buffers="mean")
     commit, origin = ({n: np.full(1, x, np.float32) for n in tree.value} for x in (2, 3))
     parameters = JaxBackend().bind(tree)
     parameters.select(parameters.defaults)
     parameters.carry_over(commit, origin, 0.5)
-    assert tree.value == {"w": 3, "mean": 2}
+    assert tree.value == {"w": 3, "mean": expected}
 
 
 # Loops that cannot work

@@ -108,10 +108,18 @@ class AssignedParameters(Parameters):
         origin: Arrays = staged if mixing else {}
         self._write(staged, origin, mixing)
 
+    @quiet
     def carry_over(self, staged: Arrays, origin: Arrays, share: float) -> bool:
-        """Assign ``Θ + share·(θ − origin)``, and Θ to the buffers."""
+        """Assign ``Θ + share·(θ − origin)``. Buffers stay between Θ and θ."""
+        new = dict(staged)
+        for name, array, _ in self._located(staged.keys() & self.averaged):
+            theta = self._to_numpy(array)
+            commit = staged[name]
+            moved = commit + (theta - origin[name])
+            bounds = np.minimum(commit, theta), np.maximum(commit, theta)
+            new[name] = np.asarray(np.clip(moved, *bounds), commit.dtype)
         trained_origin = {name: origin[name] for name in staged if name not in self.averaged}
-        self._write(staged, trained_origin, share)
+        self._write(new, trained_origin, share)
         return True
 
     @quiet

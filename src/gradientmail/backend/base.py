@@ -140,7 +140,8 @@ class Parameters(ABC):
         """Write ``Θ + share·(θ − origin)`` into the parameters θ, in the same way as ``apply``.
 
         Θ is ``staged``. Both ``staged`` and ``origin`` come from ``stage``. Buffers are statistics,
-        so they are simply set to Θ. Returns False if it fell back to writing Θ everywhere.
+        which would lag if they lost steps. They keep all of ``θ − origin``, but stay between Θ and
+        θ, so that no variance turns negative. Returns False if it has just written Θ everywhere.
         """
         del origin, share
         self.apply(staged)

@@ -195,12 +195,16 @@ class MlxParameters(Parameters):
     def carry_over(
         self, staged: Mapping[str, Array], origin: Mapping[str, Array], share: float
     ) -> bool:
-        """Replace each parameter θ with ``Θ + share·(θ − origin)``, and each statistic with Θ."""
-        new = {
-            name: _moved(staged[name], self._values(name), origin[name], share)
-            for name in staged.keys() - self.averaged
-        }
-        self._put({**staged, **new})
+        """Replace each θ with ``Θ + share·(θ − origin)``. Buffers stay between Θ and θ."""
+        new: dict[str, Any] = {}
+        for name, commit in staged.items():
+            theta = self._values(name)
+            if name in self.averaged:
+                moved = _moved(commit, theta, origin[name], 1.0)
+                new[name] = mx.clip(moved, mx.minimum(commit, theta), mx.maximum(commit, theta))
+            else:
+                new[name] = _moved(commit, theta, origin[name], share)
+        self._put(new)
         return True
 
     def add_number(self, total: Any, value: Any) -> Any:

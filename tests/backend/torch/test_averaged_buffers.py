@@ -13,6 +13,7 @@ import gradientmail as gm
 from gradientmail import commands
 from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy import NumpyBackend
+from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.verification import verify
 
 VARIANCES = torch.logspace(-5, 0.15, 32)
@@ -222,3 +223,13 @@ def test_a_buffer_with_a_nan_is_refused_with_the_way_out():
     model.register_buffer("odd", torch.tensor(torch.nan))
     with pytest.raises(ValueError, match=r"odd.*persistent=False"):
         join(model, gm.MemoryMailbox())
+
+
+def test_statistics_keep_the_steps_after_their_snapshot_and_stay_positive():
+    model = nn.BatchNorm1d(3)
+    model.running_var.copy_(torch.tensor([5.0, 3.0, 0.5]))
+    parameters = ModuleParameters(model)
+    parameters.select(parameters.defaults)
+    commit, origin = ({"running_var": torch.full((3,), value)} for value in (2.0, 3.0))
+    parameters.carry_over(commit, origin, 0.5)
+    assert model.running_var.tolist() == [4.0, 2.0, 0.5]

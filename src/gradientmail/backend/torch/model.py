@@ -143,7 +143,13 @@ class TorchParameters(Parameters):
         trained = [name for name in staged if name not in self._buffers]
         commits = self._by_device({name: staged[name] for name in trained})
         origins = self._by_device({name: origin[name] for name in trained})
-        self.apply({name: staged[name] for name in staged if name in self._buffers})
+        self.apply(
+            {
+                name: self._carried_statistic(name, staged[name], origin[name])
+                for name in staged
+                if name in self._buffers
+            }
+        )
         for device, commit_pairs in commits.items():
             origin_pairs = origins[device]
             self._keep_until_read(source for _, source in (*commit_pairs, *origin_pairs))
@@ -163,6 +169,14 @@ class TorchParameters(Parameters):
             if together:
                 self._carry_together(together, share)
         return True
+
+    def _carried_statistic(self, name: str, commit: Array, start: Array) -> Array:
+        """Return ``Θ + θ − origin`` for a buffer, limited to the range from Θ to θ."""
+        [(device, [(theta, _)])] = self._by_device({name: commit}).items()
+        self._keep_until_read((commit, start))
+        commit = commit.to(device)
+        moved = commit + (theta - start.to(device))
+        return moved.clamp(commit.minimum(theta), commit.maximum(theta))
 
     def _carry_alone(self, theta: Array, start: Array, commit: Array, share: float) -> None:
         """Carry one tensor over on its device or, if that has no room, on the host."""
