@@ -76,7 +76,9 @@ class TestState(StateContract):
 
     def fit(self, model, options, after_step):
         observer = LambdaCallback(on_train_batch_begin=lambda *_, **__: after_step())
-        fit(model, planning(batch_size=4, **options), observer, epochs=EPOCHS)
+        callback = planning(**options)
+        batches = callback.shard(X[:EXAMPLES], Y[:EXAMPLES], batch_size=4)
+        model.fit(batches, epochs=EPOCHS, callbacks=[callback, observer], verbose=0)
 
     def state_of(self, model):
         return dict(enumerate(model.get_weights()))
