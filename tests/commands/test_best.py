@@ -23,7 +23,7 @@ def session_of(model, **options):
 
 
 def train(losses, steps=60, **options):
-    """Each step is a round. Returns the commit that the model held at each of the evaluations."""
+    """Each step is a round. Returns the commit that the model held at each step."""
     model = new_model()
     held = {}
     with session_of(model, **options) as session:
@@ -31,9 +31,10 @@ def train(losses, steps=60, **options):
             for name in model:
                 model[name] += 1
             session.step(samples=1)
+            held[step] = new_model()
+            number = gm.align(held[step], "run")
             if step in losses:
-                held[step] = new_model()
-                assert gm.align(held[step], "run") == step
+                assert number == step
                 session.log_evaluation({"eval_loss": losses[step]})
     return held
 
@@ -48,24 +49,38 @@ def assert_equal(model, expected):
 def test_export_and_fork_give_the_state_of_the_lowest_loss(cli, options):
     held = train({4: 0.9, 10: 0.5, 20: 0.7, 50: 0.6}, **options)
     status = cli("status run --json").json["status"]
-    assert (status["best"]["round"], status["best"]["value"]) == (10, 0.5)
-    assert 10 not in dict(status["kept"])
-    assert "round 10, nearest to eval_loss 0.5" in cli("status run -v").out
+    assert (status["best"]["round"], status["best"]["value"]) == (12, 0.5)
+    assert 12 not in dict(status["kept"])
+    assert "round 12, nearest to eval_loss 0.5" in cli("status run -v").out
 
     assert cli("export run best.safetensors --best").status == 0
-    assert_equal(load_file("best.safetensors"), held[10])
+    assert_equal(load_file("best.safetensors"), held[12])
     assert cli("fork run second --best").status == 0
     forked = new_model()
     gm.align(forked, "second")
-    assert_equal(forked, held[10])
+    assert_equal(forked, held[12])
     assert cli("verify run").status == 0
     assert cli("report run").status == 0
-    assert "best: round 10" in Path("run.html").read_text("utf-8")
+    assert "best: round 12" in Path("run.html").read_text("utf-8")
+
+
+@pytest.mark.parametrize(("evaluated", "kept"), [(8, 8), (9, 12), (11, 12), (39, 40)])
+def test_the_best_state_is_the_first_that_contains_the_evaluated_steps(cli, evaluated, kept):
+    model = new_model()
+    with session_of(model, sync_every=4, fragments=1) as session:
+        for step in range(1, 41):
+            model["a"] += 1
+            session.step(samples=1)
+            if step == evaluated:
+                session.log_evaluation({"eval_loss": 0.5})
+    assert cli("export run best.safetensors --best").status == 0
+    assert load_file("best.safetensors")["a"][0] == kept
 
 
 def test_a_former_best_state_is_swept(cli):
     train({4: 0.9, 10: 0.5})
-    assert "round 4 is no longer stored" in cli("export run old.safetensors --round 4").err
+    for number in (4, 5, 6):
+        assert "no longer stored" in cli(f"export run old.safetensors --round {number}").err
 
 
 def test_an_evaluation_after_the_last_round_can_be_the_best(cli):

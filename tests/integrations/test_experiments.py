@@ -89,12 +89,19 @@ def test_all_nodes_and_the_export_have_one_best_model_by_the_trainers_metric(tra
     assert kit.commit(Scored())["weight"][0] < 0.85
 
 
-def test_lightning_keeps_its_own_best_if_the_global_weights_were_far_behind(caplog):
-    rare = gm.DiLoCo.auto(sync_every=14, sync_warmup=0, fragments=1, overlap_steps=0)
+def test_lightning_keeps_its_own_best_if_the_global_weights_are_far_from_it(caplog):
+    rare = gm.DiLoCo.auto(sync_every=16, sync_warmup=0, fragments=1, overlap_steps=0)
     script = Scored(peak=0.8, algorithm=rare)
     lightning(script, saver := pl.ModelCheckpoint(monitor="score", mode="max"), max_epochs=6)
     weights = torch.load(saver.best_model_path, weights_only=False)["state_dict"]["weight"]
     assert -abs(weights[0] - 0.8) == pytest.approx(saver.best_model_score.item(), abs=1e-6)
+    assert "no global weights close" in caplog.text
+
+
+def test_transformers_keeps_its_own_best_if_the_global_weights_are_far_from_it(caplog):
+    rare = gm.DiLoCo.auto(sync_every=11, sync_warmup=0, fragments=1, overlap_steps=0)
+    weight = best_weight(None, Scored(peak=0.85, algorithm=rare), "out")
+    assert torch.equal(weight, load_file("out/checkpoint-12/model.safetensors")["weight"])
     assert "no global weights close" in caplog.text
 
 
@@ -160,6 +167,16 @@ def test_an_export_that_would_lack_frozen_weights_fails(monkeypatch, capsys):
     assert "--like" in capsys.readouterr().err
     model.save_pretrained("start")
     assert command(f"export {RUN} export --like start") == 0
+
+
+@pytest.mark.parametrize("name", ["use_auth_token", "wandb_api_key"])
+def test_files_with_a_credential_stay_out_of_the_run(name, caplog):
+    model = kit.language_model()
+    setattr(model.config, name, "hunter2")
+    fine_tune(model)
+    assert not Path(RUN, layout.MODEL_FILES).exists()
+    assert name in caplog.text
+    assert "hunter2" not in caplog.text
 
 
 def test_the_files_stay_out_of_the_run_on_request():

@@ -128,7 +128,7 @@ def live_through(start, trainer, seed, home, plain):
             assert main(["export", mailbox, str(home / "best.safetensors"), "--best"]) == 0
             exported = load_file(home / "best.safetensors")["weight"]
             assert torch.equal(load_file(out / "model.safetensors")["weight"], exported)
-        lag = 0.1 if trainer == "transformers" else 1e-6  # global weights trail the evaluated ones
+        lag = 0.1 if trainer == "transformers" else 1e-6  # global weights are not the saved ones
         assert best_loss(trainer, out) <= min(journal(folder, "saved")) + lag
         for own in (out, *out.glob("_node-*")):
             is_checkpoint = re.compile(r"checkpoint-|.*\.ckpt").match

@@ -22,16 +22,27 @@ UNTRAINED_LIMIT = 16 * 2**20
 """A model's untrained tensors are kept if together they have at most this many bytes."""
 LEFT_OUT = re.compile(r".*\.(md|bin|pt|pth|pkl)")
 """A model card may quote the training data, and the others are pickles."""
+CREDENTIAL = re.compile(
+    r'"(token|(?:\w*_)?(?:(?:auth|access|api|hf|hub)_token|(?:api|access|secret)_?key|secret'
+    r'|password|credentials?))":\s*"[^"]',
+    re.IGNORECASE,
+)
+"""Matches a credential in a configuration, which may hold any argument that the script passed."""
 
 
 def pack(folder: Path, untrained: Container[str]) -> bytes:
-    """Pack a saved model with the tensors of these names. Raises ``ValueError`` if too large."""
+    """Pack a saved model with the tensors of these names.
+
+    Raises ``ValueError`` if it is too large, or has a credential. Other files may repeat that one.
+    """
     buffer = io.BytesIO()
     size = 0
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
         for path in sorted(filter(Path.is_file, folder.rglob("*"))):
             if LEFT_OUT.fullmatch(path.name):
                 continue
+            if path.match("*config.json") and (found := CREDENTIAL.search(path.read_text("utf-8"))):
+                raise ValueError(f"{found[1]} in {path.name} may be a secret")
             outline = _outline(path, untrained) if path.suffix == ".safetensors" else None
             size += len(outline) if outline else path.stat().st_size
             if size > LIMIT:

@@ -291,7 +291,8 @@ class MainWorker(Worker):
     def log(self, evaluations: Sequence[Evaluation]) -> None:
         """Store evaluations in the background. After leaving, wait for the store."""
         if self._is_running:
-            self.thread.notify(partial(self.syncer.evaluations.add, evaluations))
+            is_ahead = any(self.learner.counts.mean_unmerged())
+            self.thread.notify(partial(self.syncer.evaluations.add, evaluations, is_ahead=is_ahead))
         else:
             run_id = self.syncer.exchange.run_id
             self._after_leaving(

@@ -22,6 +22,10 @@ from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.session import lookup
 from gradientmail.session.align import align_to
 
+MOST_LAG = 0.2
+"""Local weights are evaluated between two global states. If those are further apart than this share
+of the job, as in a short job or after an outage, the run's best state may be much worse."""
+
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
@@ -31,8 +35,6 @@ class Candidate:
     last: int
     is_settled: bool
     run_id: str
-    lag: float
-    """About the share of the job by which the evaluated weights may be ahead of that state."""
 
 
 def find_best(trainer_session: TrainerSession, metric: str, mode: str) -> Candidate | None:
@@ -48,11 +50,10 @@ def find_best(trainer_session: TrainerSession, metric: str, mode: str) -> Candid
         best = settled or best_after(run, commits.latest, offers)
         if best is None or (best.name, run.algorithm.best_mode) != (metric, mode):
             warn(trainer_session, f"the run keeps no best state by {metric}")
-        elif best.model != "commit" and best.measured < len(run.fragments) - 1:
-            warn(trainer_session, f"the best {metric} came before the model was first merged")
+        elif settled is None and await _lag(exchange, run, best) > MOST_LAG:
+            warn(trainer_session, f"the run has no global weights close to the best {metric}")
         else:
-            lag = 0.0 if best.model == "commit" else await _lag(exchange, run, best.measured, last)
-            return Candidate(best, last, settled is not None, log.run_id, lag)
+            return Candidate(best, last, settled is not None, log.run_id)
         return None
 
     try:
@@ -90,13 +91,16 @@ def warn(trainer_session: TrainerSession, detail: str) -> None:
     trainer_session.emit(CheckpointCaution(subject="best model", detail=detail, advice=advice))
 
 
-async def _lag(exchange: Exchange, run: Run, measured: int, last: int) -> float:
-    """The share of the job between a round, and the one that has merged the next local steps."""
-    merged = min(measured + len(run.fragments) + run.in_flight, last)
-    before, after = [await exchange.readable_round(number) for number in (measured, merged)]
-    if before is None or after is None or run.algorithm.total_samples is None:
-        return 1.0
-    return (after.samples_so_far - before.samples_so_far) / run.algorithm.total_samples
+async def _lag(exchange: Exchange, run: Run, best: Best) -> float:
+    """The share of the job between the best state and the last one before the evaluation."""
+
+    async def samples(number: int) -> int:
+        record = await exchange.readable_round(number) if number >= 0 else None
+        return 0 if record is None else record.samples_so_far
+
+    before = max(best.measured, best.round - len(run.fragments))
+    distance = abs(await samples(best.round) - await samples(before))
+    return distance / (run.algorithm.total_samples or 1)
 
 
 async def _open(exchange: Exchange) -> tuple[Run, EvaluationLog, CommitLog]:

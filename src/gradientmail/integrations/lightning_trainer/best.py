@@ -14,9 +14,6 @@ from gradientmail.integrations.lightning_trainer import internals
 
 COUNTERS = ("step", "epoch", "global_step")
 """A ``ModelCheckpoint`` monitors these to keep the latest files, not the best."""
-MOST_LAG = 0.2
-"""Within ``fit``, the run's best state cannot be validated. So it must not trail the validated
-weights by more than this share of the job, as it may in a short job or after an outage."""
 
 
 def ranking_saver(trainer: Any) -> Any:
@@ -58,9 +55,6 @@ def _choose(trainer_session: TrainerSession, saver: Any) -> tuple[Best, Path, bo
     candidate = find_best(trainer_session, saver.monitor, saver.mode)
     # While other nodes train on, the run deletes the weights that the model must get back.
     if candidate is None or candidate.last != trainer_session.closed_at:
-        return None
-    if candidate.lag > MOST_LAG:
-        warn(trainer_session, f"the run has no global weights close to the best {saver.monitor}")
         return None
     best = settle(trainer_session, candidate.best, candidate.last)
     is_final = best.round == best.measured == candidate.last and best.model == "commit"

@@ -5,9 +5,10 @@ The aggregator stores the choice in each record, and garbage collection keeps th
 nothing has to be uploaded for it. A node that joins also offers the stored evaluations of the
 newest commits, such as one made after ``close``.
 
-An evaluation usually measures a node's local model, which no other node has. The run keeps the last
-commit that this model had loaded. If the evaluation took so long that this commit has been deleted,
-the run keeps the nearest remaining one.
+An evaluation usually measures a node's local model, which no other node has. The run keeps the
+first state that contains all steps of that model, and the newest state until then. An older one
+would be much worse while the loss falls fast. If the state has been deleted by the time that the
+evaluation ends, the run keeps the nearest remaining one.
 """
 
 from collections.abc import Iterable
@@ -55,9 +56,20 @@ def best_after(run: Run, latest: RoundRecord | None, offers: Iterable[Best]) -> 
     """The run's best state, among those that the mailbox holds after the ``latest`` commit."""
     known = latest.best if latest else None
     best = better(run, known, offers)
-    if best is None or best is known:
+    if best is None or (best is known and best.merged is None):
         return best
     last = latest.round if latest else -1
+    merged = _merged_at(run, best, last)
     newest = range(max(last - len(run.fragments), -1), last + 1)
     whole = [*run.kept_rounds(last), *newest, *([known.round] if known else ())]
-    return replace(best, round=min(whole, key=lambda state: abs(state - best.measured)))
+    return replace(best, round=min(whole, key=lambda state: abs(state - merged)), merged=merged)
+
+
+def _merged_at(run: Run, offer: Best, last: int) -> int:
+    """The first round whose state contains the steps of an offer made after round ``last``."""
+    if offer.merged is not None:
+        return offer.merged
+    if offer.model == "commit":
+        return offer.measured
+    # An offer comes with the next snapshot, unless it is late. Each fragment needs one more round.
+    return min(last, offer.measured + run.in_flight) + len(run.fragments)

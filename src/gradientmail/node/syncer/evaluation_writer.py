@@ -7,6 +7,7 @@ evaluation often does.
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import replace
 
 from gradientmail.errors import GradientMailError
 from gradientmail.events import BestMetricChosen, TaskFailed
@@ -81,11 +82,15 @@ class EvaluationWriter:
             self._emitted_metric = self._best.name
             self._context.emit(BestMetricChosen(metric=self._best.name))
 
-    def add(self, evaluations: Iterable[Evaluation]) -> None:
-        """Queue evaluations. Those of the node's own model count only if its steps are merged."""
+    def add(self, evaluations: Iterable[Evaluation], *, is_ahead: bool = True) -> None:
+        """Queue evaluations. Those of the node's own model count only if its steps are merged.
+
+        ``is_ahead`` says whether that model had steps that no commit held yet.
+        """
         is_out = self._is_out()
         counted = [found for found in evaluations if found.is_of_commit or not is_out]
-        self._note_best(offers_in(self._context.run, counted))
+        offers = offers_in(self._context.run, counted)
+        self._note_best(each if is_ahead else replace(each, merged=each.round) for each in offers)
         self._waiting.extend(counted)
         if self._waiting:
             self._added.set()
