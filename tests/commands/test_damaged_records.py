@@ -139,7 +139,7 @@ def _in_a_folder_without_pauses(tmp_path, monkeypatch):
         ("round", ("fragment",), 2**62),
         ("round", ("participants", 0, "weight"), 0),
         ("manifest", ("created_at",), 1e308),
-        ("job", ("settings",), None),
+        ("job", ("job", "settings"), None),
     ],
 )
 def test_damage_that_readers_must_catch_is_shown_or_refused(sound, kind, path, new):

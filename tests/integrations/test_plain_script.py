@@ -344,7 +344,9 @@ def late_ranks(folder, cases):
     evaluations = []
     for number, (train, total, arguments) in enumerate(cases):
         os.chdir(folder / str(number))
-        evaluations.append(train(node(total_samples=total), size=1, **arguments).evaluations)
+        changes = ["optimizer", "weight_decay"] if train is transformers else []
+        script = node(total_samples=total, changes=changes)
+        evaluations.append(train(script, size=1, **arguments).evaluations)
     return evaluations
 
 

@@ -22,6 +22,7 @@ from gradientmail.errors import MissingExtra, TrainingIncomplete
 from gradientmail.events import log_events
 from gradientmail.events.reporting import checked
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
+from gradientmail.session.lookup import ledger_in
 
 try:
     import keras
@@ -477,11 +478,23 @@ class GradientMailCallback(keras.callbacks.Callback):
         """Leave the run. Weights that were just replaced, as by ``use_ema``, are not published."""
         if self._fit.final_weights and getattr(self._optimizer(), "use_ema", False):
             self.model.set_weights(self._fit.final_weights)  # the average has only idle steps
+        if self._is_planned and not (self._fit.has_joined or self._epoch.begun):
+            self._failure = self._lack_of_epochs()
         self._fit = _Fit()
         is_early = self.model.stop_training  # by a callback after this one
         self._leave(publish=self._checksum() == self._epoch.checksum, is_early=is_early)
         if self._failure is not None:  # only now, since the last checkpoint is saved
             raise self._failure
+
+    def _lack_of_epochs(self) -> TrainingIncomplete | None:
+        """Return the error for a ``fit`` that had no epoch left, if the run is unfinished."""
+        ledger = ledger_in(self._mailbox)
+        if ledger is None or ledger.progress in (None, 1):
+            return None
+        return TrainingIncomplete(
+            f"fit had no epoch left, but the run holds {int(100 * (ledger.progress or 0))}% of the "
+            "job. Remove the backup that fit resumes from, or lower initial_epoch"
+        )
 
     def _checksum(self) -> int:
         last_layer = self.model.trainable_weights[-2:]

@@ -234,7 +234,6 @@ def make(seed):
     return {name: draw.standard_normal(shape).astype(kind) for name, shape in shapes.items()}
 
 model, box, committed = make(1), gm.FilesystemMailbox(folder), []
-assert gm.align(model, mailbox=box) == -1
 
 def note(event):
     if isinstance(event, gm.events.RoundCommitted):

@@ -199,6 +199,9 @@ class ShardCoordinator:
         if cursor.start is None:
             cursor = replace(cursor, start=min((cursor.end, *(at for at, _ in cursor.returned))))
         cursor = await self._without(cursor, await self._abandoned(cursor, account))
+        if not (cursor.grants or account.granted or context.poller.ending.ledger.latest):
+            # An attempt that has trained nothing does not fix the job's epochs.
+            cursor = replace(cursor, goal=self._goal(source, cursor.start or 0))
 
         is_released = grant_queue.is_released
         kept = account.kept(self._trail)  # read first: the ledger is never older than the trail
@@ -228,18 +231,21 @@ class ShardCoordinator:
         return is_written
 
     def _new_cursor(self, source: Source) -> Cursor:
-        """Begin a data set. It gets a goal if the job's epochs all lie ahead of it."""
         cycle = 1 if source.epoch is None else EPOCH_CYCLE
         first = random_epoch(source.length * cycle, self._random) if source.length else 0
         first += (source.epoch or 0) * source.pass_positions
+        start = first + source.start
+        return Cursor(start, start=start, goal=self._goal(source, first))
+
+    def _goal(self, source: Source, first: int) -> Goal | None:
+        """Return the goal of data that begins at ``first``, if all of its epochs lie ahead."""
         ledger = self._context.poller.ending.ledger
         is_fresh = bool(ledger.goals) or ledger.latest is None
         has_goal = source.job_positions and is_fresh and not source.start and ledger.total
-        goal = None
-        if has_goal and (source.given_name or not source.is_stream):
-            name = digest(source.given_name)[:16] if source.given_name else ""
-            goal = Goal((first, first + source.job_positions), name, source.is_stream)
-        return Cursor(first + source.start, start=first + source.start, goal=goal)
+        if not has_goal or (source.is_stream and not source.given_name):
+            return None
+        name = digest(source.given_name)[:16] if source.given_name else ""
+        return Goal((first, first + source.job_positions), name, source.is_stream)
 
     def _done(self, account: Account, kept: Spans) -> Spans:
         """Return the positions that every fragment holds."""
