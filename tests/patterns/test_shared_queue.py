@@ -344,7 +344,7 @@ def test_a_queue_is_read_only_inside_its_block_and_entered_only_once() -> None:
         ({"units": {"": 1}}, ValueError, "unit id"),
         ({"units": {3: 1}}, TypeError, "unit id 3"),
         ({"load": None}, TypeError, "load"),
-        ({"learner": "Not An Id"}, ValueError, "Not An Id"),
+        ({"learner": ""}, ValueError, "name"),
         ({"box": "ftp://x"}, ValueError, "ftp"),
     ],
 )

@@ -29,7 +29,7 @@ def test_the_default_number_of_fragments_follows_sync_every():
 @pytest.mark.parametrize("option", ["algorithm", "poll_interval", "compression", "learner_id"])
 def test_a_refused_option_leaves_no_folder(option, tmp_path):
     with pytest.raises((TypeError, ValueError)):
-        gm.Session({"w": np.ones(2, "f")}, tmp_path / "run", **{option: -1})
+        gm.Session({"w": np.ones(2, "f")}, tmp_path / "run", **{option: -1.5})
     assert list(tmp_path.iterdir()) == []
 
 

@@ -101,6 +101,7 @@ def test_close_writes_no_raw_values_into_a_weight_whose_parametrization_was_remo
 def test_a_change_that_keeps_the_trained_tensors_is_fine(case):
     model = adapted()
     other = adapted()
+    other.base.load_state_dict(model.base.state_dict())
     box = gm.MemoryMailbox()
     weight = model.up.weight
     with joined(model, box) as session:
