@@ -154,7 +154,7 @@ session = gm.Session(
     model, algorithm=gm.DiLoCo(2, 2), mailbox=gm.FilesystemMailbox(sys.argv[1]),
     poll_interval=0.005, learner_id="left",
 )
-for step in range(6):
+for step in range(4):  # too few for a rescue file
     model.weight = model.weight * 0.99
     session.step(samples=1)
 """

@@ -125,7 +125,7 @@ def test_list_and_status_agree_that_a_run_was_stopped(cli):
 @pytest.mark.usefixtures("patient_sessions")
 def test_verify_fork_and_delete_know_the_records(cli):
     fail("run", "a", KeyError())
-    plant(layout.settings_key("0" * 12), b"{}")
+    plant(f"{layout.SETTINGS}{'0' * 12}.json", b"{}")
     assert "ignores" not in cli("verify run").out
     assert cli("fork run fork --set total_samples=200k").status == 0
     forked = cli("status fork --json").json["status"]

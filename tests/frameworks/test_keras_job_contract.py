@@ -157,6 +157,16 @@ def test_a_finished_run_takes_a_node_that_restores_its_backup(save_freq):
     assert same(train(), result)
 
 
+def test_a_fit_without_epochs_left_does_not_pass_for_the_end_of_an_open_run():
+    def stop(epoch, logs):
+        model.stop_training = True
+
+    model = linear_model("sgd")
+    fit(model, LambdaCallback(on_epoch_end=stop), planning(), epochs=4)
+    with pytest.raises(gm.TrainingIncomplete, match="no epoch left"):
+        fit(linear_model("sgd"), planning(), epochs=4, initial_epoch=4)
+
+
 def test_a_finished_run_takes_a_saved_model_whose_callbacks_have_changed_its_optimizer():
     model = linear_model(keras.optimizers.SGD(0.01, momentum=0.9))
     cycle = LambdaCallback(on_epoch_end=lambda *_: setattr(model.optimizer, "momentum", 0.8))

@@ -281,10 +281,15 @@ class Verification:
     async def _check_states(self, run: Run, last: int) -> dict[StateRecord, Violation]:
         """Return the kept versions of the model's state that cannot be read."""
         damaged: dict[StateRecord, Violation] = {}
+        suspects = self._only
+        if suspects is not None and not any(
+            key.startswith(layout.BLOBS_STATES) for key in suspects
+        ):
+            return damaged
         payloads = payloads_in(self._exchange.mailbox)
         for state in await Retention(run, last, self._exchange.readable_round).states() or ():
             try:
-                if self._only is None or state.payload.key in self._only:
+                if suspects is None or state.payload.key in suspects:
                     await read_state(payloads, state)
             except PayloadCorrupt as error:
                 damaged[state] = Violation("payloads", state.payload.key, str(error))

@@ -54,7 +54,11 @@ class ModuleParameters(TorchParameters):
             [one for one in places(model, "buffer") if can_exchange(one.tensor)]
         )
         self._optimizers = Optimizers()
-        self._mergeable = [module for _, _, module in modules(model) if mergeable(module)]
+        self._mergeable = [
+            module
+            for _, _, module in modules(model)
+            if mergeable(module) and any(tensor.requires_grad for tensor in module.parameters())
+        ]
         self._remember_structure()
         super().__init__(torch, {place.name: place.tensor for place in trained}, {})
         self._check_masters()
