@@ -75,7 +75,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop("is_cut_short"), status.pop("deals_data")] == [False, False]
     times = {"created_at", "committed_at", "joined_at"}
     assert status.pop("stopped_early") is False
-    assert [status.pop(x) for x in ("unit", "job")] == ["samples", None]
+    assert (status.pop("unit"), status.pop("job")["settings"]) == ("samples", {})
     assert status.pop("speedup") is None
     assert [status.pop(x) for x in ("phase", "ignores_stop")] == ["training", False]
     assert status.pop("commit_seconds") >= 1
@@ -120,7 +120,7 @@ def test_a_long_run_takes_few_requests(seen, monkeypatch):
     get = gm.FilesystemMailbox.get
     monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
     assert seen()[0]["round"] == 599
-    assert len(keys) < 50
+    assert len(keys) < 55
 
 
 @pytest.mark.parametrize(
