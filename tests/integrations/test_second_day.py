@@ -200,11 +200,11 @@ def test_a_run_whose_node_has_stopped_early_is_finished_and_stays_so(train):
 @in_both_trainers
 @pytest.mark.parametrize("size", [2, 4])
 def test_a_machine_that_comes_after_an_early_stop_gets_the_runs_model(train, size):
-    stopping(train, node())
+    first = stopping(train, node())
     result = kit.commit(Script())
     late = stopping(train, node(), folder="late", size=size)
     assert len(late.rates) == 1
-    assert kit.same(kit.weights(late), result)
+    assert kit.same(kit.weights(late), kit.weights(first))
     assert kit.same(kit.commit(Script()), result)
     assert late.checkpoints
     assert main(["status", RUN]) == 0
