@@ -3,7 +3,14 @@
 import itertools
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import AsyncGenerator, Buffer, Callable, Container, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Buffer,
+    Callable,
+    Collection,
+    Mapping,
+    Sequence,
+)
 from contextlib import aclosing
 
 from gradientmail.backend.base import Backend
@@ -76,7 +83,7 @@ class Verification:
         on_payload: Callable[[int, int], object] | None,
         *,
         swept: bool,
-        only: Container[str] | None = None,
+        only: Collection[str] | None = None,
     ) -> None:
         """The arguments are those of ``verify``.
 
