@@ -534,7 +534,7 @@ def test_a_checkpoint_of_another_kind_of_optimizer_is_not_loaded():
             return {"optimizer": optimizer}
 
     lightning(WithAdam(dies_at=24))
-    assert lightning(WithAdamax()).adam_steps == list(range(12))
+    assert lightning(WithAdamax(changes=["optimizer", "schedulers"])).adam_steps == list(range(12))
 
 
 def test_another_schedule_is_another_job():

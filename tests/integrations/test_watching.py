@@ -63,6 +63,7 @@ def test_every_validation_of_lightning_reaches_the_run_without_the_metrics_of_tr
 
 @in_both_trainers
 def test_a_planning_node_counts_tokens_in_a_run_of_tokens(script, steps, caplog):
+    caplog.set_level("INFO", "gradientmail")
     first = Node(200, dies_at=2)
     first.options["count"] = "auto"
     interrupted(script, first)
@@ -70,12 +71,14 @@ def test_a_planning_node_counts_tokens_in_a_run_of_tokens(script, steps, caplog)
     interrupted(script, second := planning("b", dies_at=2))
     tokens = [sum(x != -100 for row in batch for x in row) for batch in second.batches]
     assert [samples for samples, _ in steps] == tokens
-    assert "counts labelled tokens" in caplog.text
+    assert "counts as the run does, up to its total_samples=200" in caplog.text
 
 
 def test_a_node_without_options_counts_examples_in_a_planned_run(steps):
     interrupted(transformers, planning(dies_at=2))
-    test_transformers.trained(test_transformers.GradientMailCallback(RUN))
+    second = Node(None, "b", dies_at=6)
+    second.options = {}
+    interrupted(transformers, second)
     assert [samples for samples, _ in steps] == [2] * 8
 
 
@@ -112,10 +115,11 @@ def test_a_number_counts_from_0_so_a_checkpoint_draws_a_warning(caplog):
 
 def test_a_longer_plan_is_told_the_fork_that_trains_it(caplog):
     interrupted(transformers, planning(dies_at=8))
-    interrupted(transformers, planning(dies_at=0), max_steps=22)
-    (command,) = [line.split("gradientmail ")[-1] for line in caplog.messages if "fork" in line]
+    with pytest.raises(gm.RunConfigMismatch, match="steps is 22 here, and 20 in the run") as error:
+        transformers(planning(), max_steps=22)
+    (command,) = re.findall(r"gradientmail (fork .+ total_samples=)N \(over 40\)", str(error.value))
     Path(RUN).rename("URL")
-    assert main(shlex.split(command.replace("NEW_URL", RUN))) == 0
+    assert main(shlex.split(command.replace(RUN, "URL").replace("NEW_URL", RUN) + "44")) == 0
     caplog.clear()
     assert len(transformers(planning(), max_steps=22).rates) == 22 - 8
     assert "total_samples" not in caplog.text

@@ -37,6 +37,13 @@ def _compare_length(progress: JobProgress) -> None:
         inform(f"this node counts as the run does, up to its total_samples={total or None}")
     elif plan.is_comparable and abs(plan.samples - total) > ROUNDING * total + plan.step_samples:
         inform(f"this node plans {plan.samples} samples, and follows the run, which has {total}")
+        if plan.count == "trainer" and progress.stored_unit is None:
+            detail = (
+                "the run does not record its unit: if other nodes count tokens, this node gets far "
+                "too little weight"
+            )
+            advice = 'In that case, omit total_samples="trainer"'
+            progress.worker.emit(JobCaution(subject="length", detail=detail, advice=advice))
 
 
 def _compare_position(progress: JobProgress) -> None:
