@@ -168,5 +168,5 @@ def test_two_nodes_of_the_example_share_its_steps_and_save_a_better_adapter(monk
         ).groups()
         assert float(after) < float(before)
         assert Path(out, "adapter_model.safetensors").exists()
-        assert "because the run has reached its total_samples" in output
+        assert "100% done" in output
     assert '"total_samples":400' in Path(kit.RUN, "manifest.json").read_text()

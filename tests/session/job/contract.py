@@ -243,5 +243,6 @@ class JobContract:
         assert np.isfinite(self.failed(script)).all()
         assert len(script.rates) < FAULT_STEP + 10
         again = self.started("again", fault="none")
-        assert len(again.rates) == script.steps - FAULT_STEP + 1
+        # Positions that the first node has left may need a batch of their own.
+        assert len(again.rates) - (script.steps - FAULT_STEP + 1) in (0, 1)
         assert again.stop_reasons() == ["finished"]

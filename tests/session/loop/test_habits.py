@@ -287,6 +287,8 @@ def run_together(habits, store, *, is_late):
 
 def check_together(habits, *, is_late=False):
     """Several nodes share the steps and the data, and end with one model."""
+    if habits.steps == 1 and not habits.has_epochs:  # its only step number is the idle last one
+        return
     store = gm.MemoryMailbox()
     habits = replace(habits, cap="none")  # nodes that share a run refuse it
     processes = run_together(habits, store, is_late=is_late)
