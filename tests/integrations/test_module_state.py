@@ -222,9 +222,9 @@ def sharded_restart(folder):
         strategy = ModelParallelStrategy(2, 1, save_distributed_checkpoint=False)
         return lightning(script, strategy=strategy, devices=2, size=1)
 
-    fit(WithShardedTeacher(dies_at=12))
+    fit(WithShardedTeacher(dies_at=12, buffers="local"))
     with whole_reads() as reads:
-        second = fit(WithShardedTeacher())
+        second = fit(WithShardedTeacher(buffers="local"))
     return second.at_start, [name for name, _ in reads if name.endswith(".ckpt")]
 
 
