@@ -181,7 +181,7 @@ def _copy(targets, sources):
 
 class OnLateGpu(OnGpu):
     def record_stream(self, stream):
-        self.used_on.append(stream)
+        getattr(self, "used_on", []).append(stream)  # a kernel's result is never reused
 
     def to(self, device, *_, non_blocking=False, **__):
         # PyTorch's optimizers ask for their parameters' true device, and need not wait for it.
