@@ -112,7 +112,8 @@ class Counts:
             if total is None:
                 counters.committed_tokens = self.tokens
             elif self.discarded_tokens > FORGIVEN * total:
-                counters.committed, counters.committed_tokens = self.step, self.tokens
+                counters.committed = self.step
+                counters.committed_tokens = self.tokens
         self.trail.forget(self.committed())  # or the node would wait for them at the job's end
 
     def merged(self) -> int:

@@ -181,7 +181,8 @@ class Snapshots:
         counts = self._counts
         steps, tokens = counts.unmerged(fragment.index)
         if self.is_flushing and not (steps and tokens):  # the round cannot close without a delta
-            steps, tokens = 1, 1
+            steps = 1
+            tokens = 1
         committed = counts.fragments[fragment.index].committed
         self._sending = Outgoing(
             round=round_number,

@@ -116,7 +116,8 @@ def _settings(own: Job, run: Job) -> Iterator[Difference]:
         if f"{difference.name}.".startswith(variants) and difference.short_name != "lr":
             return True
         try:
-            ours, theirs = float(difference.own), float(difference.theirs)
+            ours = float(difference.own)
+            theirs = float(difference.theirs)
         except ValueError:
             return False
         is_open = ours.is_integer() and theirs.is_integer() and not has_one_size
