@@ -1,5 +1,6 @@
 """The pages agree with the code, and what they name exists."""
 
+import ast
 import re
 import tomllib
 
@@ -81,3 +82,17 @@ def test_the_package_cites_no_page():
     cites = re.compile(r"\bdocs/|\w\.md\b")
     sources = (ROOT / "src").rglob("*.py")
     assert [path.name for path in sources if cites.search(path.read_text("utf-8"))] == []
+
+
+def test_no_message_has_a_placeholder_that_looks_like_an_address():
+    """A message has the run's real address, or says in words what belongs there."""
+
+    def messages(path):
+        nodes = list(ast.walk(ast.parse(path.read_text("utf-8"))))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        constants = (x for x in nodes if isinstance(x, ast.Constant) and x not in docstrings)
+        return [x.value for x in constants if isinstance(x.value, str)]
+
+    placeholder = re.compile(r"^URL$|NEW_URL|gradientmail \w+ URL")
+    texts = (text for path in (ROOT / "src").rglob("*.py") for text in messages(path))
+    assert list(filter(placeholder.search, texts)) == []

@@ -118,8 +118,9 @@ def test_a_longer_plan_is_told_the_fork_that_trains_it(caplog):
     with pytest.raises(gm.RunConfigMismatch, match="steps is 22 here, and 20 in the run") as error:
         transformers(planning(), max_steps=22)
     (command,) = re.findall(r"gradientmail (fork .+ total_samples=)N \(over 40\)", str(error.value))
-    Path(RUN).rename("URL")
-    assert main(shlex.split(command.replace(RUN, "URL").replace("NEW_URL", RUN) + "44")) == 0
+    Path(RUN).rename("old")
+    command = command.replace(RUN, "old").replace("<a new address>", RUN)
+    assert main(shlex.split(command + "44")) == 0
     caplog.clear()
     assert len(transformers(planning(), max_steps=22).rates) == 22 - 8
     assert "total_samples" not in caplog.text

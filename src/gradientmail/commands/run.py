@@ -207,8 +207,8 @@ def _checked_command(words: list[str]) -> list[str]:
     command = words[1:] if words[0] == "--" else words
     if shutil.which(command[0]) is None:
         raise ValueError(
-            f"cannot find the program {command[0]!r}. Usage: gradientmail run URL -- PROGRAM "
-            "ARGUMENTS"
+            f"cannot find the program {command[0]!r}. Write the mailbox's address first, then --, "
+            "and then the program with its arguments"
         )
     return command
 

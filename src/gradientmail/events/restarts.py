@@ -16,7 +16,7 @@ class TakenOut(Event):
     def __str__(self) -> str:
         return (
             f"{self.learner} was removed from the run, so its steps are not merged. To let it "
-            f"rejoin, use gradientmail stop URL --node {self.learner} --cancel"
+            f"rejoin, use gradientmail stop <this run's address> --node {self.learner} --cancel"
         )
 
 

@@ -91,7 +91,7 @@ def refuse_second() -> None:
         raise GradientMailError(
             "this command starts a second training job, whose model would be overwritten by the "
             "result of the first. To give each job a run of its own, start the command with "
-            "gradientmail run NEW_URL --sweep"
+            "gradientmail run <a new address> --sweep"
         )
 
 

@@ -5,6 +5,7 @@ takes a lease. A script may pass its loop or its data only after joining, and th
 compared in the same way, before it trains on them.
 """
 
+import shlex
 import sys
 import time
 from collections.abc import Callable, Container, Iterable
@@ -95,8 +96,9 @@ class Admission:
         self._parameters = parameters
         self._learner = learner
         self._ranks = ranks
-        self._address = address
-        self._where = f"the run at {self._address or 'this address'}"
+        self._argument = shlex.quote(address) if address else "<this run's address>"
+        """The address as the argument of a command."""
+        self._where = f"the run at {address or 'this address'}"
         self._fingerprints = parameters.fingerprints()
         self._frozen = frozen_of(self._fingerprints, model)
         trained = sum(spec.count for spec in parameters.schema)
@@ -287,14 +289,14 @@ class Admission:
             f"{self._where} {state}, so this script would train nothing, and get the old model.\n"
             "For a new or edited job, use a new address.\n"
             "To get the run's model, call gm.align, or run: gradientmail export "
-            f"{self._address or 'URL'} model.safetensors\n"
+            f"{self._argument} model.safetensors\n"
             f"{self._fork_advice() if is_finished else go_on}\n"
             f"If this is a restart of the same job, pass {restart}. It then loads the final model."
         )
 
     def _fork_advice(self) -> str:
         total = self._run.algorithm.total_samples
-        command = f"gradientmail fork {self._address or 'URL'} NEW_URL"
+        command = f"gradientmail fork {self._argument} <a new address>"
         advice = f"To start it from the run's model, train in a fork: {command} --new-job"
         if total:
             advice += f"\nTo lengthen the run's job: {command} --set total_samples=N (over {total})"
