@@ -196,22 +196,6 @@ def periods() -> str:
     return table(("parameters", "Mbit/s", "sync interval", "with `merge`"), rows)
 
 
-def ssh_periods() -> str:
-    """The periods that ``doctor`` finds over ssh, beside those in a bucket."""
-    jobs = (
-        ("124 M", 124 * 10**6, "20 up, 100 down", (20, 100), (2, 4)),
-        ("1 B", 10**9, "500", (500, 500), (2, 4, 8)),
-    )
-    rows = []
-    for name, parameters, link, speeds, fleets in jobs:
-        for nodes in fleets:
-            plan = Workload(nodes=nodes, parameters=parameters, over_ssh=True)
-            ssh, _, merged, bucket = choices(plan.with_options(gm.DiLoCo.auto()), *speeds)
-            periods = (shown_seconds(estimate.seconds) for estimate in (ssh, bucket, merged))
-            rows.append((name, link, str(nodes), *periods))
-    return table(("parameters", "Mbit/s", "nodes", "ssh", "bucket", "bucket with `merge`"), rows)
-
-
 PARTS: dict[str, Callable[[], str]] = {
     "diloco": diloco,
     "plain_diloco": plain_diloco,
@@ -220,7 +204,6 @@ PARTS: dict[str, Callable[[], str]] = {
     "errors": errors,
     "records": record_fields,
     "periods": periods,
-    "ssh_periods": ssh_periods,
     **{module.__name__.rpartition(".")[2]: partial(command, module) for module in COMMANDS},
 }
 

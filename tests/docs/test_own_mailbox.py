@@ -1,4 +1,4 @@
-"""The store of docs/storage.md passes the contract, by the tests that the page shows."""
+"""The store of docs/own-mailbox.md passes the contract, by the tests that the page shows."""
 
 from pathlib import Path
 from typing import Any
@@ -9,7 +9,7 @@ from tests.docs.pages import snippets
 import gradientmail as gm
 from gradientmail.mailbox.description import description_of
 
-STORE, CONTRACT = snippets("docs/storage.md")["Writing a mailbox"]
+STORE, CONTRACT = snippets("docs/own-mailbox.md")[""]
 shown: dict[str, Any] = {"__name__": __name__}
 exec(STORE + CONTRACT, shown)
 TestSqliteMailbox = shown["TestSqliteMailbox"]

@@ -4,7 +4,6 @@ import re
 import shlex
 import sys
 from pathlib import Path
-from unittest.mock import Mock
 
 import torch
 from tests.docs.pages import ROOT, SETUP, snippets
@@ -18,16 +17,14 @@ ENDING = "Get an alert, export the model and shut down"
 def test_the_script_trains_and_the_commands_work(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", ["train.py", "run", "a"])
-    monkeypatch.setitem(sys.modules, "wandb", Mock())
     blocks = snippets("docs/rented-machines.md")
     exec(SETUP + blocks["Prepare the job"][0], names := {})
     assert names["session"].progress == 1
-    assert names["tracker"].log.called
 
     page = PAGE.replace("ssh://a/~/run", "run")
     pattern = r"^(?:\$ )?\s*gradientmail ((?:status|export|report) [^>&\n]*)"
     commands = dict.fromkeys(map(str.strip, re.findall(pattern, page, re.MULTILINE)))
-    assert [main(shlex.split(command)) for command in commands] == [0] * 5
+    assert [main(shlex.split(command)) for command in commands] == [0] * 4
     shown = capsys.readouterr().out
     assert re.search(r"^held_out_loss .* \(the global weights at", shown, re.MULTILINE)
     assert re.search(r"^a +finished", shown, re.MULTILINE)
