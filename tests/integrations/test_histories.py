@@ -127,7 +127,10 @@ def live_through(start, trainer, seed, home, plain):
         if trainer == "transformers":  # Lightning also keeps the node's own best file
             assert main(["export", mailbox, str(home / "best.safetensors"), "--best"]) == 0
             exported = load_file(home / "best.safetensors")["weight"]
-            assert torch.equal(load_file(out / "model.safetensors")["weight"], exported)
+            is_runs_best = torch.equal(load_file(out / "model.safetensors")["weight"], exported)
+            # If rounds were far apart, the node's own checkpoint may be the better one.
+            is_own_best = best_loss(trainer, out) == pytest.approx(min(journal(folder, "saved")))
+            assert is_runs_best or is_own_best
         lag = 0.1 if trainer == "transformers" else 1e-6  # global weights are not the saved ones
         assert best_loss(trainer, out) <= min(journal(folder, "saved")) + lag
         for own in (out, *out.glob("_node-*")):

@@ -269,8 +269,8 @@ class MainWorker(Worker):
 
     def note_batches(self, batches: int) -> None:
         """Note that the script has trained on some batches, with or without optimizer steps."""
-        if self._optimizers is not None:
-            self._optimizers.skipped_steps.count(batches)
+        if (optimizers := self._optimizers) is not None:  # a signal handler may close at any line
+            optimizers.skipped_steps.count(batches)
 
     def count_steps(self) -> int:
         """The learner's steps."""

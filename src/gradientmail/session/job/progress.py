@@ -53,6 +53,8 @@ class JobProgress:
         self._own_share = 0.0
         """The fraction of the job that the node's own steps count as."""
         self._unconverted = 0.0
+        self._has_seen_others = worker.run_state.live > 1
+        """Whether another node may have held a part of the data. It may have died since."""
 
     # Length and unit
 
@@ -96,7 +98,8 @@ class JobProgress:
         one_step = 1 / self.plan.steps
         of_others = self.share - self._share_at_join - self._own_share
         planned = max(self._share_at_join, self.plan.done * one_step) + self._own_share
-        return of_others < one_step and planned < 1 - one_step / 2
+        is_alone = of_others < one_step and not self._has_seen_others
+        return is_alone and max(planned, self.share) < 1 - one_step / 2
 
     def has_end(self, steps: float) -> bool:
         """Whether both the run and a plan of this many ``steps`` have a finite length.
@@ -131,9 +134,10 @@ class JobProgress:
 
     def update(self, own_steps: int, own_samples: float) -> None:
         """Record the steps and samples of this node, with all its ranks, since it joined."""
+        run_state = self.worker.run_state
+        self._has_seen_others |= run_state.live > 1
         if self.length:
-            scale = self.worker.run_state.scale
-            self._own_share += scale * (own_samples - self._own_samples) / self.length
+            self._own_share += run_state.scale * (own_samples - self._own_samples) / self.length
         self._own_steps = own_steps
         self._own_samples = own_samples
         self._step_samples = self._fixed_step_samples or own_samples / own_steps
