@@ -345,3 +345,7 @@ def test_steps_that_span_epochs_are_counted_from_epoch_1(batches, resumes):
 
 def test_a_late_nodes_second_step_may_be_skipped_in_a_loop_over_steps():
     check_in_turn(Habits(loop="steps", epochs=2, batches=17, overflows=(1,)))
+
+
+def test_a_skipped_first_step_does_not_look_like_steps_that_span_epochs():
+    check_alone(Habits(epochs=2, batches=10, accumulation=4, overflows=(0,)))

@@ -4,6 +4,7 @@ To a hook, a step that a ``GradScaler`` skips looks like accumulated batches. Bu
 only lengthens the gap between two others, so the accumulation is the *smallest* gap so far.
 """
 
+import math
 from dataclasses import replace
 
 from gradientmail.session.loop.timeline import Rest, Timeline
@@ -52,12 +53,18 @@ class StepPattern:
             return replace(timeline, rest=Rest.STEPPED)
         if has_epochs or self.steps or gap == accumulation or position - gap == timeline.origin:
             # Otherwise the first step number may have been in the middle of a step.
-            self._smallest = min(self._smallest or gap, gap)
+            self._smallest = min(self._smallest or gap, self._without_left_over())
         if not (self.is_adopted and not self.steps and gap % accumulation == 0):
             accumulation = self._smallest or accumulation
         if self.open % accumulation and not gap % accumulation:
             rest = Rest.CARRIED
         return replace(timeline, accumulation=accumulation, rest=rest)
+
+    def _without_left_over(self) -> int:
+        """The gap, less the last epoch's batches if the steps so far fit better without them."""
+        smallest = self._smallest
+        fits_better = math.gcd(smallest, self.open) > math.gcd(smallest, self.gap)
+        return self.open if self.open and fits_better else self.gap
 
     def fix(self) -> None:
         """Stop fitting, since the loop repeats its last steps."""
