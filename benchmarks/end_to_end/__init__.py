@@ -1,0 +1,1 @@
+"""Real processes beside the plain script, through each interface."""
