@@ -326,3 +326,44 @@ def test_a_node_that_does_not_shard_its_data_cannot_join_another():
         with pytest.raises(RuntimeError, match=r"callback\.shard"):
             fit(new_model(1), GradientMailCallback("run"))
         assert fit(new_model(1), GradientMailCallback("run", deal=False))["loss"]
+
+
+def fit_sharded(model, *data, epochs=1, others=(), **options):
+    callback = GradientMailCallback("run", total_samples="trainer", **options)
+    sharded = callback.shard(*data, batch_size=4)
+    model.fit(sharded, epochs=epochs, callbacks=[callback, *others], verbose=0)
+
+
+def test_a_node_with_other_arrays_is_refused():
+    fit_sharded(new_model(), X, Y)
+    fit_sharded(new_model(1), X, Y, restart=True)
+    with pytest.raises(gm.RunConfigMismatch, match="field"):
+        fit_sharded(new_model(1), X, -Y, restart=True)
+
+
+def test_a_sharded_data_set_keeps_its_epoch_hooks():
+    class Resampled(keras.utils.PyDataset):
+        num_batches = 10
+        ends = 0
+
+        def __getitem__(self, index):
+            return X[index::40], Y[index::40]
+
+        def on_epoch_end(self):
+            self.ends += 1
+
+    plain, sharded = Resampled(), Resampled()
+    new_model().fit(plain, epochs=3, verbose=0)
+    fit_sharded(new_model(), sharded, epochs=3)
+    assert sharded.ends >= 3 <= plain.ends
+
+
+def test_a_restart_cannot_begin_the_optimizers_schedule_again():
+    def scheduled():
+        return new_model(optimizer=SGD(keras.optimizers.schedules.PolynomialDecay(0.01, 80, 0.0)))
+
+    first = scheduled()
+    stop = LambdaCallback(on_epoch_end=lambda *_: setattr(first, "stop_training", True))
+    fit_sharded(first, X, Y, epochs=2, others=[stop])
+    with pytest.raises(RuntimeError, match="learning_rate="):
+        fit_sharded(scheduled(), X, Y, epochs=2)

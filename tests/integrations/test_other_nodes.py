@@ -55,7 +55,7 @@ def with_transformers(name, alpha=8, checkpoint=None, **arguments):
         ({"alpha": 32}, "adapter.default.lora_alpha is 32 here, and 8"),
         ({"max_steps": 80}, "steps is 80 here, and 40"),
         ({"max_grad_norm": 0.01}, "trainer.max_grad_norm is 0.01 here"),
-        ({"seed": 1}, "trainer.seed is 1 here"),
+        ({"seed": 1}, None),
         ({"per_device_train_batch_size": 4, "max_steps": 20, "learning_rate": 0.02}, None),
         ({"gradient_accumulation_steps": 2, "max_steps": 20, "warmup_steps": 2}, None),
         ({"bf16": True, "gradient_checkpointing": True, "optim": "adamw_torch"}, None),

@@ -117,7 +117,7 @@ def test_a_longer_plan_is_told_the_fork_that_trains_it(caplog):
     interrupted(transformers, planning(dies_at=8))
     with pytest.raises(gm.RunConfigMismatch, match="steps is 22 here, and 20 in the run") as error:
         transformers(planning(), max_steps=22)
-    (command,) = re.findall(r"gradientmail (fork .+ total_samples=)N \(over 40\)", str(error.value))
+    (command,) = re.findall(r"40 samples: gradientmail (fork .+ total_samples=)N", str(error.value))
     Path(RUN).rename("old")
     command = command.replace(RUN, "old").replace("<a new address>", RUN)
     assert main(shlex.split(command + "44")) == 0

@@ -260,12 +260,13 @@ class GradientMailCallback(keras.callbacks.Callback):
             done=fit.steps_done,
             epochs=self.params["epochs"],
         )
+        fingerprint = None if self._data is None else self._data.fingerprint
         session = planned_session.PlannedSession(
             self.model,
             self._mailbox,
             options,
             plan,
-            statement=planned_session.statement_of(self._job(plan), plan),
+            statement=planned_session.statement_of(self._job(plan), plan, fingerprint),
         )
         self.session = session
         fit.session = session
@@ -286,7 +287,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         return session
 
     def _check_habits(self, session: planned_session.PlannedSession) -> None:
-        """Warn a lone node of what would spoil a shared run. Raise on one that joins another."""
+        """Warn a lone node of what would spoil a shared run. Raise on one that comes later."""
         worker = session.job.worker
         optimizer = self._optimizer()
         has_schedule = optimizer and not isinstance(optimizer.learning_rate, keras.Variable)
@@ -294,9 +295,10 @@ class GradientMailCallback(keras.callbacks.Callback):
             UNSHARDED: self._deal and self._data is None,
             OWN_SCHEDULE: has_schedule and session.progress is not None,
         }
+        begins_again = worker.run_state.rounds_seen >= 0 and self._has_new_optimizer()
         for habit, is_found in habits.items():
             if is_found and not worker.run_state.is_finished:
-                if worker.run_state.live > 1:
+                if worker.run_state.live > 1 or (habit is OWN_SCHEDULE and begins_again):
                     raise refusal(habit)
                 worker.emit(habit)
 
@@ -317,14 +319,18 @@ class GradientMailCallback(keras.callbacks.Callback):
     def _initial_config(self) -> dict[str, Any]:
         """Return the optimizer's configuration; empty if earlier training may have changed it."""
         optimizer = self._optimizer()
-        if optimizer is None or self._epoch.number > 0:
-            return {}
-        if keras.ops.convert_to_numpy(optimizer.iterations) > self._epoch.batches:
+        if self._epoch.number > 0 or not self._has_new_optimizer():
             return {}
         try:
             return optimizer.get_config()
         except Exception:  # the script's own optimizer or schedule need not have one
             return {}
+
+    def _has_new_optimizer(self) -> bool:
+        """Whether the optimizer has made no step before this ``fit``."""
+        optimizer = self._optimizer()
+        steps = None if optimizer is None else keras.ops.convert_to_numpy(optimizer.iterations)
+        return steps is not None and steps <= self._epoch.batches
 
     def _optimizer(self) -> Any:
         """Return the model's optimizer, without the wrapper that scales the loss."""

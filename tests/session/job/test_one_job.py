@@ -21,7 +21,9 @@ from torch.utils.data import DataLoader, Dataset
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.exchange import layout
+from gradientmail.exchange.jobs import Job as Description
 from gradientmail.session.job import admission
+from gradientmail.session.job.comparison import differences
 from gradientmail.session.job.settings import shared
 
 INPUTS = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
@@ -199,6 +201,26 @@ def test_an_attempt_that_has_trained_nothing_fixes_no_setting_and_no_length():
     Job(rate=0.1, epochs=3, deal=False).run(4)
     with pytest.raises(gm.RunConfigMismatch, match=r"(?s)2 here, and 3.*0\.01 here, and 0\.1 in"):
         Job(deal=False).run()
+
+
+def test_data_may_be_repaired_after_an_attempt_that_has_trained_nothing():
+    with pytest.raises(IndexError):
+        Job(labels=(1, 2, 3), rows=range(100)).run(learner_id="attempt")
+    result = Job().run()
+    assert Job().run(restart=True) == result
+    with pytest.raises(gm.RunConfigMismatch, match="100 examples here, and 96"):
+        Job(rows=range(100)).run(restart=True)
+
+
+@pytest.mark.parametrize(("steps", "is_refused"), [(20, False), (40, False), (80, True)])
+def test_a_larger_batch_explains_only_fewer_steps(steps, is_refused):
+    run = Description(steps=40, batching=(16, 1, 1))
+    assert bool(differences(Description(steps=steps, batching=(32, 1, 1)), run)) == is_refused
+
+
+def test_a_models_probabilities_are_compared_whatever_their_names():
+    settings = {"drop_path_rate": 0.4, "mask_time_prob": 0.05, "path": 3, "max_time": 0.5}
+    assert shared("model", settings).keys() == {"model.drop_path_rate", "model.mask_time_prob"}
 
 
 def test_named_data_may_differ_from_other_names_but_not_in_length_from_its_own():

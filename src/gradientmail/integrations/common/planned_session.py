@@ -24,9 +24,6 @@ type TotalSamples = Literal["trainer"] | int | None
 type Fingerprinting = Callable[[int], dict[str, DataDescription]]
 """Returns the ``Job.data`` of a node with this many ranks."""
 
-SEEDS = ("trainer.seed", "trainer.data_seed")
-"""Unless the run shards their data, nodes need seeds of their own."""
-
 _trained = WeakValueDictionary[int, Any]()
 """By ``id``, the models that a trainer of this process has trained in a run."""
 
@@ -118,21 +115,18 @@ class PlannedSession(Session):
         self._lifecycle.note_weights(are_commit=are_commit)
 
 
-def statement_of(job: Job, plan: JobPlan, fingerprint: Fingerprinting = lambda _: {}) -> Statement:
+def statement_of(job: Job, plan: JobPlan, fingerprint: Fingerprinting | None = None) -> Statement:
     """Add a trainer's length and data to ``job``, as far as they are the run's.
 
     In a run without a length, each node reads data of its own.
     """
 
     def describe(ranks: int, has_length: bool) -> Job:
-        data = fingerprint(ranks) if has_length else {}
-        own = () if "" in data else SEEDS
         return replace(
             job,
             epochs=job.epochs if plan.sets_length else 0,
             steps=int(plan.steps) if plan.sets_length else 0,
-            settings={name: value for name, value in job.settings.items() if name not in own},
-            data=data,
+            data=fingerprint(ranks) if fingerprint and has_length else {},
         )
 
     return Statement(describe)

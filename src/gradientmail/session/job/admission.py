@@ -35,8 +35,10 @@ from gradientmail.utils.process_start import started_at
 MOST_SHOWN = 8
 """An error lists at most this many differences."""
 
-_REPLACED = ("length", "settings")
+_REPLACED = ("length", "settings", "data")
 """The parts of a description that a node replaces, if nothing was ever trained by them."""
+SEEDS = ("trainer.seed", "trainer.data_seed")
+"""Nodes may have seeds of their own. They only show that one process has begun a second trial."""
 
 _joined = set[str]()
 """The ids of the runs that this process has joined."""
@@ -168,6 +170,8 @@ class Admission:
             known = [stored] if stored else await upgrade.descriptions(mailbox, self._run.manifest)
             described = min(known, key=lambda each: len(differences(own, each.job)))
             found = differences(own, described.job)
+            if not (self._is_finished and self._exchange.run_id in _joined):
+                found = [each for each in found if each.name not in SEEDS]
             named = [each for each in found if each.is_among(self._intent.changes)]
             stated = [each for each in found if each in named or any(map(each.repeats, named))]
             if found and await self._is_unused():
@@ -288,8 +292,7 @@ class Admission:
         return RunConfigMismatch(
             f"{self._where} {state}, so this script would train nothing, and get the old model.\n"
             "For a new or edited job, use a new address.\n"
-            "To get the run's model, call gm.align, or run: gradientmail export "
-            f"{self._argument} model.safetensors\n"
+            f"To get the run's model: gradientmail export {self._argument} model.safetensors\n"
             f"{self._fork_advice() if is_finished else go_on}\n"
             f"If this is a restart of the same job, pass {restart}. It then loads the final model."
         )
@@ -297,9 +300,11 @@ class Admission:
     def _fork_advice(self) -> str:
         total = self._run.algorithm.total_samples
         command = f"gradientmail fork {self._argument} <a new address>"
-        advice = f"To start it from the run's model, train in a fork: {command} --new-job"
+        advice = f"To start a new job from the run's model, make a fork: {command} --new-job"
         if total:
-            advice += f"\nTo lengthen the run's job: {command} --set total_samples=N (over {total})"
+            advice += (
+                f"\nTo lengthen the run's job of {total} samples: {command} --set total_samples=N"
+            )
         return advice
 
 
@@ -317,7 +322,8 @@ def _revised(run: Job, own: Job, stated: list[Difference], *, is_first: bool) ->
     Settings are taken whole, since they suit one batching. A frozen tensor that may differ is no
     longer compared.
     """
-    is_changed = any(each.part in _REPLACED for each in stated)
+    parts = {each.part for each in stated}
+    is_changed = not parts.isdisjoint(_REPLACED)
     base = own if own.settings and (is_first or is_changed or not run.settings) else run
     if base is own and not (own.epochs or own.steps):  # a node that leaves the length to the run
         base = replace(own, epochs=run.epochs, steps=run.steps * (own.batching == run.batching))
@@ -325,4 +331,5 @@ def _revised(run: Job, own: Job, stated: list[Difference], *, is_first: bool) ->
     # Without a description, ``run`` has all tensors of the manifest, and not only the constants.
     names = own.frozen.keys() & run.frozen if is_first and own.frozen else run.frozen.keys()
     frozen = {name: run.frozen[name] for name in sorted(names) if f"frozen.{name}" not in released}
-    return replace(base, data=own.data | run.data, frozen=frozen)
+    data = run.data | own.data if "data" in parts else own.data | run.data
+    return replace(base, data=data, frozen=frozen)

@@ -73,6 +73,11 @@ def _factor(ratios: list[float]) -> float:
     return math.prod(max(ratio, 1 / ratio) for ratio in ratios) if ratios else math.inf
 
 
+def _towards(ratios: list[float], *, is_larger: bool) -> list[float]:
+    """Keep the ratios that make the node's step larger than the run's, or those that shrink it."""
+    return [ratio if (ratio > 1) == is_larger else 1.0 for ratio in ratios]
+
+
 def _is_within(own: float, theirs: float, factor: float) -> bool:
     """Whether two numbers differ by at most ``factor``. Scripts round whole ones."""
     low, high = sorted((abs(own), abs(theirs)))
@@ -87,7 +92,8 @@ def _length(own: Job, run: Job) -> Iterator[Difference]:
         if own.epochs != run.epochs:
             yield Difference("length", "the number of epochs", f"{own.epochs:g}", f"{run.epochs:g}")
     elif own.steps and run.steps:
-        is_scaled = _is_within(own.steps, run.steps, _factor(_ratios(own, run)))
+        causes = _towards(_ratios(own, run), is_larger=own.steps < run.steps)
+        is_scaled = _is_within(own.steps, run.steps, _factor(causes))
         if not (is_scaled or _has_other_data(own, run)):
             yield Difference("length", "the number of steps", str(own.steps), str(run.steps))
 
@@ -124,7 +130,7 @@ def _settings(own: Job, run: Job) -> Iterator[Difference]:
         is_scaled = SCALED.search(difference.name) is not None
         causes = ratios
         if difference.short_name in _RATES:  # a larger batch explains no lower rate
-            causes = [ratio if (ratio > 1) == (ours > theirs) else 1.0 for ratio in ratios]
+            causes = _towards(ratios, is_larger=ours > theirs)
         return is_scaled and (is_open or _is_within(ours, theirs, _factor(causes)))
 
     explained = list(filter(is_explained, found))
@@ -157,7 +163,7 @@ def _data(own: Job, run: Job) -> Iterator[Difference]:
         if ours.length == theirs.length:
             fields = [] if ours.name else list(differing_fields(ours, theirs).items())
             for field, hashes in fields[:1]:
-                yield Difference("data", f"the fingerprint of the data's field {field!a}", *hashes)
+                yield Difference("data", f"the hash of the examples' field {field!a}", *hashes)
         elif not _is_cut_to_batches(ours, theirs, own, run):
             name = f"the data {ours.name!r}" if ours.name else "the data"
             sizes = (f"{data.length} {data.order}" for data in (ours, theirs))

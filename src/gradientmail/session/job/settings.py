@@ -35,6 +35,8 @@ SCALED = re.compile(r"^(optimizer|schedul)|lr|learning_rate|warmup|decay|adam_|s
 """The settings that scripts scale with the batch size. They may differ by as much as that does."""
 
 _MAY_DIFFER = re.compile(rf"[._]({'|'.join(' '.join(MAY_DIFFER.values()).split())})($|[._])")
+_CHANCE = re.compile(r"[._](drop_path|dropout|prob|probability)($|[._])")
+"""These are the model's, whatever other words their names have, as in ``mask_time_prob``."""
 _HARMLESS = re.compile(r"[-+.\de]+|\[[\d, ]*\]|True|False|None|[a-z][a-z\d_]{0,23}|[A-Z_]{1,24}")
 """Numbers and short words. Any other text may be a path or a secret, whatever its name."""
 LONGEST = 64
@@ -65,7 +67,7 @@ def shared(name: str, value: object) -> Settings:
     return {
         key: text
         for key, text in flattened(name, value).items()
-        if not _MAY_DIFFER.search(key) and _HARMLESS.fullmatch(text)
+        if (_CHANCE.search(key) or not _MAY_DIFFER.search(key)) and _HARMLESS.fullmatch(text)
     }
 
 
