@@ -41,4 +41,4 @@ class FeatureOff(Caution):
 
 @event_class(WARNING)
 class RankCaution(Caution):
-    """A rank waits long for another, or the ranks of a model do not form one node."""
+    """A rank waits long for another."""

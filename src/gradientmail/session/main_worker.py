@@ -54,7 +54,7 @@ from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.admission import Admission, Statement
 from gradientmail.session.job.job_worker import JoinResult, StoreRequest
 from gradientmail.session.nan_recovery import NanCounter
-from gradientmail.session.ranks.process_group import has_ranks, suggest_group
+from gradientmail.session.ranks.process_group import check_no_replicas, has_ranks
 from gradientmail.session.worker import NOTHING_SAVED, Ending, SessionArguments, Worker
 from gradientmail.utils import open_sessions
 from gradientmail.utils.clock import at_once, inline
@@ -190,7 +190,7 @@ class MainWorker(Worker):
         if leader is None:
             backend = backend_for(arguments.model)
             self.parameters = bound(backend, arguments.model, arguments.binding)
-            suggest_group(arguments.model, emit)
+            check_no_replicas(arguments.model)
         else:
             backend, self.parameters = leader.bind()
         if arguments.binding.buffers is None and _is_for_published_nodes(arguments):

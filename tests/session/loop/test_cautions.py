@@ -108,7 +108,7 @@ def test_a_script_that_states_that_its_rate_follows_the_run_is_not_warned(make, 
 
 @pytest.mark.parametrize("is_stated", [False, True])
 @pytest.mark.parametrize("is_after_pass", [False, True])
-def test_a_step_on_the_rest_of_an_epoch_needs_the_accumulation(is_stated, is_after_pass):
+def test_a_step_on_the_rest_of_an_epoch_counts(is_stated, is_after_pass):
     script = Script(batch_size=4, epochs=8)
     session = script.session(gm.MemoryMailbox(), scheduler=script.scheduler)
     loader = session.shard(script.loader, accumulation=5 if is_stated else None)
@@ -121,7 +121,7 @@ def test_a_step_on_the_rest_of_an_epoch_needs_the_accumulation(is_stated, is_aft
         if is_after_pass:
             script.update()
             script.scheduler.step()
-    assert script.cautions() == ([] if is_stated else ["accumulation"])
+    assert script.cautions() == []
     assert (session.global_step, session.progress) == (10, 1)
 
 

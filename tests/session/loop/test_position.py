@@ -3,6 +3,7 @@
 import itertools
 import math
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -211,15 +212,66 @@ def test_a_node_that_began_alone_raises_before_it_skips_a_number():
     assert numbers == list(range(len(numbers)))
 
 
-def test_steps_of_different_sizes_are_reported():
+@pytest.mark.parametrize("manual_lr", [False, True])
+def test_steps_of_different_sizes_are_reported_if_the_rate_may_follow_them(manual_lr):
     script = Script(batch_size=2)
-    session = script.session(gm.MemoryMailbox())
+    session = script.session(gm.MemoryMailbox(), manual_lr=manual_lr)
     loader = session.shard(script.loader)
     for _ in session.epochs(2):
         for index, rows in enumerate(loader):
             if index % 3:
                 script.step(rows)
-    assert script.cautions() == ["uneven steps"]
+    assert script.cautions() == ["uneven steps"] * manual_lr
+
+
+@pytest.mark.parametrize("batches", [24, 22])
+def test_a_script_that_steps_on_each_epochs_first_batch_has_the_plain_global_step(batches):
+    script = Script()
+    session = script.session(gm.MemoryMailbox(), manual_lr=True)
+    loader = session.shard(DataLoader(ROWS[: 4 * batches], 4))
+    for _ in session.epochs(4):
+        for index, rows in enumerate(loader):
+            script.loss(rows).backward()
+            if index % 4 == 0:
+                script.update()
+    assert (session.global_step, len(script.rates), script.cautions()) == (24, 24, [])
+    assert all(script.rates)
+
+
+def test_the_scheduler_of_an_unknown_optimizer_is_refused_after_a_restart():
+    script = Script()
+    session = script.session(run_at(30, 48))
+    with_decay(script)
+
+    def train():
+        for _ in session.steps(48, samples=8, every=()):
+            script.step()
+            script.scheduler.step()
+
+    with pytest.raises(RuntimeError, match="scheduler="), session:
+        train()
+
+
+@pytest.mark.parametrize("reads_again", [False, True])
+def test_a_length_that_may_have_been_meant_for_a_whole_pass_is_refused(reads_again):
+    script = Script()
+    session = script.session(run_at(30, 48))
+    loader = session.shard(script.loader)
+    lengths = []
+
+    def train():
+        for _ in session.epochs(4):
+            for rows in loader:
+                script.step(rows)
+            lengths.append(len(loader))
+            lengths.append(sum(1 for _ in loader))
+            if reads_again:
+                lengths.append(len(loader))
+
+    refusal = pytest.raises(RuntimeError, match="Evaluate on")
+    with nullcontext() if reads_again else refusal, session:
+        train()
+    assert lengths == ([6, 12, 12, 12, 12, 12] if reads_again else [6, 12])
 
 
 def test_a_node_that_reads_the_very_batches_of_a_live_one_is_refused():

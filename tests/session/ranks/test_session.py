@@ -428,21 +428,16 @@ def test_an_error_reaches_a_slow_rank_as_itself(tmp_path):
 
 
 def without_a_group(folder):
-    heard = []
-    options = QUICK | {"callbacks": [heard.append]}
     model = Training("ddp").model
-    if dist.get_rank() == 0:
-        gm.Session(model, folder, **options).close()
-    with gm.Session(net(), folder, **options) as session:
-        hints = [str(event) for event in heard if isinstance(event, gm.events.RankCaution)]
-        return session.learner_id, hints
+    with pytest.raises(ValueError, match=r"group=torch\.distributed\.group\.WORLD"):
+        gm.Session(model, folder, **QUICK)
+    with gm.Session(net(), folder, **QUICK) as session:
+        return session.learner_id
 
 
-def test_without_a_group_a_process_is_a_node_and_ddp_gets_a_hint(tmp_path):
-    (first, (hint,)), (second, nothing) = on_ranks(2, without_a_group, tmp_path)
+def test_without_a_group_a_process_is_a_node_and_ddp_is_refused(tmp_path):
+    first, second = on_ranks(2, without_a_group, tmp_path)
     assert first != second
-    assert "group=torch.distributed.group.WORLD" in hint
-    assert nothing == []
 
 
 def refused(folder):

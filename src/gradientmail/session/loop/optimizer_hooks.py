@@ -83,6 +83,10 @@ class StepListener(Protocol):
         """The optimizer has updated the weights."""
         ...
 
+    def after_unknown_step(self, optimizer: object) -> None:
+        """The iteration's first step on the model was one of an optimizer that was not given."""
+        ...
+
     def after_replay(self) -> None:
         """A step has fired no hook, so its learning rate was not scaled."""
         ...
@@ -183,6 +187,8 @@ class OptimizerHooks:
         if not self.stepped and not self._parameters.isdisjoint(map(id, trained_by([optimizer]))):
             self.stepped.add(id(optimizer))
             self.fired += 1
+            if id(optimizer) not in self._given:
+                self._listener.after_unknown_step(optimizer)
 
     def end_iteration(self) -> None:
         """If the iteration has fired no hook, find out whether it has replayed a step."""

@@ -70,6 +70,10 @@ class BatchReader[T]:
         """How often the script has called ``len``."""
         self._pass_length: int | None = None
         """The batches in the training pass that has just ended, by which scripts divide sums."""
+        self._has_told_share = False
+        """Whether the script's last ``len`` was that of such a pass, and not the whole loader's."""
+        self.may_have_misled = False
+        """Whether a whole pass has followed that, and no further ``len``."""
         self.is_companion = False
         """Whether the script reads it beside the loader whose passes are the epochs."""
         self._loop = loop
@@ -91,10 +95,14 @@ class BatchReader[T]:
     def length_for_script(self) -> int:
         """Return the loader's length, and note that the script has asked for it."""
         self.length_reads += 1
+        self.may_have_misled = False
+        self._has_told_share = self._pass_length not in (None, len(self.loader))
         return self._pass_length or len(self.loader)
 
-    def forget_pass(self) -> None:
+    def forget_pass(self, *, begins_another: bool = False) -> None:
         """Let the script see the loader's whole length again."""
+        self.may_have_misled = begins_another and (self._has_told_share or self.may_have_misled)
+        self._has_told_share = False
         self._pass_length = None
 
     def begin_pass(

@@ -1,10 +1,12 @@
 """Measures how many iterations a script makes in an optimizer step.
 
 To a hook, a step that a ``GradScaler`` skips looks like accumulated batches. But a skipped step
-only lengthens the gap between two others, so the accumulation is the *smallest* gap so far.
+only lengthens the gap between two others, so the accumulation is the *smallest common* gap. A rare
+short one is no accumulation: ``if index % 4 == 0`` makes its first step after one batch.
 """
 
 import math
+from collections import Counter
 from dataclasses import replace
 
 from gradientmail.session.loop.timeline import Rest, Timeline
@@ -26,8 +28,13 @@ class StepPattern:
         """The iterations since the last step, including the current one."""
         self.open = 0
         """Those of them that are in the current pass."""
+        self._is_first_of_pass = False
         self.steps = 0
         self._smallest = 0
+        """The smallest gap that is at least half as frequent as any other."""
+        self._gaps = Counter[int]()
+        self._measured: int | None = None
+        """What the open iterations count as in ``_gaps``, if not as ``gap``."""
         self._unusual = 0
 
     @property
@@ -49,11 +56,15 @@ class StepPattern:
         rest = timeline.rest
         ends_epoch = has_epochs and position == timeline.start_of(timeline.epoch_of(position))
         is_short = self.open % accumulation == timeline.epoch_length % accumulation != 0
-        if self._smallest and ends_epoch and is_short and gap % accumulation:
+        is_rest = ends_epoch and is_short and gap % accumulation
+        begins_epoch = self._is_first_of_pass and self.open == 1 and gap < accumulation
+        self._measured = 0
+        if self._smallest and (is_rest or begins_epoch):  # each epoch has one short step
             return replace(timeline, rest=Rest.STEPPED)
         if has_epochs or self.steps or gap == accumulation or position - gap == timeline.origin:
             # Otherwise the first step number may have been in the middle of a step.
-            self._smallest = min(self._smallest or gap, self._without_left_over())
+            self._measured = self._without_left_over()
+            self._smallest = _smallest_common(self._gaps + Counter([self._measured]))
         if not (self.is_adopted and not self.steps and gap % accumulation == 0):
             accumulation = self._smallest or accumulation
         if self.open % accumulation and not gap % accumulation:
@@ -62,7 +73,7 @@ class StepPattern:
 
     def _without_left_over(self) -> int:
         """The gap, less the last epoch's batches if the steps so far fit better without them."""
-        smallest = self._smallest
+        smallest = _smallest_common(self._gaps)
         fits_better = math.gcd(smallest, self.open) > math.gcd(smallest, self.gap)
         return self.open if self.open and fits_better else self.gap
 
@@ -78,13 +89,23 @@ class StepPattern:
     def begin_pass(self) -> None:
         """Note that the script's index of its batches begins again."""
         self.open = 0
+        self._is_first_of_pass = True
 
     def drop_open(self) -> None:
-        """Forget the iterations since the last step, because they were idle."""
+        """Forget the iterations since the last step."""
+        self._measured = None
         self.gap = self.open = 0
 
     def end_step(self, accumulation: int) -> None:
         """Note that the open iterations have made a step."""
         self._unusual += self.open > accumulation
+        if measured := self.gap if self._measured is None else self._measured:
+            self._gaps[measured] += 1
         self.steps += 1
-        self.gap = self.open = 0
+        self._is_first_of_pass = False
+        self.drop_open()
+
+
+def _smallest_common(gaps: Counter[int]) -> int:
+    most = max(gaps.values(), default=0)
+    return min((gap for gap, count in gaps.items() if 2 * count >= most), default=0)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from gradientmail.events import Callback, RankCaution
+from gradientmail.events import Callback
 from gradientmail.node.arguments import Binding
 
 if TYPE_CHECKING:
@@ -105,20 +105,16 @@ def _meshes(model: Any) -> list[Any]:
     return meshes
 
 
-def suggest_group(model: Any, emit: Callback) -> None:
-    """For a session without ``group``, warn if the model holds a DDP over other ranks."""
+def check_no_replicas(model: Any) -> None:
+    """For a session without ``group``, raise ``ValueError`` if DDP spans other ranks."""
     nn = sys.modules.get("torch.nn")
     if nn is None or not _distributed() or not isinstance(model, nn.Module):
         return
     ddp = nn.parallel.DistributedDataParallel
     wrappers = (module for module in model.modules() if isinstance(module, ddp))
     if any(wrapper.process_group.size() > 1 for wrapper in wrappers):
-        emit(
-            RankCaution(
-                subject="group",
-                detail="DistributedDataParallel replicates the model over several ranks, and this "
-                "session writes commits into this rank's copy only",
-                advice="To make the ranks one node, make the Session on every rank, with "
-                "group=torch.distributed.group.WORLD",
-            )
+        raise ValueError(
+            "DistributedDataParallel replicates the model over several ranks, and this session "
+            "would load global weights into this rank's copy only. Make the Session on every rank, "
+            "with group=torch.distributed.group.WORLD"
         )
