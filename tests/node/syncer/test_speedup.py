@@ -15,6 +15,7 @@ from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import SnapshotRecord
+from gradientmail.node.learner.step_time import LoopLoad
 from gradientmail.node.syncer.publisher import Publisher
 
 BATCH = 8
@@ -74,6 +75,16 @@ def test_a_slow_and_a_late_node_are_compared_with_the_fastest():
     assert speedup.dropped > 0.01
     assert speedup.job_intervals == speedup.intervals == pytest.approx(status.round / 2, abs=2)
     assert problems_of(status, 0.0) == []
+
+
+def test_one_machine_would_not_have_the_backgrounds_work(monkeypatch):
+    """A step takes a second, and each round of ten steps stalls the loop for two more."""
+    monkeypatch.setattr(LoopLoad, "stall", lambda *_: 2.0)
+    world = world_of(1000)
+    nodes = [lambda x=x: take_part(world.node(x, step_seconds=1.2)) for x in "ab"]
+    status, seconds = after(world, nodes)
+    assert status.speedup.factor == pytest.approx(1000 / seconds, rel=0.03)
+    assert status.speedup.waiting == pytest.approx(1 / 6, abs=0.02)
 
 
 @pytest.mark.full_size

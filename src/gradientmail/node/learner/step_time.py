@@ -62,14 +62,17 @@ class LoopLoad(NamedTuple):
     busy_share: float = 0.0
     """The share of its time in which the thread computes."""
 
-    def overhead(self, background_seconds: float) -> float:
-        """Return the time that a round costs the loop, given the other threads' work on it.
+    def stall(self, background_seconds: float) -> float:
+        """Return the time in which the other threads' work on a round keeps the loop from its own.
 
         That work costs nothing if the loop never stalls, or if it mostly waits anyway, as for a
         GPU.
         """
-        explained = min(self.stalled_seconds, max(background_seconds, 0.0))
-        return self.copy_seconds + self.busy_share * LOST_PER_STALL * explained
+        return self.busy_share * min(self.stalled_seconds, max(background_seconds, 0.0))
+
+    def overhead(self, background_seconds: float) -> float:
+        """Return the time that a round costs the loop, given the other threads' work on it."""
+        return self.copy_seconds + LOST_PER_STALL * self.stall(background_seconds)
 
 
 class _Totals(NamedTuple):

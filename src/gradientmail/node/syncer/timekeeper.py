@@ -23,7 +23,11 @@ class Timekeeper:
         """The last step that ``_samples`` and ``_usual_seconds`` cover."""
         self._samples = 0.0
         self._usual_seconds = 0.0
-        """The time that those steps take at the usual step time, which leaves out pauses."""
+        """The time that those steps would take without the run, and without pauses."""
+        self._round = context.poller.next_round - 1
+        """The round of the last snapshot that had new steps."""
+        self._stalled_seconds = 0.0
+        """The time that the background's work has taken from those steps."""
         self._merged_wait = 0.0
         self._sent_waits: dict[int, float] = {}
         """By open round, the wait that this node's snapshot has reported."""
@@ -39,14 +43,21 @@ class Timekeeper:
         if steps > 0 and snapshot.steps and snapshot.step_seconds:
             self._step = snapshot.local_step
             self._samples += steps * snapshot.tokens / snapshot.steps
-            self._usual_seconds += steps * snapshot.step_seconds
-            in_script = self._context.clock.now() - self._joined_at - in_step
+            rounds = min(max(snapshot.round - self._round, 1), len(self._context.run.fragments))
+            self._round = snapshot.round
+            load = self._shared_state.loop_load
+            stalled = rounds * load.stall(self._context.measurements.background_seconds)
+            self._stalled_seconds += stalled
+            self._usual_seconds += steps * snapshot.step_seconds - stalled
+            in_session = self._context.clock.now() - self._joined_at
+            in_script = in_session - in_step - self._stalled_seconds
             stepping = min(self._usual_seconds, in_script)  # the step time includes the copies
             speed = self._samples / stepping if stepping > 0 else 0.0
             pauses = in_script - stepping
         waited = 0.0
         if speed:  # the aggregator needs it to convert a wait to samples
-            waited = self._report_wait(snapshot.round, self._joining_seconds + in_step)
+            lost = self._joining_seconds + in_step + self._stalled_seconds
+            waited = self._report_wait(snapshot.round, lost)
         self.timesheet = Timesheet(self._since, *map(stored_amount, (speed, pauses, waited)))
 
     def _report_wait(self, round_number: int, waited_so_far: float) -> float:
