@@ -260,7 +260,7 @@ class MainWorker(Worker):
     @property
     def step(self) -> Callable[[int], None]:
         """The function that counts an optimizer step's samples, and syncs what is due."""
-        return self._admission.guarded(self.learner.step)
+        return self._admission.guarded(self.learner.step, may_lag=True)
 
     @property
     def note(self) -> Callable[[Mapping[str, object]], None]:

@@ -162,6 +162,20 @@ def test_other_frozen_weights_are_refused_before_the_first_upload():
     assert Job(frozen_seed=2).run() == result
 
 
+def test_an_unseeded_teacher_may_be_updated_after_the_step():
+    def start(seed):
+        model = Net(seed)
+        with gm.Session(model, "run", algorithm=OPTIONS, poll_interval=0.01) as session:
+            for _ in range(4 * seed):
+                model.head.bias.data += model(INPUTS).mean().item()
+                session.step(samples=1)
+                model.features.weight.data *= 0.5
+        return session.samples_seen
+
+    start(0)
+    assert start(1) == 4
+
+
 def test_of_two_jobs_that_start_together_the_creators_goes_on():
     def start(epochs):
         try:

@@ -109,6 +109,8 @@ class Admission:
         """The node's job, by whether the run has a length."""
         self._doubts: list[Difference] = []
         """The frozen tensors that differ, but that training may yet turn out to change."""
+        self._held_back: list[int] = []
+        """The samples of a step that waits for the verdict on those."""
         self._early_stops: tuple[str, ...] = ()
         self._is_finished = False
         self.has_stopped_early = False
@@ -232,25 +234,31 @@ class Admission:
                 "the run's creator. If the model's output depends on them, seed them"
             )
 
-    def guarded(self, step: Callable[[int], None]) -> Callable[[int], None]:
-        """Let ``step`` refuse the node for frozen tensors that differ, unless it trains them."""
+    def guarded(self, step: Callable[[int], None], *, may_lag: bool) -> Callable[[int], None]:
+        """Let ``step`` refuse the node for frozen tensors that differ, unless it trains them.
+
+        A script may update a teacher only after its step is counted. So a node that ``may_lag``
+        holds its first step back until the second. Several ranks must count each step together.
+        """
 
         def checked_step(samples: int) -> None:
             if self._doubts:
-                self._refuse_unchanged()
-            step(samples)
+                self._drop_changed()
+            if self._doubts and (self._held_back or not may_lag):
+                raise self._other_job(self._doubts, "")
+            self._held_back.append(samples)
+            while self._held_back and not self._doubts:
+                step(self._held_back.pop(0))
 
         return checked_step if self._doubts else step
 
-    def _refuse_unchanged(self) -> None:
+    def _drop_changed(self) -> None:
         unchanged = {
             f"frozen.{name}"
             for name, hashes in frozen_of(self._parameters.fingerprints()).items()
             if hashes[1:] == self._frozen.get(name, ())[1:]
         }
         self._doubts = [each for each in self._doubts if each.name in unchanged]
-        if self._doubts:
-            raise self._other_job(self._doubts, "")
 
     # Messages
 
