@@ -136,7 +136,8 @@ def is_step_known(habits, process, update):
         return True
     if not update.tries:
         return habits.accumulation == 1 or (habits.has_epochs and not process.is_late)
-    made = [step for step in range(update.tries) if step not in habits.overflows]
+    idle = {each.tries for each in process.updates if not each.rate}
+    made = [step for step in range(update.tries) if step not in {*habits.overflows, *idle}]
     if habits.has_epochs and not process.is_late:
         made.append(-1)  # the job's start is as good as a step
     return any(step - 1 in made for step in made)
@@ -349,3 +350,7 @@ def test_a_late_nodes_second_step_may_be_skipped_in_a_loop_over_steps():
 
 def test_a_skipped_first_step_does_not_look_like_steps_that_span_epochs():
     check_alone(Habits(epochs=2, batches=10, accumulation=4, overflows=(0,)))
+
+
+def test_a_step_across_two_epochs_after_a_skipped_one_is_no_short_step():
+    check_alone(Habits(epochs=3, accumulation=3, rest="global counter", overflows=(0, 3, 4)))

@@ -3,7 +3,6 @@
 import itertools
 import math
 from collections import Counter
-from contextlib import nullcontext
 
 import pytest
 import torch
@@ -253,25 +252,19 @@ def test_the_scheduler_of_an_unknown_optimizer_is_refused_after_a_restart():
 
 
 @pytest.mark.parametrize("reads_again", [False, True])
-def test_a_length_that_may_have_been_meant_for_a_whole_pass_is_refused(reads_again):
+def test_a_length_that_may_have_been_meant_for_a_whole_pass_is_reported(reads_again):
     script = Script()
     session = script.session(run_at(30, 48))
     loader = session.shard(script.loader)
     lengths = []
-
-    def train():
-        for _ in session.epochs(4):
-            for rows in loader:
-                script.step(rows)
-            lengths.append(len(loader))
-            lengths.append(sum(1 for _ in loader))
-            if reads_again:
-                lengths.append(len(loader))
-
-    refusal = pytest.raises(RuntimeError, match="Evaluate on")
-    with nullcontext() if reads_again else refusal, session:
-        train()
-    assert lengths == ([6, 12, 12, 12, 12, 12] if reads_again else [6, 12])
+    for _ in session.epochs(4):
+        for rows in loader:
+            script.step(rows)
+        lengths += [len(loader), sum(1 for _ in loader)]
+        if reads_again:
+            assert len(loader) == 12
+    assert lengths == [6, 12, 12, 12]
+    assert script.cautions() == ([] if reads_again else ["length of share"])
 
 
 def test_a_node_that_reads_the_very_batches_of_a_live_one_is_refused():

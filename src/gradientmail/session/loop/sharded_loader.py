@@ -28,6 +28,7 @@ class ShardedLoader[T]:
         vars(self).update(_loader=reader.loader, _reader=reader, _iterate=iterate)
 
     def __iter__(self) -> Iterator[T]:
+        self._reader.forget_pass(begins_another=True)
         return self._iterate(self._reader)
 
     def __len__(self) -> int:

@@ -58,6 +58,7 @@ class StepPattern:
         is_short = self.open % accumulation == timeline.epoch_length % accumulation != 0
         is_rest = ends_epoch and is_short and gap % accumulation
         begins_epoch = self._is_first_of_pass and self.open == 1 and gap < accumulation
+        begins_epoch &= self._gaps[accumulation] > 1  # one long gap may be a skipped step
         self._measured = 0
         if self._smallest and (is_rest or begins_epoch):  # each epoch has one short step
             return replace(timeline, rest=Rest.STEPPED)
