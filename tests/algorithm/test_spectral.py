@@ -120,3 +120,25 @@ def test_the_rule_is_stored_as_a_kind_that_older_versions_refuse():
     row = DiLoCo(merge=Spectral()).to_json()
     assert row["merge"]["kind"] == "spectral"
     assert DiLoCo.from_json(row).merge == DiLoCo.auto().merge == Spectral() != DiLoCo().merge
+
+
+@pytest.mark.parametrize("backend", [NumpyBackend, TorchBackend])
+def test_an_embeddings_row_gets_the_mean_norm_of_the_nodes_that_moved_it(backend, monkeypatch):
+    monkeypatch.setattr("gradientmail.algorithm.sparse_rows.PIECE", 2**8)
+    deltas = np.random.default_rng(0).normal(size=(3, 200, 6))
+    deltas[0, :100] = deltas[1, 50:100] = deltas[:, 190:] = 0
+    deltas[2, 0] = -deltas[1, 0]
+    result = merged(deltas, backend=backend)
+    assert result[50:100] == pytest.approx(deltas[2, 50:100], rel=1e-5)
+    for rows, movers in (slice(1, 50), deltas[1:]), (slice(100, 190), deltas):
+        total = movers[:, rows].sum(0)
+        lengths = norm(movers[:, rows], axis=2).mean(0) / norm(total, axis=1)
+        assert result[rows] == pytest.approx(total * lengths[:, None], rel=1e-3, abs=1e-6)
+    assert not result[0].any()
+    assert not result[190:].any()
+
+
+def test_rows_that_no_node_moves_make_no_table_sparse():
+    deltas = skewed(2, 200, 6)
+    padded = np.concatenate([deltas, np.zeros_like(deltas)], axis=1)
+    assert merged(padded)[:200] == pytest.approx(merged(deltas), rel=1e-3, abs=1e-6)

@@ -8,6 +8,8 @@ CONTEXT = 32
 SYMBOLS = 96
 CLASSES = 32
 NOISE_LEVELS = 16
+USERS = 1500
+ITEMS = 1000
 
 
 class Transformer(nn.Module):
@@ -81,3 +83,18 @@ class Gan(nn.Module):
             nn.LeakyReLU(0.2),
             nn.Linear(32, 1),
         )
+
+
+class Recommender(nn.Module):
+    """A rating is the product of a user's row and an item's; 20,000 parameters."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.users = nn.Embedding(USERS, 8, sparse=True)
+        self.items = nn.Embedding(ITEMS, 8, sparse=True)
+        for table in self.parameters():
+            nn.init.normal_(table, std=0.05)
+
+    def forward(self, pairs: Tensor) -> Tensor:
+        """Return the ratings of these pairs of a user and an item."""
+        return (self.users(pairs[:, 0]) * self.items(pairs[:, 1])).sum(1)

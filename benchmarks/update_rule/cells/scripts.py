@@ -8,10 +8,18 @@ from dataclasses import dataclass
 
 import torch
 from torch import nn
-from torch.optim import SGD, Adam, AdamW, Muon, Optimizer
+from torch.optim import SGD, Adam, AdamW, Muon, Optimizer, SparseAdam
 
 from update_rule.cells.lion import Lion
-from update_rule.cells.models import Gan, Transformer, convolutions, denoiser, mlp, narrow_mlp
+from update_rule.cells.models import (
+    Gan,
+    Recommender,
+    Transformer,
+    convolutions,
+    denoiser,
+    mlp,
+    narrow_mlp,
+)
 from update_rule.cells.ppo import Agent, Balancing
 from update_rule.cells.tasks import (
     Denoising,
@@ -19,6 +27,7 @@ from update_rule.cells.tasks import (
     Glyphs,
     Guessing,
     Imitation,
+    Ratings,
     Task,
     Text,
     task_of,
@@ -53,6 +62,10 @@ def _adam(model: nn.Module) -> list[Optimizer]:
     return [Adam(model.parameters(), fused=True)]
 
 
+def _sparse_adam(model: nn.Module) -> list[Optimizer]:
+    return [SparseAdam(list(model.parameters()))]
+
+
 def _adversaries(model: Gan) -> list[Optimizer]:
     networks = (model.critic, model.generator)
     return [Adam(network.parameters(), betas=(0.5, 0.999), fused=True) for network in networks]
@@ -75,6 +88,8 @@ class Setup:
     """Whether each optimizer has a loss of its own."""
     improves: bool = True
     """Whether longer training reliably gives a better model."""
+    is_adjusted: bool = True
+    """Whether the library gets the optimizers. In JAX, MLX and Keras it does not."""
 
 
 SETUPS = {
@@ -84,6 +99,8 @@ SETUPS = {
     "mlp": Setup(mlp, _sgd, Glyphs, 64, (0.1, 0.05)),
     "conv": Setup(convolutions, _sgd, Glyphs, 32, (0.24, 0.24)),
     "lion": Setup(Transformer, _lion, Text, 4, (1.2e-3, 1.2e-3), clips=True),
+    "unscaled": Setup(Transformer, _adamw, Text, 4, (1e-2, 8e-3), clips=True, is_adjusted=False),
+    "recommender": Setup(Recommender, _sparse_adam, Ratings, 256, (0.04, 0.04)),
     "denoiser": Setup(denoiser, _adam, Denoising, 32, (8e-3, 8e-3)),
     "policy": Setup(mlp, _adam, Guessing, 32, (2e-3, 4e-3), clips=True),
     "ppo": Setup(Agent, _adam, Balancing, 128, (2e-3, 2e-3), clips=True, improves=False),

@@ -36,17 +36,19 @@ def train_together(
 
     async def live(store: SimulatedStore, index: int) -> tuple[SimulatedNode, Trainer]:
         trainer = Trainer(script, batches)
+        adjusted = trainer.optimizers if SETUPS[script.setup].is_adjusted else []
         step = 0
         training = Training(
             trainer.model,
             lambda *_: trainer.step(script.rate_at(step)),
             step_seconds=1 + 0.002 * index,
             samples=batch,
-            optimizer=kind_of(trainer.optimizers),
+            scales_rate=bool(adjusted),
+            optimizer=kind_of(adjusted),
         )
         settings = Settings(f"node-{index}", quick_poll=0.1, is_billed=False, is_remote=is_slow)
         node = SimulatedNode(store.view(link), settings, algorithm, training, seed=index)
-        for optimizer in trainer.optimizers:
+        for optimizer in adjusted:
             scale_rates(
                 optimizer,
                 lambda: node.learner.run_state().rate_factor,

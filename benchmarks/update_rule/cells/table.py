@@ -71,6 +71,8 @@ OTHER_JOBS = (
     Cell("muon", "pretrained", "usual", "short", 4, "fast"),
     Cell("lion", "pretrained", "usual", "short", 4, "fast"),
     Cell("lion", "pretrained", "tuned", "short", 8, "slow"),
+    Cell("unscaled", "pretrained", "usual", "short", 6, "fast"),
+    Cell("recommender", "new", "usual", "long", 3, "fast"),
     Cell("denoiser", "new", "usual", "short", 2, "fast"),
     Cell("denoiser", "new", "tuned", "long", 8, "slow"),
     Cell("policy", "new", "usual", "long", 2, "slow"),

@@ -12,7 +12,7 @@ import torch
 from torch import Generator, Tensor, nn
 from torch.nn import functional
 
-from update_rule.cells.models import CLASSES, CONTEXT, NOISE_LEVELS, Gan
+from update_rule.cells.models import CLASSES, CONTEXT, ITEMS, NOISE_LEVELS, USERS, Gan
 
 
 class Task:
@@ -142,6 +142,37 @@ class Guessing(Glyphs):
         """Return the probability of a wrong guess."""
         pictures, labels = self.held_out
         return 1 - model(pictures).softmax(1).gather(1, labels[:, None]).mean()
+
+
+class Ratings(Task):
+    """Noisy ratings of items of very unequal popularity. Only the rarer half is validated."""
+
+    def __init__(self, *, for_pretraining: bool) -> None:
+        random = Generator().manual_seed(int(for_pretraining))
+        self._tastes = torch.randn(USERS, 4, generator=random)
+        self._traits = torch.randn(ITEMS, 4, generator=random)
+        self._popularity = 1 / torch.arange(10.0, ITEMS + 10)
+        pairs, ratings = self.draw(40_000, random)
+        is_rare = pairs[:, 1] >= ITEMS // 2
+        self.held_out = pairs[is_rare], ratings[is_rare]
+
+    def draw(self, count: int, random: Generator) -> tuple[Tensor, Tensor]:
+        """Return pairs of a user and an item, and their ratings."""
+        users = torch.randint(USERS, (count,), generator=random)
+        items = self._popularity.multinomial(count, replacement=True, generator=random)
+        ratings = (self._tastes[users] * self._traits[items]).sum(1) / 2
+        noise = 0.1 * torch.randn(count, generator=random)
+        return torch.stack([users, items], 1), ratings + noise
+
+    def losses(self, model: nn.Module, count: int, random: Generator) -> Iterator[Tensor]:
+        """Yield the mean squared error."""
+        pairs, ratings = self.draw(count, random)
+        yield functional.mse_loss(model(pairs), ratings)
+
+    def validate(self, model: nn.Module) -> Tensor:
+        """Return the mean squared error."""
+        pairs, ratings = self.held_out
+        return functional.mse_loss(model(pairs), ratings)
 
 
 class Imitation(Task):

@@ -118,6 +118,10 @@ class TensorDeltas:
         pairs = zip(self._deltas, coefficients(self._deltas), strict=True)
         return [delta.scale * factor for delta, factor in pairs if delta.squares[self.spec.name]]
 
+    def piece(self, number: int, start: int, stop: int) -> Array:
+        """Read the flat elements of one delta from ``start``, a multiple of 32, to ``stop``."""
+        return self._nonzero[number].tensors.piece(self.backend, self.spec, start, stop, HOST.take)
+
     def sum(self, factors: Sequence[float]) -> DeltaSum:
         """Sum the deltas, each times its factor. They are decoded one piece at a time."""
         rounding_error = (self.learners + 1) * NOISE * math.sumprod(factors, self.norms)
@@ -152,8 +156,8 @@ class TensorDeltas:
     def _sum_two(self, factors: Sequence[float], start: int, stop: int, out: Array) -> float:
         """Write a piece of the sum of two deltas. Return its part of ``pair_products``."""
         first, second = self._nonzero
-        x = first.tensors.piece(self.backend, self.spec, start, stop, HOST.take)
-        y = second.tensors.piece(self.backend, self.spec, start, stop, HOST.take)
+        x = self.piece(0, start, stop)
+        y = self.piece(1, start, stop)
         self.backend.combine(((factors[0], x), (factors[1], y)), out)
         return 2 * self.backend.dot(x, y) / first.norm / second.norm
 

@@ -17,7 +17,7 @@ from typing import override
 
 from gradientmail.algorithm import gain, summing
 from gradientmail.algorithm.merge_rules import MergeRule, Spectral, Sum, WeightedMean
-from gradientmail.algorithm.rate_factor import rounded_nodes
+from gradientmail.algorithm.rate_factor import LARGEST, rounded_nodes
 from gradientmail.algorithm.recipes.base import (
     Choice,
     History,
@@ -31,7 +31,10 @@ from gradientmail.algorithm.recipes.base import (
 from gradientmail.algorithm.summing import DeltaCounts
 
 SMALLEST_GAIN = 0.5
-"""The gain starts at 1, which stands for the whole sum, and stays from this value up to 1."""
+"""The gain starts at 1, and falls at most to this value. At 1, β supplies the sum as far as it can.
+If that falls short, as when the nodes cannot raise their rate, a higher gain is the round's η."""
+STRAIGHT = 0.68
+"""Only an agreement above this raises the gain beyond 1. On a curved path, such an η oscillates."""
 LEAST_SHARED = 0.2
 """A merged delta whose shared fraction is below this is mostly noise, and changes no gain."""
 MEASURED_FROM = 2
@@ -75,17 +78,27 @@ class FineTuning(Recipe):
 
     @override
     def outer_lr(self, round_: Round) -> float:
-        return 1.0 if self.chooses_lr else self.options.outer_lr
+        if not self.chooses_lr:
+            return self.options.outer_lr
+        return min(max(round_.choice.gain, 1.0), self._shortfall(round_))
 
     @override
     def momentum(self, round_: Round, norms: Callable[[], Norms]) -> float:
         if round_.choice.gain < SUMS_FROM:
             return min(1 - 1 / math.sqrt(round_.nodes), BACKED_OFF_MOMENTUM)
+        share = min(round_.choice.gain, 1.0) ** SUM_POWER
+        return max(1 - (1 - self._summing_momentum(round_)) / share, 0.0)
+
+    def _summing_momentum(self, round_: Round) -> float:
         linear = self.options.momentum_after(round_.commits)
         warmed_up = linear / (linear + 1 - self.options.outer_momentum)
         # A first commit has no momentum to oscillate with, and no node has its factor yet.
-        whole = summing.momentum_for(round_.merged, warmed_up=warmed_up if round_.commits else 1.0)
-        return max(1 - (1 - whole) / round_.choice.gain**SUM_POWER, 0.0)
+        return summing.momentum_for(round_.merged, warmed_up=warmed_up if round_.commits else 1.0)
+
+    def _shortfall(self, round_: Round) -> float:
+        """The factor by which the nodes' rates and β together stay below the sum."""
+        rest = summing.gain_of(round_.merged) * (1 - self._summing_momentum(round_))
+        return min(max(round(rest, 6), 1.0), LARGEST)
 
     @override
     def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
@@ -93,9 +106,10 @@ class FineTuning(Recipe):
         if shared < LEAST_SHARED or round_.commits < MEASURED_FROM:
             return before
         wanted = before.next_gain * gain.growth(signal.agreement, signal.cosine, round_.merged)
-        return Measured(min(max(wanted, SMALLEST_GAIN), 1.0))
+        most = max(before.next_gain * gain.GROWTH ** (signal.agreement - STRAIGHT), 1.0)
+        return Measured(min(max(wanted, SMALLEST_GAIN), most, self._shortfall(round_)))
 
     @override
     def allows(self, round_: Round) -> bool:
         choice = round_.choice
-        return SMALLEST_GAIN <= choice.gain <= 1 and not (choice.alone or choice.damping)
+        return SMALLEST_GAIN <= choice.gain <= LARGEST and not (choice.alone or choice.damping)
