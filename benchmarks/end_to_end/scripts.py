@@ -107,7 +107,7 @@ def loop(size: Size, mailbox: str, watch: Watch, *, by_steps: bool) -> float:
         loader = session.shard(loader)
     if by_steps:
         endless = (batch for _ in iter(int, 1) for batch in loader)
-        steps = session.steps(size.steps) if session else range(size.steps)
+        steps = session.steps(size.steps, every=()) if session else range(size.steps)
         batches = (next(endless) for _ in steps)
     else:
         epochs = session.epochs(EPOCHS) if session else range(EPOCHS)
@@ -256,12 +256,14 @@ def keras_fit(size: Size, mailbox: str, watch: Watch) -> float:
     model.compile(optimizer, keras.losses.SparseCategoricalCrossentropy(from_logits=True))
     watch.start()
     callbacks = []
+    batches = {"x": data[0], "y": data[1], "batch_size": size.batch}
     if mailbox:
         from gradientmail.integrations.keras import GradientMailCallback
 
         rate = {"learning_rate": lambda progress: size.rate * (1 - progress)}
         callbacks.append(GradientMailCallback(mailbox, total_samples="trainer", **rate))
-    model.fit(*data, batch_size=size.batch, epochs=EPOCHS, callbacks=callbacks, verbose=0)
+        batches = {"x": callbacks[0].shard(**batches)}
+    model.fit(**batches, epochs=EPOCHS, callbacks=callbacks, verbose=0)
     watch.stop()
     return model.evaluate(*held_out, batch_size=1024, verbose=0)
 

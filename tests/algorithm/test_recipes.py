@@ -224,6 +224,11 @@ def test_an_overshoot_of_the_first_commit_does_not_back_fine_tuning_off(commits,
     assert recipe.measure(Round(commits, merged, Choice()), Measured(), signal).next_gain == gain
 
 
+def test_fine_tuning_without_a_raised_rate_still_moves_most_of_the_way():
+    job = Job(lambda _: SLOPE, nodes=6, scales=False, optimizer=None, fine_tuning=True)
+    assert 0.75 < np.mean(job.result / (6 * 48 * SLOPE)) < 1.05
+
+
 def test_fine_tuning_backs_off_once_its_steps_are_long_enough():
     job = Job(to_a_minimum, nodes=9, noise=0.1, fine_tuning=True)
     without = Job(
