@@ -354,3 +354,7 @@ def test_a_skipped_first_step_does_not_look_like_steps_that_span_epochs():
 
 def test_a_step_across_two_epochs_after_a_skipped_one_is_no_short_step():
     check_alone(Habits(epochs=3, accumulation=3, rest="global counter", overflows=(0, 3, 4)))
+
+
+def test_skipped_steps_across_two_epochs_do_not_look_like_carried_batches_for_good():
+    check_alone(Habits(accumulation=3, overflows=(0, 1, 2), waits_for_update=True))

@@ -36,6 +36,8 @@ class StepPattern:
         self._measured: int | None = None
         """What the open iterations count as in ``_gaps``, if not as ``gap``."""
         self._unusual = 0
+        self._carried_at = 0
+        """The accumulation under which a step seemed to have batches of two epochs."""
 
     @property
     def is_known(self) -> bool:
@@ -68,7 +70,11 @@ class StepPattern:
             self._smallest = _smallest_common(self._gaps + Counter([self._measured]))
         if not (self.is_adopted and not self.steps and gap % accumulation == 0):
             accumulation = self._smallest or accumulation
-        if self.open % accumulation and not gap % accumulation:
+        if accumulation < self._carried_at:  # that gap had skipped steps in it
+            self._carried_at = 0
+            rest = Rest.LEFT_OVER
+        if self.open % accumulation and not gap % accumulation and rest is not Rest.CARRIED:
+            self._carried_at = accumulation
             rest = Rest.CARRIED
         return replace(timeline, accumulation=accumulation, rest=rest)
 
