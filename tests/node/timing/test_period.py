@@ -276,6 +276,16 @@ def test_the_period_weighs_copies_against_the_gain_of_more_periods():
 
 
 @pytest.mark.parametrize(
+    ("sums", "nodes", "periods"), [(False, 2, 24), (True, 2, 8), (True, 3, 12), (True, 8, 24)]
+)
+def test_a_short_fine_tuning_on_few_busy_nodes_has_fewer_periods(sums, nodes, periods):
+    learners = {str(number): Capacity(step=1.0, overhead=0.7) for number in range(nodes)}
+    traffic = Traffic(1, 1, 1, 4, 0.25)
+    choice = choose(traffic, learners, (), shortest=None, samples_left=240 * nodes, sums=sums)
+    assert choice.limit.seconds == pytest.approx(240 / periods)
+
+
+@pytest.mark.parametrize(
     ("steps", "is_billed", "expected"),
     [(2000, True, 16), (40_000, True, 100), (10**6, True, 200), (10**6, False, 16)],
 )

@@ -101,6 +101,7 @@ class PeriodController:
             steps=steps_before,
             samples_left=samples_left,
             is_billed=self._is_billed or any(report.billed for report in self._reports.values()),
+            sums=policy.sums,
             out=self._too_slow,
         )
         self._too_slow = self._reports.keys() - choice.counted

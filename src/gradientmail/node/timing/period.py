@@ -41,6 +41,9 @@ DELAY_POLLS = 2
 MOST_OVERHEAD = 1 / 12
 """Rounds take at most this share of a loop's time, unless that costs half of the possible gain.
 The objective alone gives shorter periods, with which a CPU-bound loop reached no loss sooner."""
+SUMMED_PERIODS = 4
+"""A run that sums its nodes' steps loses under 1 % in loss with this many periods for each node. So
+it may have fewer than K for the sake of that share."""
 FILE_SECONDS = 0.001
 """A round's record, which is never deleted, counts in C with this time. A run of a day then leaves
 about 100,000."""
@@ -181,11 +184,13 @@ def choose(
     steps: int = 0,
     samples_left: float = math.inf,
     is_billed: bool = False,
+    sums: bool = False,
     out: Container[str] = (),
 ) -> PeriodChoice:
     """The period with the best speedup after ``steps``. ``closing`` are the aggregator's limits.
 
-    It has at least ``shortest`` steps. With None, the objective chooses that floor too.
+    It has at least ``shortest`` steps. With None, the objective chooses that floor too. A run that
+    ``sums`` is a fine-tuning with the merge rule ``Sum``.
 
     Learners are taken by the period that they need, as far as each adds more than that costs. One
     that is ``out`` comes back only for a clear gain. A fixed period has a ``stretch``, and takes
@@ -214,11 +219,13 @@ def choose(
             halving_period=halving_period,
             is_billed=is_billed,
         )
+    periods = min(SUMMED_PERIODS * len(learners), HALF_GAIN) if sums else HALF_GAIN
+    # Alone, there is no gain to lose.
+    affordable = length / periods * quickest_step if len(learners) > 1 else math.inf
     own_limits: dict[str, list[Limit]] = {}
     needed: dict[str, float] = {}
     for learner, capacity in learners.items():
         overhead = traffic.fragments * capacity.overhead
-        affordable = halving_period if len(learners) > 1 else math.inf  # alone, there is no gain
         for_share = min(overhead / MOST_OVERHEAD, affordable)
         for_overhead = max(_best_period(overhead, halving_period), for_share)
         own_limits[learner] = [
@@ -234,8 +241,8 @@ def choose(
     if is_adaptive:
         # The objective overrates the shortest periods, so no learner is left out for them.
         ample = AMPLE_STEPS * quickest_step
-        periods = {learner: max(needed[learner], ample) for learner in counted}
-        counted = _worth_waiting_for(periods, speeds, halving_period, out)
+        at_least = {learner: max(needed[learner], ample) for learner in counted}
+        counted = _worth_waiting_for(at_least, speeds, halving_period, out)
     learning = (*prices, *(limit for learner in counted for limit in own_limits[learner]))
     for_delay = 0.0
     if is_adaptive:

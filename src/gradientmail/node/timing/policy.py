@@ -5,7 +5,7 @@ A policy is stateless, so both threads of a node use the same one. Times are in 
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple
 
 from gradientmail.algorithm.schedule import Schedule
@@ -65,6 +65,8 @@ class TimingPolicy(ABC):
 
     schedule: Schedule
     traffic: Traffic
+    sums: bool = field(default=False, kw_only=True)
+    """Whether the run merges by ``Sum``, which needs fewer periods."""
 
     weighs_costs: ClassVar[bool]
     """Whether polls, overhead, arithmetic and prices can lengthen the period."""
