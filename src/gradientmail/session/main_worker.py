@@ -425,6 +425,7 @@ class MainWorker(Worker):
         if not self._is_running:  # a signal handler has closed the session just now
             return Ending(holds_commit=True, failure=None)
         learner = self.learner
+        self._admission.count_held_back(learner.step)
         self.parameters.end_training()
         self.parameters.check()  # so that no commit goes into tensors that the model has dropped
         wait = partial(inline, self.shared_state.wait)

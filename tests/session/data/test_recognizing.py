@@ -45,7 +45,7 @@ def second_node(store, first, second, deals=(True, True)):
     ("first", "second", "message"),
     [
         (table(), table(labels=(2, 0, 1)), "field 'label'"),
-        (table(), table(range(60, 120)), "fingerprint"),
+        (table(), table(range(60, 120)), "hash of the examples"),
         (table(), table(range(60, 99)), "39 examples here, and 60"),
         (Noisy(ALL), Noisy(range(60, 120)), "field 'row'"),
     ],

@@ -242,15 +242,20 @@ class Admission:
         """
 
         def checked_step(samples: int) -> None:
-            if self._doubts:
-                self._drop_changed()
-            if self._doubts and (self._held_back or not may_lag):
-                raise self._other_job(self._doubts, "")
+            is_first = may_lag and not self._held_back
             self._held_back.append(samples)
-            while self._held_back and not self._doubts:
-                step(self._held_back.pop(0))
+            self.count_held_back(step, may_wait=is_first)
 
         return checked_step if self._doubts else step
+
+    def count_held_back(self, step: Callable[[int], None], *, may_wait: bool = False) -> None:
+        """Pass on the steps that ``guarded`` holds, unless frozen tensors still differ."""
+        if self._doubts and self._held_back:
+            self._drop_changed()
+            if self._doubts and not may_wait:
+                raise self._other_job(self._doubts, "")
+        while self._held_back and not self._doubts:
+            step(self._held_back.pop(0))
 
     def _drop_changed(self) -> None:
         unchanged = {
