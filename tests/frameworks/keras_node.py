@@ -20,8 +20,8 @@ def new_model(seed=0, optimizer=None, *, built=True, **options):
 
 
 if __name__ == "__main__":
-    model = new_model()
     name = keras.backend.backend()
+    model = new_model(seed=len(name))  # each node must read other batches
     options = {"algorithm": gm.DiLoCo(10, 2), "buffers": "average", "lease_timeout": 5}
     pause = keras.callbacks.LambdaCallback(on_train_batch_end=lambda *_, **__: time.sleep(0.05))
     callbacks = [GradientMailCallback("run", learner_id=name, deal=False, **options), pause]

@@ -182,9 +182,9 @@ def test_a_node_with_other_batches_makes_the_rest_of_the_creators_steps(
     assert sum(samples for samples, _ in steps) == 4 * 48
     assert model.optimizer.learning_rate.numpy() == pytest.approx(0.03 * (1 - 3 / 5))
     steps.clear()
-    fit(new_model(1), GradientMailCallback("run", **options), WAITING, batch_size=16, epochs=4)
+    fit(new_model(1), GradientMailCallback("run", **options), WAITING, batch_size=16, epochs=5)
     assert [samples for samples, _ in steps] == [16] * (2 * 4 * 3)
-    assert caplog.text.count("epoch 3 of 4") == 1
+    assert caplog.text.count("epoch 3 of 5") == 1
     assert "counts samples" not in caplog.text
 
 

@@ -48,6 +48,7 @@ class TestKeras(JobContract):
                 total_samples="trainer",
                 learning_rate=lambda progress: script.rate * (1 - progress),
                 batch_size=script.batch_size,
+                deal=False,
                 **script.options,
             )
             callbacks.insert(0, ours)
@@ -90,15 +91,17 @@ def test_the_optimizers_average_follows_the_run_and_survives_a_nan():
 
     def spoil(batch, **_):
         if batch == 3:
+            before.append(observer.model.get_weights()[0])
             observer.model.layers[-1].bias.assign([float("nan")])
 
+    before = []
     (start := linear_model("sgd")).set_weights([np.full((4, 1), 5.0), np.zeros(1)])
     algorithm = gm.DiLoCo.auto(**WAITING)
     gm.Session(start, RUN, algorithm=algorithm).close()
     observer = LambdaCallback(on_train_batch_begin=spoil)
     callback = GradientMailCallback(RUN, poll_interval=0.01)
     kernel, _ = fit(linear_model(averaging()), callback, observer, epochs=1)
-    assert 1.5 < kernel.mean() < 5  # the weights of step 3, not zeros or the node's own
+    assert kernel == pytest.approx(before[0], abs=0.05)  # not zeros, or the node's last weights
 
 
 def test_a_constraint_holds_for_loaded_weights():

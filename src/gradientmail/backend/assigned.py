@@ -114,13 +114,17 @@ class AssignedParameters(Parameters):
         new = dict(staged)
         for name, array, _ in self._located(staged.keys() & self.averaged):
             theta = self._to_numpy(array)
-            commit = staged[name]
-            moved = commit + (theta - origin[name])
+            commit = self._staged_values(staged[name])
+            moved = commit + (theta - self._staged_values(origin[name]))
             bounds = np.minimum(commit, theta), np.maximum(commit, theta)
             new[name] = np.asarray(np.clip(moved, *bounds), commit.dtype)
         trained_origin = {name: origin[name] for name in staged if name not in self.averaged}
         self._write(new, trained_origin, share)
         return True
+
+    def _staged_values(self, array: Array) -> Values:
+        """An array from ``stage``, as NumPy's."""
+        return array
 
     @quiet
     def not_finite(self) -> list[str]:

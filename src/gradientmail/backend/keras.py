@@ -133,6 +133,9 @@ class KerasParameters(AssignedParameters):
         """Copy ``arrays``, unless the assignment does."""
         return arrays if _ON_TORCH else super().stage(arrays)
 
+    def _staged_values(self, array: Array) -> Values:
+        return _on_host(array) if _ON_TORCH else array
+
     def _write(self, staged: Arrays, origin: Arrays, share: float) -> None:
         located = self._located(staged)
         averages = _averages(self._model) if self._follows_copies else {}
