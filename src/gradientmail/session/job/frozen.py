@@ -4,6 +4,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+from gradientmail.backend import backend_for
 from gradientmail.backend.fingerprints import END, SKETCH
 from gradientmail.session.data.contents import digest
 
@@ -18,7 +19,8 @@ def frozen_of(entries: Mapping[str, str], model: object = None) -> Frozen:
     """Select from the ``entries`` of ``backend/fingerprints.py`` what all nodes must have alike."""
     names = sorted(name for name, value in entries.items() if value and not name.endswith("]"))
     shapes = dict.fromkeys(names, "")
-    if isinstance(model, getattr(sys.modules.get("torch.nn"), "Module", ())):
+    is_module = isinstance(model, getattr(sys.modules.get("torch.nn"), "Module", ()))
+    if is_module and backend_for(model).name == "torch":  # Keras has other names for its module
         shapes = _constants_in(model)
     names = [name for name in names if name in shapes]
     return {
