@@ -34,9 +34,12 @@ def as_a_distance(average, weight):
 
 
 def job(mailbox, update, *, steps=12, pace=lambda: None, saved=None, is_inside=False, **options):
-    torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
     weights = list(model.parameters())
+    generator = torch.Generator().manual_seed(0)  # nodes on threads share the global one
+    for weight in weights:
+        nn.init.uniform_(weight, -0.35, 0.35, generator)
+    torch.manual_seed(0)
     optimizer = torch.optim.AdamW(weights, 0.01)
     average = saved or copy.deepcopy(model).requires_grad_(False)
     whole = nn.ModuleList([model, average]) if is_inside else model
