@@ -49,5 +49,6 @@ def examples(size: Size) -> tuple[Examples, Examples]:
     count = size.steps * size.batch // EPOCHS + HELD_OUT
     starts = np.random.default_rng(size.seed).choice(len(text) - CONTEXT, count, replace=False)
     rows = text[starts[:, None] + np.arange(CONTEXT + 1)].astype(np.int64)
-    training, held_out = rows[HELD_OUT:], rows[:HELD_OUT]
+    training = rows[HELD_OUT:]
+    held_out = rows[:HELD_OUT]
     return (training[:, :-1], training[:, -1]), (held_out[:, :-1], held_out[:, -1])

@@ -42,8 +42,8 @@ MOST_OVERHEAD = 1 / 12
 """Rounds take at most this share of a loop's time, unless that costs half of the possible gain.
 The objective alone gives shorter periods, with which a CPU-bound loop reached no loss sooner."""
 SUMMED_PERIODS = 4
-"""A run that sums its nodes' steps loses under 1 % in loss with this many periods for each node. So
-it may have fewer than K for the sake of that share."""
+"""To keep within ``MOST_OVERHEAD``, a fine-tuning with ``Sum`` may have as few as this many periods
+for each node. On two nodes, that raised the final loss by less than 1 %."""
 FILE_SECONDS = 0.001
 """A round's record, which is never deleted, counts in C with this time. A run of a day then leaves
 about 100,000."""
