@@ -17,7 +17,7 @@ from gradientmail.utils.slices import whole_of
 
 TALL = 16
 """A table has at least this many times as many rows as columns."""
-UNSHARED = 1 / 16
+UNSHARED = 1 / 256
 """Its rows are sparse if the first node has left out this share of them, and others have not."""
 
 

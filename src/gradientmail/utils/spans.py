@@ -9,7 +9,10 @@ type Spans = tuple[Span, ...]
 
 def size_of(spans: Iterable[Span]) -> int:
     """The number of positions in ``spans``, which must not overlap."""
-    return sum(stop - start for start, stop in spans)
+    size = 0
+    for start, stop in spans:  # each step calls this, and ``sum`` takes twice as long
+        size += stop - start
+    return size
 
 
 def split(spans: Spans, count: int) -> tuple[Spans, Spans]:

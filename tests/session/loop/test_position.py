@@ -98,23 +98,24 @@ def test_after_a_pass_the_loaders_length_is_that_of_the_pass():
 
 
 def test_epochs_of_unequal_length_are_each_read_whole():
-    sizes = 8, 16, 48, 96, 96
+    """The run counts in examples of the first epoch, so too few of them would round its end."""
+    sizes = 128, 256, 768, 1536, 1536
     read = Counter()
 
     def node(script, session, meet):
         for epoch in session.epochs(len(sizes)):
-            loader = session.shard(DataLoader(range(sizes[epoch]), 2, shuffle=True))
+            loader = session.shard(DataLoader(range(sizes[epoch]), 32, shuffle=True))
             for numbers in loader:
                 meet()
-                script.step(ROWS[numbers])
+                script.step(ROWS[numbers % len(ROWS)])
                 if script.rates[-1]:
                     read.update((epoch, number) for number in numbers.tolist())
 
     together(node, Script(), Script())
     distinct = Counter(epoch for epoch, _ in read)
-    assert [distinct[epoch] for epoch in range(3)] == [8, 16, 48]
-    assert distinct[3] >= 95  # a batch may span two epochs of the same data
-    assert distinct[4] > 0.85 * 96
+    assert [distinct[epoch] for epoch in range(3)] == [128, 256, 768]
+    assert distinct[3] > 1536 - 32  # a batch may span two epochs of the same data
+    assert distinct[4] > 0.85 * 1536
     assert read.total() < 1.15 * sum(sizes)
 
 
