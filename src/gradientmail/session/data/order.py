@@ -6,33 +6,43 @@ It is part of the wire format, so it never changes.
 from functools import lru_cache
 from hashlib import sha256
 from random import Random
-from struct import unpack
 
 POSITIONS = 2**61
 """A cursor begins below this, so that its positions fit into 64 bits."""
 EPOCH_CYCLE = 2**24
 """Data that is made for one epoch begins at a pass whose number, modulo this, is that epoch."""
-_WORD = 2**64 - 1
+BLOCK = 512
+"""The positions that are shuffled at once. One at a time would cost a small model a tenth more."""
 
 
 def shuffled(position: int, length: int) -> int:
-    """Return the index at ``position``. Each epoch of ``length`` positions is a new permutation.
+    """Return the index at ``position``. Each epoch of ``length`` positions is a new permutation."""
+    epoch, place = divmod(position, length)
+    return _shuffled_block(epoch, length, place // BLOCK)[place % BLOCK]
 
-    That is a Feistel network of four rounds, keyed by the epoch. It permutes the numbers below a
-    power of four, and is applied again until the result is below ``length`` (cycle walking).
+
+@lru_cache(maxsize=16)
+def _shuffled_block(epoch: int, length: int, block: int) -> list[int]:
+    """Return the indices at one block of an epoch's positions.
+
+    The permutation is a Feistel network of four rounds, keyed by the epoch. It permutes the numbers
+    below a power of four, and is applied again until a result is below ``length`` (cycle walking).
     """
-    epoch, index = divmod(position, length)
+    import numpy as np  # the commands start sooner without it
+
+    keys = np.frombuffer(sha256(b"%d" % epoch).digest(), "<u8")
     bits = (length.bit_length() + 1) // 2
-    while True:
-        left, right = divmod(index, 1 << bits)
-        for key in _keys(epoch):
-            mixed = (right + key) * 0x9E3779B97F4A7C15 & _WORD
-            mixed = (mixed ^ mixed >> 32) * 0xBF58476D1CE4E5B9 & _WORD
-            left ^= mixed >> (64 - bits)
-            left, right = right, left
-        index = left << bits | right
-        if index < length:
-            return index
+    indices = np.arange(block * BLOCK, min((block + 1) * BLOCK, length), dtype=np.uint64)
+    walking = np.arange(len(indices))
+    while len(walking):
+        left, right = np.divmod(indices[walking], 1 << bits)
+        for key in keys:
+            mixed = (right + key) * np.uint64(0x9E3779B97F4A7C15)
+            mixed = (mixed ^ mixed >> 32) * np.uint64(0xBF58476D1CE4E5B9)
+            left, right = right, left ^ mixed >> (64 - bits)
+        indices[walking] = left << bits | right
+        walking = walking[indices[walking] >= length]
+    return indices.tolist()
 
 
 def new_ones_first(position: int, length: int, known: int) -> int:
@@ -43,11 +53,6 @@ def new_ones_first(position: int, length: int, known: int) -> int:
     if known <= position < length:
         return known + shuffled(position - known, length - known)
     return shuffled(position, length)
-
-
-@lru_cache(maxsize=8)
-def _keys(epoch: int) -> tuple[int, ...]:
-    return unpack("<4Q", sha256(b"%d" % epoch).digest())
 
 
 def random_epoch(length: int, random: Random) -> int:
