@@ -25,10 +25,10 @@ use about half a core, which models a GPU whose host has spare time for syncing.
 --depth 2 --mbit 100, the model is large enough for 4-bit deltas and slices; --steps 240
 then takes as long as the default.
 
---rivals names the Python of an environment with the same Python and torch versions, and with numpy,
-safetensors, torchft-nightly==2026.10.26 (or torchft==0.2.0), opentelemetry-sdk==1.39.1 and
-hivemind==1.1.12. torchft cannot be imported with opentelemetry-sdk 1.46, nor hivemind with PyTorch
-2.16, so for hivemind that environment needs 2.15.
+--rivals names the Python of an environment with the same Python and torch versions, with the
+dependencies of GradientMail, safetensors, torchft-nightly==2026.10.26 (or torchft==0.2.0),
+opentelemetry-sdk==1.39.1 and hivemind==1.1.12. torchft cannot be imported with opentelemetry-sdk
+1.46, nor hivemind with PyTorch 2.16, so for hivemind that environment needs 2.15.
 """
 
 import argparse

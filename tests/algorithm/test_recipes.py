@@ -235,7 +235,7 @@ def test_fine_tuning_backs_off_once_its_steps_are_long_enough():
         to_a_minimum, nodes=9, noise=0.1, fine_tuning=True, merge=gm.Sum(), outer_momentum=0.89
     )
     assert set(job.factors[24:]) == {1.5}
-    assert max(record.momentum for record in job.records[12:]) == 0.58
+    assert job.records[-3].momentum == pytest.approx(0.425)
     assert job.records[-1].mean
     assert np.std(job.result) < 0.8 * np.std(without.result)
     assert job.violations() == ()

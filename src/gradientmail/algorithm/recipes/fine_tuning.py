@@ -45,8 +45,8 @@ SUM_POWER = 4
 """It applies the sum times this power of the gain. At ``SUMS_FROM``, that is about half."""
 BACKED_OFF_FACTOR = 0.5
 """Below that gain, the nodes apply this share of their factor. ``Spectral`` makes up for it."""
-BACKED_OFF_MOMENTUM = 0.58
-"""Below that gain, β stops here. With more, a long job moves further than on one machine."""
+BACKED_OFF_MOMENTUM = 0.85
+"""There, β stops at this multiple of the gain. A higher one makes a long job forget."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class FineTuning(Recipe):
     @override
     def momentum(self, round_: Round, norms: Callable[[], Norms]) -> float:
         if round_.choice.gain < SUMS_FROM:
-            return min(1 - 1 / math.sqrt(round_.nodes), BACKED_OFF_MOMENTUM)
+            return min(1 - 1 / math.sqrt(round_.nodes), BACKED_OFF_MOMENTUM * round_.choice.gain)
         share = min(round_.choice.gain, 1.0) ** SUM_POWER
         return max(1 - (1 - self._summing_momentum(round_)) / share, 0.0)
 
