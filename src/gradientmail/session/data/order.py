@@ -21,7 +21,7 @@ def shuffled(position: int, length: int) -> int:
     return _shuffled_block(epoch, length, place // BLOCK)[place % BLOCK]
 
 
-@lru_cache(maxsize=16)
+@lru_cache(maxsize=128)
 def _shuffled_block(epoch: int, length: int, block: int) -> list[int]:
     """Return the indices at one block of an epoch's positions.
 
