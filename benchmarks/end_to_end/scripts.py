@@ -7,23 +7,34 @@ training. It returns the held-out loss in nats. Each decays its learning rate li
 import json
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
 
 from end_to_end.task import EMBEDDING, EPOCHS, Examples, Size, examples
 
+PROBE_WIDTH = 320
+PROBE_EVERY = 0.2
+"""The seconds between two measurements of the host's speed. Each takes about a millisecond."""
+
 
 class Watch:
-    """Starts together with the process on the other core, and splits the time by CPU clocks."""
+    """Starts together with the process on the other core, and splits the time by CPU clocks.
+
+    A shared host's speed can change by half within seconds. So a thread keeps measuring it.
+    """
 
     def __init__(self, core: int) -> None:
         self._core = core
         self._began = np.zeros(3)
+        self._probe_seconds: list[float] = []
+        self._has_stopped = threading.Event()
         self.times: dict[str, float] = {}
 
     def start(self) -> None:
@@ -32,11 +43,23 @@ class Watch:
         while not Path(f"ready-{1 - self._core}").exists():
             time.sleep(0.01)
         self._began = self._clocks()
+        threading.Thread(target=self._probe, daemon=True).start()
+
+    def _probe(self) -> None:
+        """Time the same product of matrices again and again."""
+        matrix = np.ones((PROBE_WIDTH, PROBE_WIDTH), np.float32)
+        product = matrix @ matrix
+        while not self._has_stopped.wait(PROBE_EVERY):
+            began = time.thread_time()
+            np.matmul(matrix, matrix, out=product)
+            self._probe_seconds.append(time.thread_time() - began)
 
     def stop(self) -> None:
         """Set ``times``."""
         wall, cpu, background = (self._clocks() - self._began).tolist()
+        self._has_stopped.set()
         self.times = {
+            "gflops": fmean(2e-9 * PROBE_WIDTH**3 / each for each in self._probe_seconds or [1.0]),
             "wall": wall,
             "training": cpu - background,
             "background": background,

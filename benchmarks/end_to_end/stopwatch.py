@@ -27,9 +27,9 @@ from end_to_end.task import HELD_BACK, SIZES, Size
 
 BUCKET = "stopwatch"
 HEADER = """\
-| interface | model | store | plain | two nodes | speedup | reported | loss (plain) \
-| training | background | waiting |
-|---|---|---|---|---|---|---|---|---|---|---|"""
+| interface | model | store | plain | two nodes | speedup | at equal host speed | reported \
+| loss (plain) | training | background | waiting |
+|---|---|---|---|---|---|---|---|---|---|---|---|"""
 
 
 def pair(interface: str, size: Size, mailbox: str, *, numba: bool) -> list[dict[str, Any]]:
@@ -65,11 +65,13 @@ def cells(plain: list[dict[str, Any]], nodes: list[dict[str, Any]]) -> list[str]
     """Return a row's figures. The last three are the seconds of each node."""
     alone = fmean(one["wall"] for one in plain)
     together = max(one["wall"] for one in nodes)
+    drift = fmean(one["gflops"] for one in plain) / fmean(one["gflops"] for one in nodes)
     parts = ("training", "background", "waiting")
     return [
         f"{alone:.1f} s",
         f"{together:.1f} s",
         f"{alone / together:.2f}",
+        f"{alone / together * drift:.2f}",
         nodes[0]["reported"],
         f"{nodes[0]['loss']:.3f} ({plain[0]['loss']:.3f})",
         *(", ".join(f"{one[part]:.1f}" for one in nodes) for part in parts),
