@@ -91,7 +91,7 @@ FINE_TUNING = (
     Ablation("backing off", BOLD, fine_tuning, "SUMS_FROM", 0.0),
     Ablation("backing off halves the factor", BOLD, fine_tuning, "BACKED_OFF_FACTOR", 1.0),
     Ablation("backing off uses `Spectral`", BOLD, fine_tuning, "Spectral", gm.Sum),
-    Ablation("backing off limits β", BOLD, fine_tuning, "BACKED_OFF_MOMENTUM", 0.75),
+    Ablation("backing off limits β", BOLD, fine_tuning, "BACKED_OFF_MOMENTUM", 2.0),
 )
 
 
