@@ -196,7 +196,9 @@ class EventLog:
 def _brief(event: Event) -> str:
     """Return the event's message without the details that only ``-v`` and the log show."""
     if isinstance(event, Closed):
-        speedup = f"; speedup in steps {event.speedup.factor:.2f}" if event.speedup else ""
+        speedup = ""
+        if event.speedup and event.speedup.is_reliable:
+            speedup = f"; speedup in steps {event.speedup.factor:.2f}"
         reason = "" if event.reason == "finished" else event.reason
         return f"{replace(event, reason=reason, samples_per_second=None, speedup=None)}{speedup}"
     return event.summary if isinstance(event, TrainingProgress) else str(event)

@@ -6,6 +6,8 @@ from gradientmail.events.base import counted
 
 MOST_DROPPED = 0.5
 """With short sync intervals, a healthy run drops about a fifth of its steps."""
+LEAST_MINUTES = 3
+"""A shorter run shows no factor. That leaves out a node's imports, and would look too good."""
 _UNITS = (("h", 3600), ("min", 60), ("s", 1))
 
 
@@ -34,13 +36,20 @@ class Speedup:
         """How many times as fast as its fastest node the run has been."""
         return self.seconds_alone / self.seconds if self.seconds else 1.0
 
+    @property
+    def is_reliable(self) -> bool:
+        """Whether the run has lasted so long that ``factor`` is near what a stopwatch shows."""
+        return self.seconds >= 60 * LEAST_MINUTES
+
     def sentences(self) -> tuple[str, str]:
         """The times, and then what has cost time."""
-        taken, alone = _in_one_unit(self.seconds, self.seconds_alone)
-        times = (
-            f"speedup in steps {self.factor:.2f}: {taken}, where the fastest node, {self.fastest}, "
-            f"would have needed {alone} alone"
-        )
+        times = f"the speedup is shown from {LEAST_MINUTES} minutes of training on"
+        if self.is_reliable:
+            taken, alone = _in_one_unit(self.seconds, self.seconds_alone)
+            times = (
+                f"speedup in steps {self.factor:.2f}: {taken}, where the fastest node, "
+                f"{self.fastest}, would have needed {alone} alone"
+            )
         done = max(round(self.intervals), 1)
         intervals = counted(done, "sync interval")
         if self.job_intervals is not None and round(self.job_intervals) > done:

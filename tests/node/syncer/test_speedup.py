@@ -139,6 +139,13 @@ def test_a_job_of_few_sync_intervals_is_named_before_its_end(steps, most):
     assert ["fewer than 10 sync intervals" in text for text in notices] == [True] * (steps == 160)
 
 
+@pytest.mark.parametrize(("steps", "is_shown"), [(200, False), (600, True)])
+def test_a_run_of_under_three_minutes_shows_no_factor(steps, is_shown):
+    world = world_of(steps)
+    status, _ = after(world, [lambda x=x: take_part(world.node(x)) for x in "ab"])
+    assert ("speedup in steps 1.9" in status.speedup.sentences()[0]) == is_shown
+
+
 def test_there_is_no_figure_for_one_node_or_with_an_older_version(monkeypatch):
     world = world_of(100)
     assert after(world, [lambda: take_part(world.node("a"))])[0].speedup is None
