@@ -381,7 +381,7 @@ class MainWorker(Worker):
     def compare(self, statement: Statement) -> None:
         """Raise ``RunConfigMismatch`` unless the run's job has this part too."""
         job = self._admission.job_of(statement, self.syncer.context.run.algorithm)
-        self.thread.call(self._admission.compare_more(job, statement.hint))
+        self.thread.call(self._admission.compare_more(job, statement))
 
     def record_early_stop(self, statement: Statement) -> None:
         """After leaving, record that early stopping has ended the job."""

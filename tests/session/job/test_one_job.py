@@ -209,6 +209,20 @@ def test_a_stated_change_becomes_the_runs_and_is_in_its_timeline(capsys):
         Job(rate=0.1).run(changes=["lr"], restart=True)
 
 
+def test_a_change_that_a_checkpoint_would_undo_is_refused():
+    job = Job()
+    job.run(4)
+    message = r"lr to 0\.001, but its optimizer has the former value 0\.01"
+    with pytest.raises(gm.RunConfigMismatch, match=message):
+        replace(job, rate=0.001).run(4, changes=["lr"])
+    job.run(4)  # the run is as it was
+    changed = Job(rate=0.001)
+    changed.run(4, changes=["lr"])
+    with pytest.raises(gm.RunConfigMismatch, match=message):
+        replace(job, rate=0.001).run(4, changes=["lr"], learner_id="b")
+    changed.run(4, changes=["lr"])  # this checkpoint has the new rate
+
+
 def test_an_attempt_that_has_trained_nothing_fixes_no_setting_and_no_length():
     with pytest.raises(IndexError):
         Job(labels=(7, 8, 9), deal=False).run(learner_id="attempt")

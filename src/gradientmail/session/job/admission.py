@@ -55,6 +55,8 @@ class Statement:
     data_name: str = ""
     hint: str = ""
     """How the script can tell its batching, if it has not."""
+    in_use: Settings = field(default_factory=dict)
+    """The values that the optimizers hold. A checkpoint may have replaced the script's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +141,7 @@ class Admission:
         self._is_finished = has_length and (
             poller.ending.is_due or await exchange.mailbox.get(layout.END) is not None
         )
-        await self._compare(self._own[has_length], statement.hint)
+        await self._compare(self._own[has_length], statement)
 
         stop = early_stop(poller.next_round - 1, statement.early_stopping, statement.data_name)
         self.has_stopped_early = stop in self._early_stops and not self._is_finished
@@ -152,21 +154,22 @@ class Admission:
             raise self._too_late()
         _joined.add(exchange.run_id)
 
-    async def compare_more(self, own: Job, hint: str) -> None:
+    async def compare_more(self, own: Job, statement: Statement) -> None:
         """After ``admit``, compare a part of the job that the script has passed only now."""
         try:
-            await self._compare(own, hint)
+            await self._compare(own, statement)
         except RunConfigMismatch:
             is_only_data = own == Job(data=own.data)
             if not (is_only_data and await has_several_data_sets(self._exchange.mailbox)):
                 raise
 
-    async def _compare(self, own: Job, hint: str) -> None:
+    async def _compare(self, own: Job, statement: Statement) -> None:
         """Compare ``own`` with the description. Store what it adds to that, or changes."""
         if own == Job():
             return
         mailbox = self._exchange.mailbox
         log = JobLog(mailbox, self._exchange.run_id)
+        await self._refuse_undone_changes(own, statement.in_use, log)
         while True:
             stored = await log.newest()
             known = [stored] if stored else await upgrade.descriptions(mailbox, self._run.manifest)
@@ -181,7 +184,7 @@ class Admission:
             if self._is_finished:  # it is too late to change how the model is trained
                 stated = [each for each in stated if each.part == "frozen"]
             if refused := self._certain([each for each in found if each not in stated], own):
-                raise self._other_job(refused, hint)
+                raise self._other_job(refused, statement.hint)
             job = _revised(described.job, own, stated, is_first=stored is None)
             self._early_stops = () if stated else described.early_stops
             if self._is_finished or (stored and job == stored.job):
@@ -201,6 +204,20 @@ class Admission:
                 break
         if changes:
             inform(f"this node has changed the run's job: {', '.join(changes)}")
+
+    async def _refuse_undone_changes(self, own: Job, in_use: Settings, log: JobLog) -> None:
+        """Raise if the node states a change, but would train with a value that the job had."""
+        for name, value in in_use.items():
+            change = Difference("settings", name, own.settings.get(name, value), value)
+            if change.own == value or not change.is_among(self._intent.changes):
+                continue
+            revisions = [await log.read(key) for key in await log.keys()]
+            if any(each and each.job.settings.get(name) == value for each in revisions):
+                raise RunConfigMismatch(
+                    f"this node changes {name} to {change.own}, but its optimizer has the former "
+                    f"value {value}, since load_state_dict restores that from a checkpoint. Start "
+                    "the node without loading the optimizer and the scheduler"
+                )
 
     async def _is_unused(self) -> bool:
         """Whether the job was only attempted: the run has no commit, and no other node."""

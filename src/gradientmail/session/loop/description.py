@@ -6,6 +6,7 @@ from gradientmail.exchange.jobs import Job, Settings
 from gradientmail.session.data.fingerprint import fingerprints_of, size_of
 from gradientmail.session.job.admission import Statement
 from gradientmail.session.loop.script import Script
+from gradientmail.session.loop.settings import settings_in_use
 from gradientmail.session.loop.timeline import LoopData, LoopLength, plan_of
 
 type ShardCall = tuple[object, bool | str]
@@ -48,7 +49,7 @@ def statement_of(
         hint = SCALED_BY.format("batch size", "that to session.steps as samples=")
     elif has_epochs and data.accumulation is None:
         hint = SCALED_BY.format("gradient accumulation", "that to session.shard as accumulation=")
-    return Statement(describe, hint=hint)
+    return Statement(describe, hint=hint, in_use=settings_in_use(script.hooks.optimizers))
 
 
 def _longest_schedule(settings: Settings) -> int:

@@ -47,6 +47,16 @@ def lasting_settings(optimizers: list[Any]) -> Settings:
     return {name: value for name, value in found.items() if name not in scheduled}
 
 
+def settings_in_use(optimizers: list[Any]) -> Settings:
+    """Return the values in each optimizer's first group, under the names of its defaults."""
+    found: Settings = {}
+    for number, optimizer in enumerate(map(innermost, optimizers)):
+        for group in optimizer.param_groups[:1]:
+            values = {**group, "params": None, "lr": group.get("initial_lr", group.get("lr"))}
+            found |= shared(f"optimizer.{number}", values)
+    return found
+
+
 def schedule_settings(schedulers: list[Any]) -> Settings:
     """Return the lengths of the schedulers, as far as they show them."""
     found: Settings = {}
