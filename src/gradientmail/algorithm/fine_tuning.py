@@ -101,12 +101,6 @@ def _rows(
             yield list(buffer.cast("f"))
 
 
-def looks_trained(corner: Sequence[Sequence[float]]) -> bool:
-    """Whether the rows in this corner of one matrix are correlated."""
-    rows = [_centered_unit(row) for row in corner if len(row) >= FEWEST and min(row) < max(row)]
-    return len(rows) >= FEWEST and _are_correlated(rows)
-
-
 def _centered_unit(row: Sequence[float]) -> list[float]:
     mean = fmean(row)
     centered = [value - mean for value in row]
