@@ -97,6 +97,11 @@ class Habits:
         return self.cap != "none" and self.has_epochs and has_room
 
     @property
+    def may_leave_run_open(self):
+        """Whether the first epoch that a process leaves early may be the job's last."""
+        return self.has_epochs and (self.is_capped or bool(self.spared_steps))
+
+    @property
     def examples(self):
         """The size of the data set."""
         return BATCH_SIZE * self.batches * (5 if self.is_capped else 1)

@@ -154,7 +154,8 @@ def check_run(habits, store, processes, *, fewer, more):
         excess = sum(each.steps for each in processes) - Process(habits).run().steps
         assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
     for process in processes:
-        if process.updates and not (habits.stop == "break" or process.has_left):
+        is_open = habits.may_leave_run_open and process.session.progress < 1
+        if process.updates and not (habits.stop == "break" or process.has_left or is_open):
             check_result(habits, store, process)
 
 

@@ -140,6 +140,23 @@ def test_nodes_that_break_at_the_last_step_finish_the_run(breaks_both_loops):
         assert torch.equal(result, commit(store))
 
 
+@pytest.mark.parametrize("steps", [0, 5])
+def test_a_node_that_leaves_its_last_epoch_leaves_the_rest_of_the_job_to_others(steps):
+    """That is what a script does which catches an error around its batches."""
+    store = gm.MemoryMailbox()
+    progress = []
+    for limit in (steps, None):
+        script = Script()
+        with script.session(store) as session:
+            loader = session.shard(script.loader)
+            for epoch in session.epochs(2):
+                for rows in itertools.islice(loader, limit if epoch else None):
+                    script.step(rows)
+        progress.append(session.progress)
+    assert progress == pytest.approx([(12 + steps) / 24, 1])
+    assert len(script.rates) == 12 - steps
+
+
 def own_counter(script, session):
     for count, _ in enumerate(session.steps(48, samples=8, every=())):
         script.optimizer.param_groups[0]["lr"] = 0.01 / (1 + count)
