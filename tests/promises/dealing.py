@@ -69,14 +69,17 @@ def cursors(folder):
     return {path.parent.name for path in Path(folder).glob("cursors/*/chain")}
 
 
+def own_run(folder, kind):
+    return folder / kind.replace(" ", "-") / "run"
+
+
 def record_dealing(folder):
-    """Write a run that has begun each loader, with the cursor and the next batches of each."""
-    run = folder / "run"
+    """For each loader, write a run that has begun it, with its cursor and its next batches."""
     recorded = {}
     for kind in LOADERS | TRAINERS_LOADERS:
-        before = cursors(run)
+        run = own_run(folder, kind)
         read(run, kind)
-        [cursor] = cursors(run) - before
+        [cursor] = cursors(run)
         with tempfile.TemporaryDirectory() as copy:
             shutil.copytree(run, copy, dirs_exist_ok=True)
             recorded[kind] = {"cursor": cursor, "next": read(copy, kind, 12)}
@@ -84,6 +87,7 @@ def record_dealing(folder):
 
 
 def check_goes_on(recorded, kind, tmp_path):
-    run = shutil.copytree(recorded / "run", tmp_path / "copy")
+    shared = recorded / "run"  # up to 0.10.0, one run could begin all loaders
+    run = shutil.copytree(shared if shared.exists() else own_run(recorded, kind), tmp_path / "copy")
     expected = json.loads((recorded / "next.json").read_text("utf-8"))[kind]["next"]
     assert read(run, kind) + read(run, kind) == expected

@@ -13,6 +13,7 @@ from tests.sizes import full_size
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.utils.formats import FORMAT
 
 DIGESTS = {
     (file.parent / run).resolve(): digest
@@ -30,7 +31,9 @@ OVER = ("finished", "sealed")
 
 def model_of(run):
     """A module with the run's tensors, under their names."""
-    buffers = json.loads((run / "manifest.json").read_bytes()).get("averaged", ())
+    manifest = json.loads((run / "manifest.json").read_bytes())
+    buffers = manifest.get("averaged", ())
+    frozen = dict(manifest.get("untrained", ()))
     model = torch.nn.Module()
     for name, tensor in exported(run).items():
         *path, own = name.split(".")
@@ -41,6 +44,8 @@ def model_of(run):
             module = module._modules[part]
         if name in buffers:
             module.register_buffer(own, torch.zeros_like(tensor))
+        elif name in frozen:
+            module.register_parameter(own, torch.nn.Parameter(tensor, requires_grad=False))
         else:
             module.register_parameter(own, torch.nn.Parameter(torch.zeros_like(tensor)))
     return model, "average" if buffers else "local"
@@ -67,14 +72,11 @@ def test_a_recorded_run_exports_the_same_bytes_verifies_and_trains_on(recorded, 
     run = shutil.copytree(recorded, tmp_path / "run")
     assert digest_of(exported(run)) == DIGESTS[recorded]
     before = verified(run, capsys)
-    is_published = (
-        "format"
-        not in gm.DiLoCo.from_json(
-            json.loads((run / "manifest.json").read_bytes())["algorithm"]
-        ).to_json()
-    )
-    assert is_published or before["recomputed"] + before["consistent"] == 0
-    assert (before["earlier"] > 0) == (before["rounds"] > 0 and not is_published)
+    options = json.loads((run / "manifest.json").read_bytes())["algorithm"]
+    is_published = "format" not in gm.DiLoCo.from_json(options).to_json()
+    is_earlier = options.get("format") != FORMAT and not is_published
+    assert not is_earlier or before["recomputed"] + before["consistent"] == 0
+    assert (before["earlier"] > 0) == (before["rounds"] > 0 and is_earlier)
 
     model, buffers = model_of(run)
     with gm.Session(
@@ -85,7 +87,8 @@ def test_a_recorded_run_exports_the_same_bytes_verifies_and_trains_on(recorded, 
         while not session.stopping and session.rounds_seen < joined_at + 2:
             with torch.no_grad():
                 for parameter in model.parameters():
-                    parameter.mul_(0.99).add_(0.01)
+                    if parameter.requires_grad:
+                        parameter.mul_(0.99).add_(0.01)
             session.step(samples=1)
             if session.algorithm.overlap_steps is None:
                 time.sleep(0.002)
