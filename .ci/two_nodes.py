@@ -10,6 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 import numpy as np
 
 import gradientmail as gm
+from gradientmail.patterns.barrier import Barrier
 
 TRUE_WEIGHTS = np.arange(8, dtype=np.float32)
 
@@ -22,6 +23,7 @@ def train(seed: int) -> np.ndarray:
         10, 1, in_flight=1, overlap_steps=0, quorum_size=2, outer_momentum=0.0, delta_dtype="BF16"
     )
     with gm.Session(model, sys.argv[1], algorithm=run, compression="zstd") as session:
+        Barrier(mailbox=sys.argv[1], learner_id=session.learner_id).wait("start", parties=2)
         for _ in range(100):
             x = draw.standard_normal((32, 8), np.float32)
             model["w"] -= 0.2 * x.T @ (x @ (model["w"] - TRUE_WEIGHTS)) / len(x)
