@@ -97,6 +97,23 @@ def test_other_copies_and_a_teacher_in_the_model_are_no_fault(update, is_inside)
         job(mailbox, update, is_inside=is_inside)
 
 
+def test_a_copy_that_gets_slightly_older_weights_is_no_average(caplog):
+    """The copy that evaluates the newest commit is one. It moves nearly towards the weights."""
+    older = {}
+
+    def refresh(copied, weight):
+        history = older.setdefault(weight, [])
+        history.append(weight.numpy(force=True).copy())
+        if len(history) % 10 == 0:
+            copied.copy_(torch.from_numpy(history[-2]))
+
+    caplog.set_level("INFO", "gradientmail")
+    mailbox = gm.MemoryMailbox()
+    for _ in range(2):
+        job(mailbox, refresh, steps=30)
+    assert "keeps a moving average" not in caplog.text
+
+
 def test_noise_that_is_scaled_in_place_is_no_average(caplog):
     def add_noise(_, weight):
         weight.add_(torch.randn_like(weight).mul(100).mul_(0.1), alpha=1e-4)

@@ -99,7 +99,8 @@ class UnknownAverage(TorchFunctionMode):
         """Stop watching. Raise ``ValueError`` for an average of weights that were replaced."""
         for tensor, before in self.stop():
             after = elements_of(tensor)
-            if not _has_approached(before, after, elements_of(self._weight)):
+            precision = max(torch.finfo(each.dtype).eps for each in (tensor, self._weight))
+            if not _has_approached(before, after, elements_of(self._weight), precision):
                 continue
             if torch.equal(before.bfloat16(), self._initial.bfloat16()):
                 self._steps_left = 0
@@ -138,11 +139,16 @@ def _is_plain(value: object) -> bool:
     return type(value) in (Tensor, nn.Parameter) and not getattr(value, "is_nested", True)
 
 
-def _has_approached(before: Tensor, after: Tensor, target: Tensor) -> bool:
-    """Whether a sample has moved straight towards ``target``, by less than 99 % of the way."""
+def _has_approached(before: Tensor, after: Tensor, target: Tensor, precision: float) -> bool:
+    """Whether a sample has moved straight towards ``target``, by less than 99 % of the way.
+
+    It may leave the line only by rounding. A copy that gets somewhat older weights leaves it more.
+    """
     if not len(before) == len(after) == len(target):
         return False
     move = after - before
     way = target - before
     is_aligned = move.dot(way) > ALIGNED * move.norm() * way.norm()
-    return bool(is_aligned and move.norm() < 0.99 * way.norm())
+    aside = move - way * move.dot(way) / way.dot(way)
+    is_on_line = aside.norm() <= 2 * precision * after.norm()
+    return bool(is_aligned and is_on_line and move.norm() < 0.99 * way.norm())
