@@ -142,7 +142,7 @@ class Checkpoint:
 
     def has_moved_unseen(self) -> bool:
         """Whether the model's parameters have changed although ``step`` was never called."""
-        if self.learner.counts.step:
+        if self.learner.counts.step or self.learner.is_using_model:
             return False
         return differs(self.parameters, self.backend, self.run, self.anchors)
 

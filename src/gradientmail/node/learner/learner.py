@@ -175,6 +175,11 @@ class Learner:
         """The ``stop_on`` signal that was received, if any."""
         return self._shared_state.signal
 
+    @property
+    def is_using_model(self) -> bool:
+        """Whether a call that may write to the model is in progress, such as loading a state."""
+        return self._users > 0
+
     def keep_seeds(self, seed: int) -> None:
         """Use this ``seed``, and leave the script's own random generators alone."""
         self.seed = seed
