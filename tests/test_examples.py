@@ -252,7 +252,7 @@ def test_pretraining_on_two_nodes_goes_on_after_a_kill_and_a_signal(tmp_path, mo
     tokens = "--tokens=5000"
     with node("a") as again:  # finds the checkpoint of the first run
         assert again.wait() == 0
-        assert "because the run has reached its total_samples" in again.stderr
+        assert "; 100% done" in again.stderr
 
 
 @pytest.mark.parametrize(

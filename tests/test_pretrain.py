@@ -140,7 +140,7 @@ def test_tokens_train_if_the_vocabulary_has_them(example, capsys):
         assert node.wait() == 0
         loss = float(node.stdout.split()[-1])
     main(["status", "run"])
-    assert f"held_out_loss {loss:g} (the commit" in capsys.readouterr().out
+    assert f"held_out_loss {loss:g} (the global weights" in capsys.readouterr().out
     assert torch.load("out/model.pt")["embed.weight"].shape == (300, 64)
 
 

@@ -160,16 +160,16 @@ def test_the_fingerprints_that_e221aca_has_stored_are_compared(tmp_path):
     assert differing(*models, box=tmp_path) == [[], [], ["order", "table"]]
 
 
-@pytest.mark.parametrize(("frozen", "compared"), [(100, True), (1000, False)])
+@pytest.mark.parametrize("frozen", [100, 900])
 @pytest.mark.full_size
-def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, frozen, compared):
+def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, frozen):
     def model():
         rest = (nn.Linear(4, 4, bias=False).requires_grad_(False) for _ in range(frozen))
         return nn.Sequential(nn.Linear(2, 2), *rest)
 
     for module in ("exchange.exchange", "node.syncer.run_creation"):
         monkeypatch.setattr(f"gradientmail.{module}.MANIFEST_LIMIT", 10_000)
-    assert len(differing(model(), model())[1]) == frozen * compared
+    assert len(differing(model(), model())[1]) == frozen
 
 
 def test_lazy_tensors_that_are_not_exchanged_are_no_error():

@@ -225,10 +225,11 @@ def test_a_browser_draws_the_runs_together_and_their_names_stay_text(runs, width
 
 
 @pytest.mark.full_size
-def test_a_browser_draws_the_evaluations_of_a_run_first(cli, tmp_path):
+def test_a_browser_draws_the_evaluations_right_after_the_loss(cli, tmp_path):
     history()
     evaluate({5: 70.0, 30: 90.0}, MARKUP)
     cli("report run")
     found = drawn(page(), tmp_path, 1400)
-    assert found["text"].rindex(MARKUP) < found["text"].index("Training loss")
+    text = found["text"]
+    assert text.index("Training loss") < text.rindex(MARKUP) < text.index("accuracy")
     assert (len(found["pixels"]), "85" in found["labels"]) == (7, True)

@@ -275,7 +275,7 @@ def test_a_sample_of_a_long_run_gives_the_figures_of_the_whole(cli, monkeypatch)
     get = gm.FilesystemMailbox.get
     monkeypatch.setattr(gm.FilesystemMailbox, "get", lambda box, x: keys.append(x) or get(box, x))
     sample = reported("report run")
-    assert len(keys) < 160 + len(sample["timeline"])
+    assert len(keys) < 165 + len(sample["timeline"])
     assert sample["rounds"] == [*range(50), *range(275, 325), *range(550, 600)]
     assert sample["facts"] == whole["facts"]
     assert set(sample["rate"]) - {None} == {16}

@@ -180,14 +180,20 @@ def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     spoil_batch(names, 8, math.nan)
     callbacks = [events.append, *names["callbacks"] * resets]
     outcome = contextlib.nullcontext() if resets else pytest.raises(gm.TrainingIncomplete)
-    with outcome, gm.Session(names["model"], "run", callbacks=callbacks) as session:
+    options = {"callbacks": callbacks, "recover_from_nan": False}
+    with outcome, gm.Session(names["model"], "run", **options) as session:
         train(session, names)
     assert not any(isinstance(event, gm.events.StepsDropped) for event in events)
 
 
 @pytest.mark.full_size
 def test_the_published_methods_train(names):
-    page = (ROOT / "docs/settings.md").read_text("utf-8").split("## Published methods")[1]
+    page = (
+        (ROOT / "docs/options.md")
+        .read_text("utf-8")
+        .split("## Published methods")[1]
+        .split("##")[0]
+    )
     methods = re.findall(r"\| `(.*)` \|$", page, re.MULTILINE)
     assert len(methods) == 3
     for number, options in enumerate(methods):

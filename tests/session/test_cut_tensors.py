@@ -21,7 +21,7 @@ from gradientmail.commands import main
 @pytest.fixture(autouse=True)
 def _small_models_are_cut(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("gradientmail.algorithm.auto.CUT_FROM", 0)
+    monkeypatch.setattr("gradientmail.algorithm.auto.CUT_FROM", 1)
 
 
 def new_model(seed=0):

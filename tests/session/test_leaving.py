@@ -572,8 +572,9 @@ def test_training_that_is_in_no_round_draws_a_warning(
             train_step(model, optimizer, 0)
     found = [(event.steps, event.fragments, event.of) for event in heard.of(events.NothingShared)]
     assert found == ([] if told is None else [(*told, 2)])
-    if told and told[1] == 2:
-        assert all(torch.equal(committed[name], now) for name, now in parameters(model).items())
+    holds_commit = all(torch.equal(committed[name], now) for name, now in parameters(model).items())
+    if told:  # without any call of step, the model has the only copy of its training
+        assert holds_commit == (steps > 0)
 
 
 def test_steps_that_an_earlier_session_shared_are_not_reported_as_lost() -> None:

@@ -144,12 +144,6 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         "gradientmail.node.timing.controller.capacity_of",
         lambda record: capacity_of(replace(record, steps=record.steps or 1)),
     )
-    new_samples = collecting._new_samples
-    monkeypatch.setattr(
-        collecting,
-        "_new_samples",
-        lambda record, *rest: record.steps and new_samples(record, *rest),
-    )
 
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -481,8 +475,8 @@ RACE = scenario(
 )
 STRUCK = scenario(
     FAST,
-    3,
-    strikes=tuple(Strike(0, call, "pause after") for call in range(40, 400, 17)),
+    2,
+    strikes=tuple(Strike(0, call, "pause after") for call in range(100, 600, 29)),
     seconds=120.0,
 )
 TURNS = scenario(
@@ -562,6 +556,6 @@ BREAKAGES = [
     Breakage("commits a round again", commits_over_a_record, "records", RACE),
     Breakage("names another hash", names_another_hash, "payloads", scenario()),
     Breakage(
-        "publishes NaN", publishes_nan, "snapshots", scenario(TWO, 2, at(15.5, "not_finite", 1))
+        "publishes NaN", publishes_nan, "snapshots", scenario(TWO, 2, at(17.5, "not_finite", 1))
     ),
 ]

@@ -8,7 +8,7 @@ from tests.simulator.store import SimulatedMailbox
 
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
-from gradientmail.session.data import shard_coordinator
+from gradientmail.session.data import claims
 
 FAULTY = scenario(
     FAST, 2, at(5.0, "partition", 1, 2.0), seconds=15.0, deals_data=True, evaluate_every=2
@@ -39,12 +39,12 @@ def fails_its_first_commit(monkeypatch):
 
 
 def skips_a_position(monkeypatch):
-    claim = shard_coordinator.claim
+    claim = claims.claim
 
     def claim_later(cursor, *arguments):
         return claim(replace(cursor, end=cursor.end + 1), *arguments)
 
-    monkeypatch.setattr(shard_coordinator, "claim", claim_later)
+    monkeypatch.setattr(claims, "claim", claim_later)
 
 
 UNREADABLE = {

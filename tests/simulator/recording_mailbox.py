@@ -61,7 +61,7 @@ SIMULATED_INVARIANTS: Mapping[str, str] = MappingProxyType(
         "lives": "a live node that can reach the store is never reported lost",
         "nodes": "a node ends with an error only when another process has its id",
         "tasks": "a background task fails only because of an injected fault",
-        "dealing": "a position stays free until a cursor grants it to a node",
+        "dealing": "a position stays free until a cursor grants it, or the run holds it",
         "progress": "while a node and the store are up, a round commits within the stated time",
         "convergence": "once faults and training stop, every live node holds the newest commits",
         "tidy": "once faults and training stop, the store holds no unneeded objects",
@@ -250,6 +250,9 @@ class RecordingMailbox(MemoryMailbox):
         assert cursor is not None
         if chain:
             skipped = skipped_positions(chain[-1], cursor)
+            # In an outage, a node trains on positions that it has not been granted.
+            for span in self.run.ledger(self.records).everywhere(name):
+                skipped.difference_update(range(*span))
             if skipped:
                 self.report("dealing", key, f"no node gets {len(skipped)} positions")
         chain.append(cursor)

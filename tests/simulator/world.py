@@ -144,6 +144,8 @@ class SimulatedNode:
         )
         self.node = self.life.syncer
         self.learner = self.life.learner
+        # Its digits are in each snapshot, whose size decides how long an upload takes.
+        self.learner.snapshots._process = Random(self.seed).getrandbits(24)
         self.learner.snapshots.rate_factor.is_applied = self.training.scales_rate
 
     def deal(self, source: Source) -> GrantQueue:

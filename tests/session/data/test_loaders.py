@@ -154,7 +154,8 @@ def test_a_node_reads_all_of_its_own_shard_and_nothing_else_across_restarts(kind
     store = gm.MemoryMailbox()
     read = ([], [])
     for steps, part in itertools.product((6, 24), (0, 1)):
-        read[part].extend(life(store, SHARDS[kind](part), steps))
+        deal = f"part-{part}" if kind == "data" else True
+        read[part].extend(life(store, SHARDS[kind](part), steps, deal))
     for part, own in enumerate(read):
         shard = sorted(torch.cat(list(SHARDS[kind](part))).tolist())
         assert sorted(own[:30]) == sorted(own[30:]) == shard

@@ -253,7 +253,9 @@ def in_a_thread(batches):
 def test_a_pair_stays_one_if_its_lead_varies(wrappers):
     store = gm.MemoryMailbox()
     life(store, IN_ORDER["loader"](ALL), 7)
-    life(store, IN_ORDER["loader"](NEGATED), 20)  # a cursor of its own would be elsewhere
+    with node(store) as session:
+        _, negated = (session.batches(IN_ORDER["loader"](rows)) for rows in (ALL, NEGATED))
+        train(session, negated, 20)  # a cursor of its own would be elsewhere
     with node(store) as session:
         loops = (session.batches(IN_ORDER["loader"](rows)) for rows in (ALL, NEGATED))
         pairs = map(torch.add, *(wrap(loop) for wrap, loop in zip(wrappers, loops, strict=True)))
