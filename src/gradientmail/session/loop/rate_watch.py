@@ -52,9 +52,9 @@ class RateWatch:
                 self._warn(cautions.OWN_COUNTER)
 
     def after_step(self, optimizer: Any) -> None:
-        """Note the rate again, since some optimizers adapt their own."""
-        if last := self._last.get(id(optimizer)):
-            self._last[id(optimizer)] = _rate_of(optimizer), last[1]
+        """Note the rate again, since the optimizer may adapt it, or update twice in a step."""
+        if id(optimizer) in self._last:
+            self._last[id(optimizer)] = _rate_of(optimizer), self._schedulers.positions()
 
 
 def _rate_of(optimizer: Any) -> float | None:
