@@ -183,7 +183,7 @@ def test_a_node_trains_on_after_a_nan_if_it_resets_its_optimizer(resets, names):
     options = {"callbacks": callbacks, "recover_from_nan": False}
     with outcome, gm.Session(names["model"], "run", **options) as session:
         train(session, names)
-    assert not any(isinstance(event, gm.events.StepsDropped) for event in events)
+    assert any(isinstance(event, gm.events.StepsDropped) for event in events) != resets
 
 
 @pytest.mark.full_size

@@ -139,7 +139,7 @@ def _accepts(reason: str) -> Patch:
 def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     _accepts("zero_steps")(monkeypatch)
     original = Run.weight
-    monkeypatch.setattr(Run, "weight", lambda *counts: original(*counts) or 1.0)
+    monkeypatch.setattr(Run, "weight", lambda *counts, **how: original(*counts, **how) or 1.0)
     monkeypatch.setattr(
         "gradientmail.node.timing.controller.capacity_of",
         lambda record: capacity_of(replace(record, steps=record.steps or 1)),

@@ -241,6 +241,8 @@ def check_in_turn(habits):
 
     # Either may miss or repeat a partial step, and those that its scaler has skipped.
     fewer = more = (habits.accumulation > 1) + first.skips + second.skips
+    if not habits.has_epochs and first.has_left and first.tries == habits.steps - 1:
+        fewer += 1  # the last step number only closes the job
     if habits.crashes:
         more += LONE_SYNC_EVERY
     if habits.is_capped:
