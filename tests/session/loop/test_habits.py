@@ -226,6 +226,8 @@ def can_resume(habits, checkpoint):
 
 def check_in_turn(habits):
     """One node leaves, and another continues the run, perhaps from its checkpoint."""
+    if habits.steps == 1 and not habits.has_epochs:  # nothing is left for the second node
+        return
 
     def leave(process):
         may_leave = not habits.crashes or process.session.rounds_seen >= 0
