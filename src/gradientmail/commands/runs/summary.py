@@ -141,16 +141,20 @@ async def _payload_bytes(exchange: Exchange, run: Run) -> int:
     """A listing gives no sizes, so they come from the records that refer to the payloads."""
     total = sum(ref.size for ref in run.manifest.init)
     commits = defaultdict[int, list[str]](list)
+    states = 0
     for key in await exchange.keys(layout.BLOBS):
         blob = layout.parse_blob_key(key)
         if blob is not None and blob.kind == "round":
             commits[blob.index].append(key)
         elif blob is not None and blob.kind == "snapshot":
             total += run.costs.parts[blob.index % len(run.fragments)].delta
+        elif blob is not None and blob.kind == "state":
+            states += 1
     stride = max(math.ceil(len(commits) / SIZED_ROUNDS), 1)
     records = await read_records(exchange, list(commits)[::stride])
     sizes = [_commit_bytes(record, commits[record.round]) for record in records]
-    return total + round(len(commits) * fmean(sizes or [0]))
+    state_sizes = [record.state.payload.size for record in records if record.state]
+    return total + round(len(commits) * fmean(sizes or [0]) + states * fmean(state_sizes or [0]))
 
 
 def _commit_bytes(record: RoundRecord, stored: Sequence[str]) -> int:
