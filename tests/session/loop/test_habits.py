@@ -236,6 +236,8 @@ def check_in_turn(habits):
 
     store = gm.MemoryMailbox()
     first = run_on(store, Process(habits, before_batch=leave), "a")
+    if habits.steps_on_rest and first.skips and first.tries - first.skips < 2:
+        return  # the first node has seen too few steps to tell whole ones from short ones
     second = Process(habits, is_late=True)
     if habits.resumes != "no" and can_resume(habits, first.checkpoint):
         second.load(first.checkpoint)
