@@ -116,7 +116,8 @@ def test_the_runs_of_releases_are_exported(recorded, cli):
     expected = json.loads((recorded / "reached.json").read_text())["newest"][1]
     parameters = PROGRAMS[recorded.name].net().named_parameters()
     frozen = {name for name, parameter in parameters if not parameter.requires_grad}
-    assert expected.keys() - frozen <= found.keys() <= expected.keys()
+    holds_frozen = (recorded / "run/blobs/states").exists()
+    assert found.keys() == expected.keys() - (set() if holds_frozen else frozen)
     for name, tensor in found.items():
         assert tensor.flatten().tolist() == pytest.approx(expected[name], rel=1e-5), name
 
