@@ -53,6 +53,8 @@ STARTS = "starts/"
 SCALE = "starts/scale.json"
 MODEL_FILES = "starts/model.zip"
 FORK_DRAFT = "starts/fork.json"
+FROZEN = "starts/frozen/"
+"""The prefix of the frozen tensors and buffers that a run holds."""
 JOBS = "starts/jobs/"
 SETTINGS = "starts/settings/"
 UPLOADS = "starts/uploads/"
@@ -135,6 +137,8 @@ _UNPARSED = re.compile(
     | {STARTS}samples/[0-9a-f]{{32}}\.json
     | ({EARLY_STOPS}|{EVALUATIONS_BEST}){_TEN_DIGITS}\.json
     | {JOBS}[0-9a-f]{{32}}
+    | {JOBS}[0-9a-f]{{16}}/marks/[0-9a-z-]+
+    | {FROZEN}[0-9a-f]{{32}}\.bin
     | {SETTINGS}[0-9a-f]{{12}}\.json
     | {UPLOADS}{_THREE_DIGITS}
     | {CATALOG}[0-9]{{4}}\.json
@@ -395,6 +399,16 @@ def job_prefix(run_id: str) -> str:
 def job_key(run_id: str, revision: int) -> str:
     """The key of one revision of a job's description."""
     return f"{job_prefix(run_id)}{_ten_digits(revision, 'revision')}.json"
+
+
+def job_mark_key(run_id: str, mark: str) -> str:
+    """The key of an empty object that records a fact about a job."""
+    return f"{job_prefix(run_id)}marks/{mark}"
+
+
+def frozen_key(digest: str) -> str:
+    """The key of the frozen tensors whose description has this ``digest``."""
+    return f"{FROZEN}{digest}.bin"
 
 
 def parse_job_key(key: str) -> int | None:
