@@ -53,8 +53,8 @@ STARTS = "starts/"
 SCALE = "starts/scale.json"
 MODEL_FILES = "starts/model.zip"
 FORK_DRAFT = "starts/fork.json"
-FROZEN = "starts/frozen/"
-"""The prefix of the frozen tensors and buffers that a run holds."""
+CONSTANTS = "starts/constants.bin"
+"""The frozen tensors and buffers that a run holds for its nodes."""
 JOBS = "starts/jobs/"
 SETTINGS = "starts/settings/"
 UPLOADS = "starts/uploads/"
@@ -138,7 +138,6 @@ _UNPARSED = re.compile(
     | ({EARLY_STOPS}|{EVALUATIONS_BEST}){_TEN_DIGITS}\.json
     | {JOBS}[0-9a-f]{{32}}
     | {JOBS}[0-9a-f]{{16}}/marks/[0-9a-z-]+
-    | {FROZEN}[0-9a-f]{{32}}\.bin
     | {SETTINGS}[0-9a-f]{{12}}\.json
     | {UPLOADS}{_THREE_DIGITS}
     | {CATALOG}[0-9]{{4}}\.json
@@ -406,11 +405,6 @@ def job_mark_key(run_id: str, mark: str) -> str:
     return f"{job_prefix(run_id)}marks/{mark}"
 
 
-def frozen_key(digest: str) -> str:
-    """The key of the frozen tensors whose description has this ``digest``."""
-    return f"{FROZEN}{digest}.bin"
-
-
 def parse_job_key(key: str) -> int | None:
     """The number of a revision of a job's description."""
     match = _REVISION.fullmatch(key)
@@ -636,7 +630,6 @@ def is_run_key(key: str) -> bool:
         _EVALUATIONS.fullmatch,
         _UNPARSED.fullmatch,
     )
-    is_fixed = key in (MANIFEST, END, SCALE, MODEL_FILES, FORK_DRAFT, WANTED) or upgrade.is_gate(
-        key
-    )
+    fixed = (MANIFEST, END, SCALE, MODEL_FILES, CONSTANTS, FORK_DRAFT, WANTED)
+    is_fixed = key in fixed or upgrade.is_gate(key)
     return is_fixed or any(parse(key) is not None for parse in parsers)
