@@ -53,11 +53,16 @@ class DataServices:
         emit: Callback,
         has_resumed: Callable[[], bool],
         has_ranks: bool,
+        changes_data: bool = False,
     ) -> Self:
-        """Create and start the services. ``own`` is this process's part of the model."""
+        """Create and start the services. ``own`` is this process's part of the model.
+
+        If the node ``changes_data``, its data takes the place of the run's.
+        """
         units = PendingUnits(node, thread.notify)
         random = Random(node.learner.seed)
         coordinator = ShardCoordinator(node.syncer, node.shared_state, random, thread.notify)
+        coordinator.changes_data = changes_data
         for task in (units, coordinator):
             thread.submit(task.run())
         comparison = StartComparison(

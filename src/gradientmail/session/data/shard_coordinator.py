@@ -68,6 +68,8 @@ class ShardCoordinator:
         self._claim_seconds = deque[float](maxlen=5)
         self._queries = deque[tuple[Callable[[], Awaitable[object]], queue.SimpleQueue[Any]]]()
         self._recognizer = Recognizer(self._context.exchange.mailbox, self._context.learner)
+        self.changes_data = False
+        """Whether the script has stated that its data takes the place of the run's."""
         manifest = self._context.run.manifest
         ancestors = manifest.parent.lineage if manifest.parent else ()
         self.first_run_id = ancestors[-1] if ancestors else manifest.checkpoint_id

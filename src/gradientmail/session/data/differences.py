@@ -1,0 +1,45 @@
+"""Compares the data in a node's job with the data in the run's description."""
+
+import math
+from collections.abc import Iterator
+
+from gradientmail.exchange.catalog import DataDescription
+from gradientmail.exchange.jobs import Job
+from gradientmail.session.data.catalog_match import differing_fields
+
+DATA_ADVICE = (
+    "If the data should be the same, seed its split, sort its lists of files and labels, and use "
+    "the same dataset_num_proc wherever examples are packed. If this node has other data on "
+    'purpose, give that a name: deal="name". Nodes that pass the same name share their data.'
+)
+"""The likely causes of a difference in data. Pass it through ``as_user_writes``."""
+
+
+def data_differences(own: Job, run: Job) -> Iterator[tuple[str, str, str]]:
+    """Yield what differs, the node's value and the run's, for each data set that both have."""
+    is_batched_alike = bool(own.batching) and own.batching == run.batching
+    for key, ours in own.data.items():
+        theirs = run.data.get(key)
+        if theirs is None or ours.order != theirs.order:
+            continue
+        if ours.order == "batches" and not is_batched_alike:
+            continue
+        if ours.length == theirs.length:
+            fields = [] if ours.name else list(differing_fields(ours, theirs).items())
+            for field, hashes in fields[:1]:
+                yield f"the hash of the examples' field {field!a}", *hashes
+        elif not _is_cut_to_batches(ours, theirs, own, run):
+            name = f"the data {ours.name!r}" if ours.name else "the data"
+            yield name, f"{ours.length} {ours.order}", f"{theirs.length} {theirs.order}"
+
+
+def _is_cut_to_batches(ours: DataDescription, theirs: DataDescription, own: Job, run: Job) -> bool:
+    """Whether the lengths differ as if a script has cut its data into whole steps, or by rank."""
+    steps = [
+        max(data.batch_size * data.ranks, math.prod(job.batching))
+        for data, job in ((ours, own), (theirs, run))
+    ]
+    if steps[0] == steps[1] and ours.ranks == theirs.ranks:
+        return False
+    gaps = ours.length - theirs.length, ours.length * ours.ranks - theirs.length * theirs.ranks
+    return min(map(abs, gaps)) < max(steps)
