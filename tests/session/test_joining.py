@@ -181,8 +181,6 @@ def test_another_model_is_refused_with_names_shapes_and_dtypes() -> None:
     assert list(asyncio.run(box.list(""))) == before
     with pytest.raises(gm.SchemaMismatch, match=r"0\.bias: F32\[9\] here, F32\[8\] in the run"):
         gm.align(other, mailbox=box)
-    with pytest.raises(gm.SchemaMismatch, match=r"0\.bias: BF16\[8\] here, F32\[8\] in the run"):
-        session(box, net(0, torch.bfloat16))
 
 
 def test_other_options_are_refused_with_both_values() -> None:

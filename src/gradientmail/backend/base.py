@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from functools import cache
 from typing import Any
 
+from gradientmail.backend.constants import Constant, constant_of
 from gradientmail.backend.state import Checksum, State
 from gradientmail.utils.buffers import HOST, BufferPool
 from gradientmail.utils.schema import Schema
@@ -187,6 +188,15 @@ class Parameters(ABC):
 
     def write_state(self, state: State) -> None:  # noqa: B027 - optional
         """Load the tensors of ``state`` that the model has."""
+
+    def constants(self) -> Mapping[str, Constant]:
+        """Describe the state's tensors before training. They pass through the host one by one."""
+        frozen = self.fingerprints() if self.frozen_weights() else ()
+        return {
+            name: constant_of(self.read_state([name])[name], is_parameter=name in frozen)
+            for name, checksum in self.checksums().items()
+            if checksum.dtype
+        }
 
     def sample(self, name: str) -> Any:
         """Some elements of a parameter as a NumPy array, or None. It needs no other rank."""

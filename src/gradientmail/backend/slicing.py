@@ -1,12 +1,13 @@
 """Lets a backend that knows only whole tensors take part in a run that has slices."""
 
-from collections.abc import Callable, Collection, Container, Iterable, Mapping
-from typing import Any, override
+from collections.abc import Callable, Iterable, Mapping
+from typing import override
 
 from gradientmail.backend.base import Array, Backend, Parameters, Sums
-from gradientmail.backend.state import Checksum, State
+from gradientmail.backend.casting import in_dtypes_of
+from gradientmail.backend.wrapper import Wrapper
 from gradientmail.utils.schema import TensorSpec
-from gradientmail.utils.slices import SliceSpec, byte_offset, whole_of, whole_schema
+from gradientmail.utils.slices import SliceSpec, byte_offset, whole_of, whole_schema, with_dtype
 
 type Arrays = Mapping[str, Array]
 
@@ -14,11 +15,16 @@ type Arrays = Mapping[str, Array]
 def taking_slices(
     parameters: Parameters, backend: Backend, specs: Mapping[str, TensorSpec]
 ) -> Parameters:
-    """Return ``parameters``, wrapped if they could not read and write a run's ``specs``."""
+    """Return ``parameters``, wrapped if they could not read and write a run's ``specs``.
+
+    Those may be slices, and may have other dtypes than the model.
+    """
     has_slices = any(isinstance(spec, SliceSpec) for spec in specs.values())
     if has_slices and not parameters.takes_slices:
-        return _HostSlicing(parameters, backend, specs)
-    return parameters
+        dtypes = {spec.name: spec.dtype for spec in parameters.schema}
+        own = {name: with_dtype(spec, dtypes[whole_of(spec).name]) for name, spec in specs.items()}
+        parameters = _HostSlicing(parameters, backend, own)
+    return in_dtypes_of(specs, parameters, backend)
 
 
 class HostTensors:
@@ -38,20 +44,16 @@ class HostTensors:
         return self._backend.array(buffer, spec.dtype, spec.shape)
 
 
-class _HostSlicing(Parameters):
+class _HostSlicing(Wrapper):
     """Adds slices to ``Parameters`` that handle only whole tensors, by host copies of those."""
-
-    takes_slices = True
 
     def __init__(
         self, model: Parameters, backend: Backend, specs: Mapping[str, TensorSpec]
     ) -> None:
-        self._model = model
+        super().__init__(model)
+        self.takes_slices = True
         self._backend = backend
         self._specs = specs
-        self.schema = model.schema
-        self.identity = model.identity
-        self.averaged = model.averaged
 
     @override
     def capture(self, arrays: Arrays) -> Callable[[], None]:
@@ -101,37 +103,3 @@ class _HostSlicing(Parameters):
         """Copy by subtracting zero, which is exact, since backends have no call for a copy."""
         zeros = self._backend.array(memoryview(bytearray(spec.nbytes)), spec.dtype, spec.shape)
         self._backend.subtract(source, zeros, out)
-
-    # What a training node needs besides
-
-    @override
-    def check_step(self) -> None:
-        self._model.check_step()
-
-    @override
-    def finish_steps(self) -> None:
-        self._model.finish_steps()
-
-    @override
-    def release_model(self) -> None:
-        self._model.release_model()
-
-    @override
-    def add_number(self, total: Any, value: Any) -> Any:
-        return self._model.add_number(total, value)
-
-    @override
-    def not_finite(self) -> list[str]:
-        return self._model.not_finite()
-
-    @override
-    def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
-        return self._model.checksums(names)
-
-    @override
-    def read_state(self, names: Collection[str]) -> State:
-        return self._model.read_state(names)
-
-    @override
-    def write_state(self, state: State) -> None:
-        self._model.write_state(state)

@@ -17,9 +17,7 @@ from gradientmail.exchange.payload_cache import PayloadCache
 from gradientmail.exchange.records import Manifest, RoundRecord, StateRecord
 from gradientmail.exchange.sealing import Payload, PayloadBuffer
 from gradientmail.utils.buffers import Take
-from gradientmail.utils.schema import STATE_DTYPES, Schema, TensorSpec
-
-_NUMPY_NAMES = {dtype: name for name, dtype in STATE_DTYPES.items()}
+from gradientmail.utils.schema import NUMPY_NAMES, STATE_DTYPES, Schema, TensorSpec
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -47,7 +45,7 @@ class StoredState:
     def arrays(self) -> dict[str, Any]:
         """View the tensors as NumPy arrays."""
         return {
-            name: array_over(self.payload.data(name), _NUMPY_NAMES[slot.dtype], slot.shape)
+            name: array_over(self.payload.data(name), NUMPY_NAMES[slot.dtype], slot.shape)
             for name, slot in self.payload.slots.items()
         }
 

@@ -7,6 +7,7 @@ from typing import Literal
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
+from gradientmail.backend.state import State
 from gradientmail.errors import ProtocolError, RunConfigMismatch
 from gradientmail.events import log_events
 from gradientmail.events.base import shown_names
@@ -36,7 +37,9 @@ from gradientmail.node.syncer.memory.base import Memory
 from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.node.syncer.run_discovery import download_versions, find_manifest
 from gradientmail.node.syncer.state_transfers import download_state
-from gradientmail.session.job.frozen import frozen_of, unrelated
+from gradientmail.node.syncer.stored_constants import read_constants
+from gradientmail.session.constants import to_load
+from gradientmail.session.job.frozen import describe_frozen, refused
 from gradientmail.session.ranks.process_group import connect
 from gradientmail.upgrade import jobs as upgrade
 from gradientmail.utils import open_sessions
@@ -56,7 +59,7 @@ def align(
     Writes nothing to the mailbox. Returns the number of the newest committed round. Before the
     first commit, it loads the run's initial parameters and returns −1.
 
-    The model also gets the buffers and frozen parameters that training has changed, unless you pass
+    The model also gets the buffers and frozen parameters that the run holds, unless you pass
     ``buffers="local"``.
 
     With ``group`` or a sharded model, all ranks must call it. Only the first reads the mailbox.
@@ -64,7 +67,7 @@ def align(
     Raises:
         RuntimeError: the model is in an open session, which loads the run's weights itself.
         SchemaMismatch: the run there trains a model with other parameters.
-        RunConfigMismatch: the model has other frozen weights than the run was trained with.
+        RunConfigMismatch: the model has another base model than the run was trained with.
         PayloadCorrupt: its parameters cannot be read.
         ProtocolError: the mailbox holds no run, or another object of the run cannot be read.
         MailboxRefused, OSError: the store refuses a call. An outage is logged and retried.
@@ -157,7 +160,8 @@ def _load(
         if buffers != "local":
             described = store.call(JobLog(store.mailbox, manifest.run_id).newest())
             described = described or store.call(upgrade.descriptions(store.mailbox, manifest))[0]
-            _check_frozen(model, parameters, described.job, state)
+            held = store.call(read_constants(store.mailbox)) or {}
+            parameters.write_state(_constants_to_load(parameters, described.job, state, held))
         for version in versions:
             write(version.arrays)
         count = len(run.fragments)
@@ -184,13 +188,16 @@ def _no_run(mailbox: Mailbox) -> ProtocolError:
     )
 
 
-def _check_frozen(
-    model: object, parameters: Parameters, job: Job, state: StoredState | None
-) -> None:
-    differing = unrelated(frozen_of(parameters.fingerprints(), model), job.frozen)
-    if names := [name for name in differing if state is None or name not in state.digests]:
+def _constants_to_load(
+    parameters: Parameters, job: Job, state: StoredState | None, held: State
+) -> State:
+    """Return the run's constants that the model lacks; raise if it has another base model."""
+    changed = state.digests.keys() if state else ()
+    if names := refused(describe_frozen(parameters), job.frozen, changed, held):
         raise RunConfigMismatch(
             f"the run was trained with other values in the frozen {shown_names(names)}. Load the "
             "same frozen weights, or create them with the same seed. To keep this model's on "
             'purpose, pass buffers="local"'
         )
+    unchanged = {name: array for name, array in held.items() if name not in changed}
+    return to_load(parameters, parameters.constants(), unchanged) if unchanged else {}

@@ -27,6 +27,7 @@ STATE_DTYPES = {
     "bool": "BOOL",
 }
 """The formats that a model's state can have, by NumPy's names."""
+NUMPY_NAMES = {dtype: name for name, dtype in STATE_DTYPES.items()}
 OUTSIDE = "_outside."
 """A parameter that an optimizer trains outside the model is named by this and its number."""
 
@@ -82,7 +83,7 @@ def schema_digest(schema: Sequence[TensorSpec]) -> str:
 
 
 def schema_differences(ours: Schema, theirs: Schema) -> list[str]:
-    """One line for each parameter that differs, empty when the schemas are equal."""
+    """One line for each parameter that one side lacks, or has in another shape."""
     mine = {spec.name: spec for spec in ours}
     run = {spec.name: spec for spec in theirs}
     lines = []
@@ -91,6 +92,6 @@ def schema_differences(ours: Schema, theirs: Schema) -> list[str]:
             lines.append(f"{name}: {mine[name]} here, not in the run")
         elif name not in mine:
             lines.append(f"{name}: {run[name]} in the run, not here")
-        elif mine[name] != run[name]:
+        elif mine[name].shape != run[name].shape:
             lines.append(f"{name}: {mine[name]} here, {run[name]} in the run")
     return lines

@@ -35,6 +35,13 @@ def whole_of(spec: TensorSpec) -> TensorSpec:
     return spec.whole if isinstance(spec, SliceSpec) else spec
 
 
+def with_dtype(spec: TensorSpec, dtype: str) -> TensorSpec:
+    """Return the same tensor or slice in another format."""
+    if isinstance(spec, SliceSpec):
+        return replace(spec, dtype=dtype, whole=replace(spec.whole, dtype=dtype))
+    return replace(spec, dtype=dtype)
+
+
 def byte_offset(spec: TensorSpec) -> int:
     """Return where the bytes of ``spec`` begin among those of its whole tensor."""
     return spec.start * spec.nbytes // spec.shape[0] if isinstance(spec, SliceSpec) else 0

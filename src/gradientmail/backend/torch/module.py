@@ -7,9 +7,11 @@ from itertools import chain
 from typing import Any, override
 
 from gradientmail.backend.base import Array, trainable_changed
+from gradientmail.backend.constants import Constant
 from gradientmail.backend.fingerprints import ALIAS
 from gradientmail.backend.state import Checksum, State
 from gradientmail.backend.torch.chunks import Tensor, torch
+from gradientmail.backend.torch.constants import constants_of
 from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.names import Place, aliases, modules, places
 from gradientmail.backend.torch.optimizers import Optimizers, is_finite
@@ -169,9 +171,31 @@ class ModuleParameters(TorchParameters):
 
     @override
     def checksums(self, names: Container[str] | None = None) -> Mapping[str, Checksum]:
-        chosen = (item for item in self._state().items() if names is None or item[0] in names)
-        found = ((name, checksum_of(place.tensor)) for name, place in chosen)
+        """Leave out the parameters that adapters merge into, since only rounding changes them."""
+        adapted = self._adapted(only_merged=False)
+        found = (
+            (name, checksum_of(place.tensor))
+            for name, place in self._state().items()
+            if (names is None or name in names) and id(place.tensor) not in adapted
+        )
         return {name: checksum for name, checksum in found if checksum is not None}
+
+    @override
+    def constants(self) -> Mapping[str, Constant]:
+        """Leave out the parameters that an adapter is merged into now."""
+        merged = self._adapted(only_merged=True)
+        tensors = {
+            name: place.tensor
+            for name, place in self._state().items()
+            if not (place.tensor is None or id(place.tensor) in merged or name.startswith(OUTSIDE))
+        }
+        return constants_of(tensors, self._parameters.values())
+
+    def _adapted(self, *, only_merged: bool) -> set[int]:
+        """The ids of the parameters in the layers that can merge an adapter, or have done so."""
+        layers = (module for _, _, module in modules(self._model) if mergeable(module))
+        chosen = (layer for layer in layers if layer.merged or not only_merged)
+        return {id(tensor) for layer in chosen for tensor in layer.parameters()}
 
     @override
     def read_state(self, names: Collection[str]) -> State:

@@ -26,14 +26,9 @@ def mergeable(module: Any) -> bool:
 
 
 def state_places(model: Any) -> Iterator[Place]:
-    """Yield each entry of ``state_dict`` once, and each buffer that is still None.
-
-    The parameters that adapters merge into are left out, since only rounding changes them.
-    """
+    """Yield each entry of ``state_dict`` once, and each buffer that is still None."""
     seen = set[int]()
     for prefix, old_prefix, module in modules(model):
-        if mergeable(module):
-            seen.update(map(id, module.parameters()))
         skipped = module._non_persistent_buffers_set  # noqa: SLF001
         for table in (module._parameters, module._buffers):  # noqa: SLF001
             for key, tensor in table.items():

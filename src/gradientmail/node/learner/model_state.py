@@ -214,7 +214,10 @@ class ModelState:
             self._write(self._held, self._held.digests)
 
     def _write(self, stored: StoredState, names: Container[str]) -> None:
-        arrays = {name: array for name, array in stored.arrays().items() if name in names}
+        self.adopt({name: array for name, array in stored.arrays().items() if name in names})
+
+    def adopt(self, arrays: State) -> None:
+        """Load values that the run holds. They do not count as changes of this node."""
         self._parameters.write_state(arrays)
         self._agreed |= self._parameters.checksums(set(arrays))
 

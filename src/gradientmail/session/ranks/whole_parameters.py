@@ -16,7 +16,10 @@ from functools import cache
 from itertools import count
 from typing import Any
 
+import numpy as np
+
 from gradientmail.backend.base import Array, Parameters, Sums
+from gradientmail.backend.constants import Constant
 from gradientmail.backend.state import Checksum, State
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Event
@@ -115,6 +118,18 @@ class WholeParameters(Parameters):
             for name, own in first.items()
             if all(name in other for other in others)
         }
+
+    def constants(self) -> Mapping[str, Constant]:
+        """Describe the tensors that all ranks have. Each adds the sampled elements of its shard."""
+        first, *others = self._order(Part.call, "constants")
+        constants: dict[str, Constant] = {}
+        for name in sorted(set(first).intersection(*others)):
+            sample = first[name].sample
+            for other in others:
+                if other[name].shape == first[name].shape:
+                    sample = np.where(np.isnan(sample), other[name].sample, sample)
+            constants[name] = first[name]._replace(sample=sample)
+        return constants
 
     def read_state(self, names: Collection[str]) -> State:
         """Gather sharded tensors, and take the leader's copy of the others."""

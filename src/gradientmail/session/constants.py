@@ -1,0 +1,102 @@
+"""Gives all nodes of a run the same frozen tensors and buffers, as DDP's broadcast does.
+
+A script need not seed them, and the node that has drawn them may be gone when the next one joins.
+So the first node stores those that may differ, and each later one loads those that do.
+"""
+
+from collections.abc import Callable, Container, Coroutine, Mapping
+from typing import Any
+
+from gradientmail.backend.base import Parameters
+from gradientmail.backend.constants import Constant, is_float
+from gradientmail.backend.fingerprints import differing
+from gradientmail.backend.state import State, Values
+from gradientmail.events.base import shown_names
+from gradientmail.events.reporting import inform, logger
+from gradientmail.events.spelling import as_user_writes
+from gradientmail.node.running_node import RunningNode
+from gradientmail.node.syncer.stored_constants import read_constants, store_constants
+from gradientmail.session.job.frozen import ROUNDING, to_hold
+
+type Call = Callable[[Coroutine[Any, Any, Any]], Any]
+"""Runs a coroutine on the node's background thread, and returns its result."""
+
+_LOCAL = 'buffers="local"'
+
+
+def share_constants(node: RunningNode, call: Call) -> None:
+    """Store this node's constants or load the run's. Call it before the node's first step."""
+    if node.shared_state.keeps_state_local:
+        return
+    parameters = node.checkpoint.parameters
+    model_state = node.learner.model_state
+    mailbox = node.syncer.exchange.mailbox
+    constants = {
+        name: constant
+        for name, constant in parameters.constants().items()
+        if name not in model_state.names
+    }
+    held: State | None = call(read_constants(mailbox)) if constants else None
+    names = sorted(to_hold(constants, parameters))
+    if held is None and names and not node.shared_state.length.is_reached:
+        if call(store_constants(mailbox, parameters.read_state(names))):
+            logger.info(
+                "the run holds this node's %s for the other nodes, unless %s",
+                shown_names(names),
+                as_user_writes(_LOCAL),
+            )
+        else:
+            held = call(read_constants(mailbox))
+    model_state.adopt(to_load(parameters, constants, held or {}))
+
+    # Quantized weights depend on the precision that they were loaded in, and are compared already.
+    codes = (name for name, constant in constants.items() if constant.is_quantized)
+    manifest = node.syncer.context.run.manifest
+    _tell_of_own(parameters, dict(manifest.untrained), {*model_state.names, *(held or ()), *codes})
+
+
+def to_load(parameters: Parameters, constants: Mapping[str, Constant], held: State) -> State:
+    """Return the ``held`` arrays from which the model's differ by more than rounding, and log them.
+
+    A tensor with another shape or kind is sized for its machine, or quantized there, and stays.
+    """
+    names = [
+        name
+        for name, array in held.items()
+        if name in constants and constants[name].shape == array.shape
+        if is_float(constants[name].dtype) == is_float(array.dtype.name)
+    ]
+    own = parameters.read_state(names) if names else dict[str, Values]()
+    arrays = {name: held[name] for name in names if _differs(own[name], held[name])}
+    if arrays:
+        inform(
+            f"this node loads the run's values of {shown_names(sorted(arrays))}, which are not "
+            f"trained and differ from its own. To keep its own, pass {as_user_writes(_LOCAL)}"
+        )
+    return arrays
+
+
+def _differs(own: Values, held: Values) -> bool:
+    import numpy as np
+
+    if not is_float(held.dtype.name):
+        return not np.array_equal(own, held, equal_nan=True)
+    with np.errstate(all="ignore"):
+        own = own.astype(np.float32)
+        held = held.astype(np.float32)
+        sizes = abs(held[np.isfinite(held)])
+        usual = np.median(sizes) if sizes.size else 0.0
+        return not np.allclose(own, held, 2 * ROUNDING, 2 * ROUNDING * usual, equal_nan=True)
+
+
+def _tell_of_own(parameters: Parameters, hashes: Mapping[str, str], known: Container[str]) -> None:
+    """Log the tensors that the run does not hold, and whose ``hashes`` are not its creator's.
+
+    They may be a cache, a plain attribute of a module, or the rows of added tokens.
+    """
+    others = differing(parameters.fingerprints(), hashes)
+    if names := [name for name in others if name not in known]:
+        inform(
+            f"this node keeps its own values of {shown_names(names)}, which are not those of "
+            "the run's creator. If the model's output depends on them, seed them"
+        )
