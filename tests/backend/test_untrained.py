@@ -89,7 +89,7 @@ def test_align_refuses_other_parameters_and_persistent_buffers():
     gm.align(model := torch_model(1), box)
     model.features = model.hidden = torch.randn(3)
     gm.align(model, box)
-    with pytest.raises(gm.RunConfigMismatch, match="order"):
+    with pytest.raises(gm.RunConfigMismatch, match="waves"):
         gm.align(torch_model(2), box)
 
 

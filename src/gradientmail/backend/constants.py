@@ -16,8 +16,8 @@ COLUMNS = 512
 """``looks_random`` reads a corner of this many rows and columns."""
 FEWEST = 8
 """A corner with fewer rows or columns shows nothing."""
-SIGMAS = 4
-"""Rows are correlated if their mean ``n·cos²`` is this many standard errors above 1."""
+SIGMAS = 6
+"""A matrix is not random if a statistic is this many standard errors above its expected value."""
 
 
 class Constant(NamedTuple):
@@ -72,10 +72,9 @@ def corner_of(array: Any) -> Any:
 
 
 def looks_random(corner: Values) -> bool:
-    """Whether the rows of a float64 matrix are as uncorrelated as those of a new layer.
+    """Whether the elements of a float64 matrix look independent and alike, as in a new layer.
 
-    For independent rows of ``n`` elements, ``n·cos²`` has a mean of 1 and a variance of at most 2.
-    Training correlates them.
+    Training correlates the rows, and gives the rows and the columns unequal norms.
     """
     import numpy as np
 
@@ -85,10 +84,18 @@ def looks_random(corner: Values) -> bool:
     rows = rows[rows.any(axis=1)]
     if len(rows) < FEWEST:
         return False
-    rows /= np.linalg.norm(rows, axis=1, keepdims=True)
-    cosines = np.einsum("ik,jk->ij", rows, rows)[np.triu_indices(len(rows), 1)]
-    freedom = rows.shape[1] - 1  # the mean has taken one degree
-    return bool(freedom * np.mean(cosines**2) < 1 + SIGMAS * math.sqrt(2 / len(cosines)))
+    squares = rows**2
+    spread = squares.var() or 1.0  # random signs have none
+    units = rows / np.linalg.norm(rows, axis=1, keepdims=True)
+    cosines = np.einsum("ik,jk->ij", units, units)[np.triu_indices(len(rows), 1)]
+    height, width = rows.shape
+    # For independent elements, each of these has a mean of 1 and a variance of at most 2.
+    deviations = (
+        (width - 1) * cosines**2,
+        width * (squares.mean(axis=1) - squares.mean()) ** 2 / spread,
+        height * (squares.mean(axis=0) - squares.mean()) ** 2 / spread,
+    )
+    return all(one.mean() < 1 + SIGMAS * math.sqrt(2 / len(one)) for one in deviations)
 
 
 def constant_of(values: Values, *, is_parameter: bool) -> Constant:
