@@ -147,6 +147,7 @@ class MainWorker(Worker):
             emit=self._emit,
             has_resumed=lambda: self._has_resumed,
             has_ranks=self._leader is not None,
+            changes_data="data" in arguments.intent.changes,
         )
         if joiner.has_created and run.averaged and arguments.binding.buffers is None:
             logger.info('the new run averages the statistics of batch norm, unless buffers="local"')
