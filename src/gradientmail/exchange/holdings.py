@@ -1,13 +1,49 @@
 """An amount of training, as a snapshot adds it to a fragment and as a round's record sums it up."""
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Annotated
 
-from gradientmail.exchange.fields import annotated, any_text, boolean, integer, pair, sequence
+from gradientmail.exchange.fields import (
+    annotated,
+    any_text,
+    boolean,
+    integer,
+    or_default,
+    pair,
+    sequence,
+)
 from gradientmail.utils.spans import Span, Spans, size_of, without
 
 _Count = Annotated[int, integer()]
 _span = pair(integer(), integer())
+
+
+class CountReason(StrEnum):
+    """Why a job ends at its count of samples, and not once every example is trained on."""
+
+    NO_EPOCHS = "no epochs"
+    UNEVEN_EPOCHS = "uneven epochs"
+    OTHER_DATA = "other data"
+    UNSHARDED = "unsharded"
+    LEFT_OUT = "left out"
+    EXCESS = "excess"
+    UNKNOWN = ""
+
+    def sentence(self) -> str:
+        """Say that the job ends by count, and why."""
+        return f"the job ends by its count of samples, since {_COUNT_REASONS[self]}"
+
+
+_COUNT_REASONS = {
+    CountReason.NO_EPOCHS: "it is not whole epochs over sharded data with a length",
+    CountReason.UNEVEN_EPOCHS: "the script cuts an epoch short, or its epochs differ in length",
+    CountReason.OTHER_DATA: "its data has changed",
+    CountReason.UNSHARDED: "a node does not shard its data",
+    CountReason.LEFT_OUT: "a lone node has made all the steps without reading every example",
+    CountReason.EXCESS: "twice its samples have not covered every example",
+    CountReason.UNKNOWN: "a node has given up its list of examples",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +86,9 @@ class Holding:
     read: _Count = 0
     """In a snapshot, the positions that its ``samples`` stand for, with any repeats among them."""
     by_count: Annotated[bool, boolean] = False
-    """Whether the job ends by its samples although it has goals, because its data has changed."""
+    """Whether the job ends by its samples although it has had goals."""
+    reason: Annotated[str, or_default(any_text, "")] = ""
+    """The ``CountReason`` for that."""
 
     def spans_of(self, cursor: str) -> Spans:
         """Return the positions of one data set."""

@@ -7,7 +7,7 @@ same atomic write as the weights. A position that is trained twice counts once.
 
 A run is finished when *every* fragment holds the whole job. A job over whole epochs has a ``Goal``
 for each data set, and is whole once all of those positions are trained. Any other job is whole at
-its ``total_samples``.
+its ``total_samples``, for one of the reasons in ``CountReason``.
 """
 
 import math
@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import cached_property, reduce
 from itertools import chain
 
-from gradientmail.exchange.holdings import Goal, Holding, Positions
+from gradientmail.exchange.holdings import CountReason, Goal, Holding, Positions
 from gradientmail.exchange.records import Participant, RoundRecord
 from gradientmail.utils.spans import Spans, common, size_of, union
 
@@ -67,6 +67,15 @@ class Ledger:
     def by_count(self) -> bool:
         """Whether the job has given up its goals."""
         return any(holding.by_count for holding in self.holdings)
+
+    @cached_property
+    def count_reason(self) -> CountReason | None:
+        """Why the job ends by its samples; None if it does not, or if no round has shown it yet."""
+        if self.by_count:
+            reason = _first_reason(self.holdings)
+            return CountReason(reason) if reason in CountReason else CountReason.UNKNOWN
+        lacks_goals = self.total is not None and self.latest is not None and not self.goals
+        return CountReason.NO_EPOCHS if lacks_goals else None
 
     @cached_property
     def goals(self) -> Mapping[str, Goal]:
@@ -162,9 +171,11 @@ class Ledger:
             samples += round(addition.samples * share * self.scale)
         goals = {**{name: one.goal for name, one in data.items() if one.goal}, **self.goals}
         has_rivals = len({goal.name for goal in goals.values()}) < len(goals)
-        by_count = self.by_count or has_rivals or any(one.by_count for one in additions.values())
+        known = [*self.holdings, *additions.values()]
+        by_count = has_rivals or any(one.by_count for one in known)
+        reason = _first_reason(known) or (CountReason.OTHER_DATA.value if has_rivals else "")
         entries = self._entries(data, {} if by_count else goals, MOST_SPANS + 8 * len(additions))
-        return Holding(min(samples, MOST_SAMPLES), entries, by_count=by_count)
+        return Holding(min(samples, MOST_SAMPLES), entries, by_count=by_count, reason=reason)
 
     def _entries(
         self, data: Mapping[str, Positions], goals: Mapping[str, Goal], most_spans: int
@@ -182,6 +193,10 @@ class Ledger:
             learner = entry.learner if has_added and entry.learner else last.learner
             entries.append(replace(entry, goal=goal, learner=learner, paced_from=paced_from))
         return tuple(entries)
+
+
+def _first_reason(holdings: Iterable[Holding]) -> str:
+    return next((holding.reason for holding in holdings if holding.reason), "")
 
 
 def _pending(parts: Sequence[Participant], record: RoundRecord | None) -> int:

@@ -21,6 +21,8 @@ from gradientmail.commands.runs.learners import (
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.holdings import CountReason
+from gradientmail.exchange.ledger import Ledger
 from gradientmail.exchange.node_histories import MERGES
 from gradientmail.exchange.node_ids import is_merger
 from gradientmail.exchange.node_states import PAUSE_SECONDS
@@ -74,6 +76,8 @@ class Overview:
     learners: tuple[LearnerStatus, ...]
     progress: float | None
     """The share of ``total_samples`` that is committed; None without that option."""
+    count_reason: CountReason | None
+    """Why the job ends by its samples, if it does."""
     stop: tuple[str, int] | None
     """The stop request's unit (``round`` or ``samples``) and number, unless it is outdated."""
     passed_stop: tuple[str, int] | None
@@ -143,7 +147,12 @@ async def read_overview(
 
     total = run.algorithm.total_samples
     samples = records[-1].samples_so_far if records else run.manifest.samples
-    progress = await _progress(exchange, run, records)
+    progress = None
+    count_reason = None
+    if total is not None:
+        ledger = await _ledger(exchange, run, records)
+        progress = 1.0 if ledger.is_finished else min(samples / total, 0.999)
+        count_reason = ledger.count_reason
     request = next(filter(None, map(layout.parse_stop_key, leases)), None)
     stop = await _pending_stop(exchange, run, request, records)
     has_stopped = layout.early_stop_key(newest + 1) in leases or is_reached(stop, newest, samples)
@@ -170,21 +179,18 @@ async def read_overview(
         fleet=fleet,
         learners=learners,
         progress=progress,
+        count_reason=count_reason,
         stop=stop,
         passed_stop=None if stop else request,
     )
 
 
-async def _progress(exchange: Exchange, run: Run, records: Sequence[RoundRecord]) -> float | None:
-    """The share of the job that the nodes have shown. It is 1 only if every fragment holds it."""
-    total = run.algorithm.total_samples
-    if total is None:
-        return None
-    samples = records[-1].samples_so_far if records else run.manifest.samples
+async def _ledger(exchange: Exchange, run: Run, records: Sequence[RoundRecord]) -> Ledger:
+    """Return the run's ledger as of the last of these ``records``."""
     newest = range(records[-1].round + 1)[-len(run.fragments) :] if records else ()
     known = {record.round for record in records}
     others = await read_records(exchange, (number for number in newest if number not in known))
-    return 1.0 if run.ledger([*others, *records]).is_finished else min(samples / total, 0.999)
+    return run.ledger([*others, *records])
 
 
 def _was_interrupted(fleet: Fleet, learners: Sequence[LearnerStatus]) -> bool:

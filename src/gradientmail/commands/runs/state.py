@@ -92,6 +92,8 @@ class Status:
     """The newest value of each rare metric, held-out losses first."""
     best: Best | None = None
     """The state that the run keeps for its lowest held-out loss."""
+    ends_by_count: str = ""
+    """Why the job ends by its count of samples, if it does, and not with its last example."""
     is_cut_short: bool = False
     """Whether a node has ended the run for good."""
     deals_data: bool = False
@@ -175,6 +177,7 @@ async def read_status(
         seconds_left=samples_left / speed if speed and overview.progress is not None else None,
         evaluations=tuple(newest_values(evaluations)),
         best=await best_of(exchange, run, records[-1] if records else None, stored),
+        ends_by_count="" if overview.count_reason is None else overview.count_reason.sentence(),
         is_cut_short=layout.END in overview.leases and overview.progress != 1,
         stopped_early=layout.early_stop_key(newest + 1) in overview.leases,
         deals_data=bool(await exchange.keys(layout.CATALOG)),

@@ -17,6 +17,7 @@ from collections.abc import Callable
 
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import WaitingForOtherData
+from gradientmail.exchange.holdings import CountReason
 from gradientmail.node.learner.flush import Flush
 from gradientmail.node.learner.pace import Pace
 from gradientmail.node.learner.patience import Patience
@@ -30,7 +31,7 @@ MOST_EXCESS = 2
 MOST_REPEATED = 4
 """Beside other data, a node repeats its own for at most this many sync intervals."""
 NO_NODE_FOR_DATA = (
-    "one of the job's named data sets has no node left, and training on without it would make the "
+    "one of the job's data sets has no node left, and training on without it would make the "
     "model forget it. The run stays open, and holds this node's training: start the nodes of all "
     "data sets again, each with the deal= that it had before"
 )
@@ -107,11 +108,27 @@ class JobEnd:
 
     def note_own_end(self) -> None:
         """Note that the script has made all its steps. If it made the whole job, that counts."""
+        self._check_goals(has_made_all_steps=True)
+
+    def _check_goals(self, *, has_made_all_steps: bool = False) -> None:
+        """Let the job end by its samples if it has no goals, or could never reach them."""
         length = self._length
-        is_alone = self._counts.tokens >= (length.total or 0) - length.ledger.first
-        is_alone &= len(length.ledger.goals) < 2
-        if length.total is not None and is_alone and length.estimate >= length.total:
-            self._counts.trail.by_count |= not self._has_all_positions()
+        ledger = length.ledger
+        trail = self._counts.trail
+        if length.total is None:
+            return
+        is_alone = self._counts.tokens >= length.total - ledger.first and len(ledger.goals) < 2
+        has_made_job = has_made_all_steps and is_alone and length.estimate >= length.total
+        if ledger.count_reason is not None and not self._goals():
+            trail.end_by_count(ledger.count_reason)
+        elif has_made_job and not self._has_all_positions():
+            trail.end_by_count(CountReason.LEFT_OUT)
+        elif has_made_all_steps:  # its loaders may be closed by now
+            return
+        elif ledger.goals and not self._shared_state.supplies:
+            trail.end_by_count(CountReason.UNSHARDED)
+        elif self._goals() and length.estimate >= MOST_EXCESS * length.total:
+            trail.end_by_count(CountReason.EXCESS)
 
     def _has_all_positions(self) -> bool:
         """Whether the ledger and this node's steps together cover the goals of its data."""
@@ -132,9 +149,7 @@ class JobEnd:
         if length.total is None or shared_state.is_stopping():
             self._is_waiting = False
             return False  # a flush goes on in ``close``
-        is_unsharded = bool(length.ledger.goals) and not shared_state.supplies
-        if is_unsharded or length.estimate >= MOST_EXCESS * length.total:
-            self._counts.trail.by_count = True
+        self._check_goals()
         if not self._is_waiting:
             self._begin()
         self.delay = math.inf
@@ -251,7 +266,9 @@ class JobEnd:
         if not self._has_told:
             self._has_told = True
             shared_state.emit(WaitingForOtherData())
-        self.patience.tick(is_excused=ledger.newest(other).learner in shared_state.present)
+        # This node may have read the other data itself, before it was restarted with another.
+        other_nodes = shared_state.present - {self._name}
+        self.patience.tick(is_excused=ledger.newest(other).learner in other_nodes)
         self._silence.tick()
         if self._silence.waited > shared_state.usual_wait:  # the others may wait for this node
             self.flush.begin()

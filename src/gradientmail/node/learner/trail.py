@@ -4,7 +4,8 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from gradientmail.exchange.holdings import Goal, Holding, Positions
+from gradientmail.events.reporting import inform, logger
+from gradientmail.exchange.holdings import CountReason, Goal, Holding, Positions
 from gradientmail.utils.spans import Span, Spans, union
 
 MOST_SPANS = 512
@@ -33,7 +34,19 @@ class Trail:
         self.goals: dict[str, Goal] = {}
         """By cursor, the goal of each data set that this node has read for whole epochs."""
         self.by_count = False
-        """Whether the node has found that the job's epochs are not those of its goals."""
+        """Whether the node has given up the job's goals. Only ``end_by_count`` sets it."""
+        self._count_reason: CountReason | None = None
+
+    def end_by_count(self, reason: CountReason) -> None:
+        """Let the job end by its samples for good, and log why. The next snapshot tells the run."""
+        if self.by_count or reason is self._count_reason:
+            return
+        self._count_reason = reason
+        if reason is CountReason.NO_EPOCHS:  # there is no goal to give up
+            logger.info(reason.sentence())
+        else:
+            self.by_count = True
+            inform(reason.sentence())
 
     def add(self, step: int, cursor: str, spans: Iterable[Span]) -> None:
         """Record that ``step`` trains on these positions of a data set."""
@@ -64,4 +77,5 @@ class Trail:
             Positions(cursor, union(own)[:MOST_SPANS], self.goals.get(cursor))
             for cursor, own in spans.items()
         )
-        return Holding(samples, data, read, self.by_count)
+        reason = str(self._count_reason) if self.by_count else ""
+        return Holding(samples, data, read, self.by_count, reason)
