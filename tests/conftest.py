@@ -187,3 +187,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if sums:
         text = ", ".join(f"{number} {label}" for label, number in sorted(sums.items()))
         terminalreporter.write_line(f"held: {text}")
+
+
+@pytest.fixture(autouse=True)
+def _own_exit_status():
+    """A test that leaves a job unfinished must not set the exit status of pytest."""
+    yield
+    if exit_status := sys.modules.get("gradientmail.session.exit_status"):
+        exit_status.forget_all()

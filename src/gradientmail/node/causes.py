@@ -13,6 +13,10 @@ from gradientmail.node.states import RUN_IS_OVER, StopReason
 
 SIGNAL_STATUS = 128
 """By the shell's convention, a program that a signal ends exits with this plus its number."""
+UNFINISHED_STATUS = 3
+"""The exit status if a run is unfinished, as after a trainer has reached a limit of its own."""
+STOPPED_STATUS = 4
+"""The exit status of a node that ``gradientmail stop`` has ended. Nothing should restart it."""
 OUT_OF_MEMORY = re.compile(r"out ?of ?memory|allocate memory|resource_?exhausted", re.IGNORECASE)
 
 

@@ -18,6 +18,8 @@
 | DONE     | can go on  | has ended, and the node fails unless others finish it    |
 | EARLY    | can go on  | was left by ``break``          | was left by ``break``   |
 | PROGRAM  | can go on  | never trained, or there is none                          |
+
+After SIGNAL and STOPPED, a process whose run has a length exits with a failure in any loop.
 """
 
 from enum import Enum, StrEnum, auto

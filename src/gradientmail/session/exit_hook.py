@@ -16,6 +16,9 @@ from multiprocessing.util import Finalize
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.node.causes import SIGNAL_STATUS
 
+LAST_PRIORITY = -1000
+"""Below that of every finalizer of ``multiprocessing`` itself."""
+
 
 class ExitHook:
     """Like ``atexit.register``, but it also runs in a child of ``multiprocessing``.
@@ -24,13 +27,18 @@ class ExitHook:
     in the program. Python itself would ignore the exception, and exit with 0.
     """
 
-    def __init__(self, call: Callable[[BaseException | None], None]) -> None:
+    def __init__(
+        self, call: Callable[[BaseException | None], None], *, is_last: bool = False
+    ) -> None:
+        """With ``is_last``, a child of ``multiprocessing`` first flushes its queues."""
         self._call = call
         self._process_id = os.getpid()
         self._old_error = getattr(sys, "last_exc", None)
-        atexit.register(self._run)
         is_child = multiprocessing.parent_process() is not None
-        self._finalizer = Finalize(None, self._run, exitpriority=0) if is_child else None
+        if not (is_child and is_last):
+            atexit.register(self._run)
+        priority = LAST_PRIORITY if is_last else 0
+        self._finalizer = Finalize(None, self._run, exitpriority=priority) if is_child else None
 
     def cancel(self) -> None:
         """Do not call the function."""

@@ -16,9 +16,10 @@ from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import SessionClosed, TrainingIncomplete
 from gradientmail.events import LoopCaution
 from gradientmail.events.process import subscribe, unsubscribe
-from gradientmail.events.reporting import in_words
-from gradientmail.node.causes import SIGNAL_STATUS, Cause, is_effect_of_signal
+from gradientmail.events.reporting import in_words, inform
+from gradientmail.node.causes import SIGNAL_STATUS, STOPPED_STATUS, Cause, is_effect_of_signal
 from gradientmail.node.states import CLOSED, REFUSALS, SessionState, StopReason
+from gradientmail.session import exit_status
 from gradientmail.session.exit_hook import ExitHook
 from gradientmail.session.job.admission import Statement
 from gradientmail.session.job.checks import check_plan
@@ -65,11 +66,13 @@ class Lifecycle:
         *,
         at_exit: Callable[[BaseException | None], None],
         close_loop: Callable[[], None],
+        allow_unfinished: bool = False,
     ) -> None:
         """Do not join yet.
 
         ``at_exit`` gets the error that ends the program, if the session is open by then.
         ``close_loop`` is called once the script may no longer use the session.
+        With ``allow_unfinished``, the session never sets the exit status for an unfinished job.
         """
         self.state = SessionState.UNJOINED
         self.step: Callable[[int], None] = partial(_refuse, SessionState.CLOSED)
@@ -86,6 +89,9 @@ class Lifecycle:
         self._signals = signals
         self._at_exit = at_exit
         self._close_loop = close_loop
+        self._allow_unfinished = allow_unfinished
+        self._run_id: str | None = None
+        """The run whose job decides the exit status: one that has a length, on its main rank."""
         self._worker: Worker | None = None
         self._join_result: JoinResult | None = None
         self._entry: OpenSession | None = None
@@ -203,6 +209,10 @@ class Lifecycle:
         )
         self._exit_hook = ExitHook(self._end_at_exit)
         open_sessions.opened(self._entry)
+        # Only the main rank fails: a launcher kills the others as soon as one has, even in a save.
+        if isinstance(worker, MainWorker) and self.algorithm.total_samples is not None:
+            self._run_id = worker.syncer.exchange.run_id
+            exit_status.forget(self._run_id)
 
     # Leaving
 
@@ -243,6 +253,7 @@ class Lifecycle:
     ) -> None:
         """Leave at once, unless the worker has left already."""
         self._refuse_from_now(state)
+        was_open = self._entry is not None
         open_sessions.closed(self._entry)
         unsubscribe(self)
         child_processes.release(self)
@@ -262,6 +273,26 @@ class Lifecycle:
             self._worker.abort(error, unclosed=unclosed)
         finally:
             stop_signals.forget(self._worker.note_stop_signal)
+        if was_open and self._run_id is not None:
+            self._note_interruption()
+
+    def _note_interruption(self) -> None:
+        run_state = self.worker.run_state
+        if run_state.stop_reason is StopReason.STOPPED:
+            self.leave_unfinished(STOPPED_STATUS)
+        elif run_state.stop_reason is StopReason.SIGNAL:
+            self.leave_unfinished(SIGNAL_STATUS + (run_state.signal or 0))
+
+    def leave_unfinished(self, status: int) -> None:
+        """Let the process exit with ``status`` when the script ends, if the job is unfinished.
+
+        Call it after leaving. An error of the job or of the script has its own status instead.
+        """
+        if self._run_id is None or self._allow_unfinished or self._failure is not None:
+            return
+        if not (self.worker.run_state.is_finished or exit_status.of_run(self._run_id)):
+            exit_status.expect(self._run_id, status)
+            inform(f"the job is unfinished, so this process will exit with status {status}")
 
     def exit_if_preempted(self, error: BaseException | None) -> None:
         """If ``error`` has followed a stop signal, exit with that signal's status instead."""
@@ -281,6 +312,8 @@ class Lifecycle:
             gc.collect()  # free the buffers of cancelled calls while their classes exist
             self.exit_if_preempted(error)
         self.raise_failure()
+        if self._run_id is not None:  # Python does not run a hook that is added during its exit
+            exit_status.apply(self._run_id, error)
 
     def _refuse_from_now(self, state: SessionState) -> None:
         self.state = self.state.changed_to(state)
