@@ -10,9 +10,9 @@ not tell the cause of an outlier, but the direction does: a node with something 
 the same way in one sync interval after another, and one whose learning rate is too high does not.
 Its *persistence* is the cosine between its successive outliers.
 
-A slice alone proves nothing: one node may train all its rows, and the others none. So a
-pseudo-gradient with slices is an outlier only if it is also one in the tensors that all nodes
-train, or over its whole sync interval.
+One node may train a head or the rows of a slice that the others only decay. That proves nothing.
+So where a fragment has such a part, a pseudo-gradient is an outlier only if it is also one in the
+tensors that most nodes train, or over its whole sync interval.
 """
 
 import math

@@ -45,6 +45,11 @@ def has_nan(values: Values) -> bool:
     return bool((values != values).any())  # noqa: PLR0124 - only a NaN differs from itself
 
 
+def is_all_nan(values: Values) -> bool:
+    """Whether an array of any dtype holds nothing but NaN."""
+    return bool((values != values).all())  # noqa: PLR0124
+
+
 def folded(words: Any) -> tuple[Any, Any]:
     """Reduce a flat integer array of NumPy or PyTorch to its columns' sums, and the rest.
 

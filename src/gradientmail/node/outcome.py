@@ -8,11 +8,12 @@ Every loop and every trainer leaves through ``RunningNode.finish``, which asks `
 | UNCOUNTED | the script has changed the model, but reported no step | its own weights     |
 | STRANDED  | some of the training exists only in this node's model  | its own weights     |
 | SHORT     | the node has made the job's steps, but some were lost  | the newest commit   |
+| OLD_STATE | the mailbox has refused the model's changed buffers    | its own buffers     |
 | RUN_LOST  | the mailbox no longer holds the node's run             | its own weights     |
 | DIVERGED  | the job's steps give NaN again after each recovery     | the newest commit   |
 
-After any outcome but the first, the node saves its weights in a file, and leaves the run open.
-After the last four it also raises an error, unless it was asked to stop.
+After any outcome but the first, the node saves its weights in a file, and does not end the run.
+After the last five it also raises an error, unless it was asked to stop.
 """
 
 from enum import Enum, auto
@@ -33,6 +34,7 @@ class Outcome(Enum):
     UNCOUNTED = auto()
     STRANDED = auto()
     SHORT = auto()
+    OLD_STATE = auto()
     RUN_LOST = auto()
     DIVERGED = auto()
 
@@ -65,6 +67,8 @@ class Holdings(NamedTuple):
     is_asked_to_stop: bool = False
     has_moved_unseen: bool = False
     """Whether the model has changed although ``step`` was never called."""
+    lacks_state: bool = False
+    """Whether the run's buffers are out of date, and this node has newer ones or nobody will."""
 
     def in_words(self) -> str:
         """Say how much the run holds, and how much exists only on this node."""
@@ -82,8 +86,9 @@ def outcome_of(holdings: Holdings) -> Outcome:
     """Return how the job has ended if the node leaves now."""
     if holdings.is_run_lost:
         return Outcome.RUN_LOST
+    merged = Outcome.OLD_STATE if holdings.lacks_state else Outcome.MERGED
     if holdings.is_finished:
-        return Outcome.MERGED
+        return merged
     if holdings.has_moved_unseen:
         return Outcome.UNCOUNTED
     if holdings.is_at_end and not holdings.is_asked_to_stop:
@@ -92,7 +97,7 @@ def outcome_of(holdings: Holdings) -> Outcome:
         return Outcome.STRANDED
     if _has_lost_much(holdings) and not holdings.is_asked_to_stop:
         return Outcome.SHORT
-    return Outcome.MERGED
+    return merged
 
 
 def _has_lost_much(holdings: Holdings) -> bool:

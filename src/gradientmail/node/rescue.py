@@ -27,6 +27,8 @@ from gradientmail.utils.slices import byte_offset, whole_of
 
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108
 """The last resort if all disks are full. Its files last until the machine restarts."""
+PRIVATE = 0o600
+"""The mode of a rescue file. It may land in a folder that all users of the machine can read."""
 _WORDS = {
     Outcome.STRANDED: (
         "this node's last rounds were never committed",
@@ -35,6 +37,10 @@ _WORDS = {
     Outcome.SHORT: (
         "the run lacks steps that were lost, as when a node dies at the job's end",
         "Restart the node to complete the run",
+    ),
+    Outcome.OLD_STATE: (
+        "the mailbox has refused the buffers that training has changed, so the run's are outdated",
+        "Load the file of a node that has trained, and make room in the mailbox for the next job",
     ),
     Outcome.RUN_LOST: (
         "this session's run was deleted or replaced by another run",
@@ -102,6 +108,7 @@ class Rescue:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(folder))
         partial = folder / f"{name}.{secrets.token_hex(4)}.partial"
         try:
+            partial.touch(PRIVATE, exist_ok=False)
             with writing({partial: tensors}, {"format": "pt"}) as write:
                 for tensor, data, start in self._contents():
                     write(tensor, data, start)

@@ -133,6 +133,7 @@ class RunningNode:
             and length.total is not None
             and not length.is_cut_short,
             is_finished=self._holds_result(),
+            lacks_state=self.learner.model_state.is_lacking(is_finished=self._holds_result()),
             is_run_lost=self.syncer.connection.identity.is_lost,
             is_asked_to_stop=self.learner.run_state().is_interrupted,
         )
@@ -182,6 +183,7 @@ class RunningNode:
         # 4. Judge by the ledger. Only commits that hold the model's training may replace it.
         await self._look_for_lost_run()
         self.outcome = self.outcome_without_nan(reason, has_moved_unseen=has_moved_unseen)
+        self.learner.model_state.keeps_own = self.holdings().lacks_state
         if not self.outcome.keeps_weights:
             self.learner.settle()
         if failed is not None:

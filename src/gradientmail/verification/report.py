@@ -18,7 +18,8 @@ INVARIANTS: Mapping[str, str] = MappingProxyType(
         "deltas",
         "theta": "the published parameters equal the master copy or the update's result, rounded "
         "once",
-        "end": "a run that has ended at its length holds the whole job in every fragment",
+        "end": "a run that has ended at its length holds the whole job in every fragment, and "
+        "the buffers that the job has changed",
         "leftovers": "objects that commits made obsolete are garbage-collected within 4·P rounds",
         "leases": "a node has no more heartbeats stored than a renewal needs",
     }

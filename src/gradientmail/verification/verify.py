@@ -305,11 +305,15 @@ class Verification:
     async def _check_end(
         self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
     ) -> None:
-        """Report a run that has ended at its length, although a fragment lacks some of the job."""
+        """Report a run that has ended without some of the job, in a fragment or in its state."""
         fragments = len(run.fragments)
         is_readable = all(number in records for number in range(last + 1)[-fragments:])
         ledger = run.ledger(record for record in records.values() if record.fragment < fragments)
-        if ledger.is_finished or layout.END in keys or not is_readable:
+        has_ended = ledger.is_finished or layout.END in keys
+        if has_ended and last in records and records[last].lacks_state:
+            text = "the run has ended with outdated buffers: the mailbox has refused newer ones"
+            self._violations.append(Violation("end", layout.round_key(last), text))
+        if has_ended or not is_readable:
             return
         if await self._exchange.is_sealed(last + 1):
             lacking = sum(map(ledger.lacking, ledger.goals))

@@ -151,7 +151,7 @@ class Aligner:
         self._counts.discard(restored, self._run.algorithm.total_samples)
         self._snapshots.take_back(repair)
         if spoiled:
-            self._model_state.settle()
+            self._model_state.recover()
             # Report at once: the user must reset NaN optimizer state before the next step.
             tensors = tuple(sorted(spoiled))
             this_repair = self._shared_state.rounds_seen, tensors

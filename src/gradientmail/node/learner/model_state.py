@@ -3,14 +3,15 @@
 Such *state* cannot be averaged: a mean of two codebooks is no codebook. So one node, the *source*,
 copies its state now and then, and offers that copy with its snapshots. The other nodes load each
 version that a round has accepted. Another node offers its own once it has changed a tensor that the
-source does not keep up to date. That also replaces a source that has left.
+source does not keep up to date, or if it makes many more steps than the source. So the source is
+one of the fastest nodes, and one that has left is replaced.
 """
 
 import math
 from collections.abc import Callable, Collection, Container
 
 from gradientmail.backend.base import Parameters
-from gradientmail.backend.state import Checksum, State, has_nan
+from gradientmail.backend.state import Checksum, State, has_nan, is_all_nan
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
 from gradientmail.events.spelling import as_user_writes
@@ -27,6 +28,8 @@ FREE_BYTES = 2**18
 """A state of at most this size is uploaded in every sync interval, whatever the model's size."""
 PATIENCE = 3
 """The source no longer keeps its tensors up to date once it has missed this many uploads."""
+FASTER = 1.5
+"""A node takes the place of a source if it makes over this many times as many steps."""
 UNKNOWN = Checksum()
 
 
@@ -61,6 +64,12 @@ class ModelState:
         """The round and the run's progress when this node last looked for changes."""
         self._flushed_at = 0
         self._scan_at = -math.inf
+        self._with_nan = set[str]()
+        """The tensors that had a NaN when this node last copied them."""
+        self._spoiled = set[str]()
+        """The tensors that have had a NaN ever since the weights had one."""
+        self.keeps_own = False
+        """Whether ``settle`` leaves the model's state alone, since the run's is out of date."""
         self.is_unsent = False
         """Whether no snapshot has followed the last copy."""
         self._agreed: dict[str, Checksum] = {}
@@ -85,13 +94,36 @@ class ModelState:
         newest_offer = self._offers.get(max(self._offers, default=0))
         if changes == newest_offer or not changes.keys() - self._kept_up_by_source():
             return
-        arrays = _without_nan(self._parameters.read_state(changes))
+        arrays = self._unspoiled(self._parameters.read_state(changes), is_last=is_flushing)
         if arrays:
-            number = self._newest() + 1
+            # A slow source may be uploading the next number, and would win a tie.
+            takes_over = self._outpaces_source() and arrays.keys() >= set(self._moving)
+            number = self._newest() + (2 if takes_over else 1)
             self._offers[number] = {name: changes[name] for name in arrays}
             self.is_unsent = True
             shared_state.state_copies.append(StateCopy(number, self._held, arrays))
             shared_state.wake()
+
+    def _unspoiled(self, arrays: State, *, is_last: bool) -> State:
+        """Leave out the tensors that a diverged step has spoiled, as they would spoil all nodes.
+
+        A NaN may also mark an unused entry. It is taken for that if the tensor has other values
+        too, and training has gone on with finite weights since the previous copy.
+        """
+        seen_before = self._with_nan
+        self._with_nan = {name for name, array in arrays.items() if has_nan(array)}
+        self._spoiled &= self._with_nan
+        is_healthy = bool(self._with_nan) and not self._parameters.not_finite()
+        marked = {
+            name
+            for name in self._with_nan - self._spoiled
+            if is_healthy and (is_last or name in seen_before) and not is_all_nan(arrays[name])
+        }
+        left_out = self._with_nan - marked
+        if left_out:
+            names = shown_names(sorted(left_out))
+            logger.info("%s has a NaN, so the run keeps its earlier value for now", names)
+        return {name: array for name, array in arrays.items() if name not in left_out}
 
     def look_again(self) -> None:
         """Let the next flush look for changes even without a step, since the script has run."""
@@ -145,7 +177,32 @@ class ModelState:
         parts = (record.part_of(source) for record in shared_state.records[-self._fragments :])
         trains = source in shared_state.present and any(part and part.scale for part in parts)
         is_recent = shared_state.rounds_seen <= self._held_since + PATIENCE * self._rounds()
-        return self._moving if source != self._name and trains and is_recent else ()
+        is_good = trains and is_recent and not (self._is_outdated() or self._outpaces_source())
+        return self._moving if source != self._name and is_good else ()
+
+    def _outpaces_source(self) -> bool:
+        """Whether the recent rounds have many more steps of this node than of the source.
+
+        A moving average or a teacher gets only the updates of the source's steps.
+        """
+        if self._held is None:
+            return False
+
+        def steps_of(learner: str) -> int:
+            parts = (record.part_of(learner) for record in self._shared_state.records)
+            return sum(part.merged_steps for part in parts if part)
+
+        return steps_of(self._name) > FASTER * steps_of(self._held.record.learner)
+
+    def _is_outdated(self) -> bool:
+        """Whether the mailbox has refused a copy that is newer than the run's version."""
+        return any(record.lacks_state for record in self._shared_state.records[-1:])
+
+    def is_lacking(self, *, is_finished: bool) -> bool:
+        """Whether the run's version is out of date for good, or lacks a copy of this node."""
+        if self._shared_state.keeps_state_local:
+            return False
+        return self._is_outdated() and (is_finished or not self._is_decided())
 
     def whole(self) -> State:
         """Copy all of the model's state that training has changed, on any node."""
@@ -210,8 +267,14 @@ class ModelState:
 
     def settle(self) -> None:
         """Load all of the run's newest version."""
-        if self._held is not None:
+        if self._held is not None and not self.keeps_own:
             self._write(self._held, self._held.digests)
+
+    def recover(self) -> None:
+        """After the weights had a NaN, load the run's version. Never share what stays spoiled."""
+        self.settle()
+        _, arrays = self.unshared()
+        self._spoiled = {name for name, array in arrays.items() if has_nan(array)}
 
     def _write(self, stored: StoredState, names: Container[str]) -> None:
         self.adopt({name: array for name, array in stored.arrays().items() if name in names})
@@ -224,11 +287,3 @@ class ModelState:
     def release(self) -> None:
         """Release the payload."""
         self._held = None
-
-
-def _without_nan(arrays: State) -> State:
-    """Leave out the tensors with a NaN, which would spoil all nodes. Infinities are values."""
-    spoiled = sorted(name for name, array in arrays.items() if has_nan(array))
-    if spoiled:
-        logger.info("%s has a NaN, so the run keeps its earlier value", shown_names(spoiled))
-    return {name: array for name, array in arrays.items() if name not in spoiled}

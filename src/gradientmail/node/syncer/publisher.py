@@ -120,11 +120,11 @@ class Publisher:
         if delta is None:
             return
         self._evaluations.add_rare(outgoing, delta.metrics)
-        await self._states.await_upload(is_final=outgoing.final)
         sealed: Sealed | None = None
 
         async def attempt() -> None:
             nonlocal sealed
+            await self._states.await_upload(is_final=outgoing.final)
             sealed = sealed or await self._seal(outgoing, delta)
             await self._send(outgoing, sealed, delta)
 
@@ -243,6 +243,7 @@ class Publisher:
             metrics=tuple(sorted(delta.metrics)),
             best=self._evaluations.offer(),
             state=self._states.offer(),
+            lacks_state=self._states.is_refused(),
             rate_factor=outgoing.rate_factor,
             repeats=self._context.run.recipe.is_repeated(self._shared_state.passes),
             loop=outgoing.loop,

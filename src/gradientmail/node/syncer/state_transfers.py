@@ -5,6 +5,8 @@ names the last copy that is stored, as an *offer*.
 """
 
 import asyncio
+import math
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -37,7 +39,10 @@ class StateTransfers:
         self._own: StoredState | None = None
         """This node's last copy that is stored, until the run has decided on it."""
         self._has_failed = False
-        self._may_wait_until: float | None = None
+        self._may_wait_until = math.inf
+        self._retries_until = math.inf
+        """The time until which a final snapshot waits for an upload that keeps failing."""
+        self._uploading = asyncio.Lock()
         self._attempted = Signal()
         self._downloading = asyncio.Lock()
 
@@ -48,16 +53,20 @@ class StateTransfers:
         while True:
             woken = self._woken.next
             while copies:
-                if not await context.attempt("state", self._store, context.poller.next_round):
-                    continue
-                copies.popleft()
-                self._attempted.set()
+                await context.attempt("state", self._store_copies, context.poller.next_round)
             await woken.wait()
 
-    async def _store(self) -> None:
-        copy, *newer = self._shared_state.state_copies
-        if newer:
-            return
+    async def _store_copies(self) -> None:
+        """Store the newest copy, which holds all that the older ones do."""
+        copies = self._shared_state.state_copies
+        async with self._uploading:
+            while copies:
+                if len(copies) == 1:
+                    await self._store(copies[0])
+                copies.popleft()
+                self._attempted.set()
+
+    async def _store(self, copy: StateCopy) -> None:
         self._shared_state.is_storing_state = not self._has_failed
         try:
             unsealed = await self._context.offload(self._packed, copy)
@@ -74,6 +83,7 @@ class StateTransfers:
         record = StateRecord(payload.ref, self._context.learner)
         self._own = await self._context.offload(StoredState.of, record, payload)
         self._has_failed = False
+        self._retries_until = math.inf
 
     def _packed(self, copy: StateCopy) -> PayloadBuffer:
         unchanged = copy.base.arrays() if copy.base else {}
@@ -83,13 +93,39 @@ class StateTransfers:
         """Before a snapshot, wait for an upload that is quick, or the last."""
         clock = self._context.clock
         copies = self._shared_state.state_copies
-        while copies and not self._has_failed and (is_final or copies[-1].nbytes <= QUICK_BYTES):
-            if self._shared_state.signal and self._may_wait_until is None:
-                timeout = self._context.settings.stop_timeout or 4 * AFTER_SIGNAL_SECONDS
-                self._may_wait_until = clock.now() + timeout / 4
-            if self._may_wait_until is not None and clock.now() > self._may_wait_until:
-                break
+        while copies and self._may_wait(is_final=is_final):
             await wait_or_sleep(clock, 0.2, self._attempted.next)
+        if is_final and not self._shared_state.signal:
+            with suppress(Exception):  # ``upload`` reports it, and may be pausing before a retry
+                await self._store_copies()
+
+    def _may_wait(self, *, is_final: bool) -> bool:
+        """A final snapshot may end the run, so it also waits for retries.
+
+        It goes out before the node gives up, since the run should at least get the weights.
+        """
+        shared_state = self._shared_state
+        now = self._context.clock.now()
+        if shared_state.signal:
+            timeout = self._context.settings.stop_timeout or 4 * AFTER_SIGNAL_SECONDS
+            self._may_wait_until = min(self._may_wait_until, now + timeout / 4)
+        if now > self._may_wait_until:
+            return False
+        if not self._has_failed:
+            return is_final or shared_state.state_copies[-1].nbytes <= QUICK_BYTES
+        if is_final:
+            self._retries_until = min(self._retries_until, now + shared_state.max_wait / 2)
+        return is_final and now < self._retries_until
+
+    def is_refused(self) -> bool:
+        """Whether a copy could not be stored, and no other node's has taken its place since."""
+        copies = self._shared_state.state_copies
+        if not (copies and self._has_failed):
+            return False
+        newest = self._shared_state.state
+        if newest is None or newest is copies[-1].base:
+            return True
+        return newest.record.learner == self._context.learner
 
     def offer(self) -> StateRecord | None:
         """Return what the next snapshot offers."""

@@ -204,10 +204,12 @@ class Collector:
             for learner, snapshot in self.accepted.items()
         }
         judging = Guard(run, self.fragment, context.poller.commit_log.history.values(), moves)
-        if judging.long and self.fragment.has_slices:
+        if judging.long:
             periods = judging.periods()
             has_no_yardstick = periods.keys() <= judging.long.keys()
-            judging.confirm(periods, await self._in_common(moves, with_slices=has_no_yardstick))
+            common = await self._trained_in_common(with_slices=has_no_yardstick)
+            if self.fragment.has_slices or common != run.trained(self.fragment):
+                judging.confirm(periods, self._moves_in(common, moves))
         self.usual = judging.next_reference()
         for learner in judging.long:
             whole = partial(run.encoded(self.payloads[learner]).whole, take=context.memory.take)
@@ -219,20 +221,24 @@ class Collector:
             )
             self._verdicts[learner] = judging.judge(learner, sketch)
 
-    async def _in_common(
-        self, moves: Mapping[str, guard.Move], *, with_slices: bool
-    ) -> dict[str, guard.Move]:
-        """Recompute the norms in ``moves`` over the unsliced tensors only.
+    async def _trained_in_common(self, *, with_slices: bool) -> list[TensorSpec]:
+        """Return the tensors that most learners train, and do not merely decay.
 
-        With ``with_slices``, also include the slices that most learners train. Learners may train
-        unequal parts of a slice, so a whole period is better evidence where one is available.
+        Learners may train unequal parts of a slice. So slices count only ``with_slices``, since a
+        whole period is better evidence where one is available.
         """
         context = self._context
-        common = list[TensorSpec]()
-        for spec in context.run.trained(self.fragment):
-            is_whole = not isinstance(spec, SliceSpec)
-            if is_whole or (with_slices and await context.offload(self._most_train, spec)):
-                common.append(spec)
+        return [
+            spec
+            for spec in context.run.trained(self.fragment)
+            if with_slices or not isinstance(spec, SliceSpec)
+            if await context.offload(self._most_train, spec)
+        ]
+
+    def _moves_in(
+        self, common: list[TensorSpec], moves: Mapping[str, guard.Move]
+    ) -> dict[str, guard.Move]:
+        """Recompute the norms in ``moves`` over the ``common`` tensors only."""
         if sum(spec.count for spec in common) < FEW:
             return {}
         squares = {learner: payload.squares or {} for learner, payload in self.payloads.items()}
@@ -242,7 +248,7 @@ class Collector:
         }
 
     def _most_train(self, spec: TensorSpec) -> bool:
-        """Whether a slice's median delta exceeds mere weight decay. Runs on a worker thread."""
+        """Whether a tensor's median delta exceeds mere weight decay. Runs on a worker thread."""
         context = self._context
         backend = context.arithmetic
         by_length = sorted(self.payloads.values(), key=lambda held: (held.squares or {})[spec.name])
