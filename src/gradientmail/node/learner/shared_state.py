@@ -272,6 +272,8 @@ class SharedState:
     """The number of live learners, including this one."""
     present: frozenset[str] = frozenset()
     """Their names."""
+    beats: dict[str, int | None] = field(default_factory=dict)
+    """The number of each one's newest heartbeat."""
     is_ending: bool = False
     """Whether the run's end is due. The model may not hold the commit that says so yet."""
     usual_wait: float = 0.0
