@@ -195,11 +195,6 @@ class Joiner:
                 for warning in cost_warnings(self._store, run):
                     self._emit(warning)
 
-        undone = None
-        if binding.follows_copies:
-            from gradientmail.node.learner.undone_weights import UndoneWeights  # needs NumPy
-
-            undone = UndoneWeights(parameters, self._shared_state.fail)
         parameters = taking_slices(parameters, self._backend, run.specs)
         context = await self._read_run(run, parameters, gate)
         self._shared_state.keeps_state_local = binding.buffers == "local"
@@ -225,9 +220,6 @@ class Joiner:
             carry=self._settings.carry,
             poll_interval=self._settings.shortest_poll,
         )
-        if undone is not None:
-            undone.observe(0)
-            learner.undone_weights = undone
         checkpoint = Checkpoint(run, learner, self._shared_state.anchors, parameters, self._backend)
         return RunningNode(syncer, learner, self._shared_state, checkpoint, self._executors)
 

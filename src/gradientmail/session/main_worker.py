@@ -13,6 +13,7 @@ from gradientmail.errors import SessionClosed, TrainingIncomplete
 from gradientmail.events import Callback, Closed, Event, HungUp, NeverClosed, TaskFailed
 from gradientmail.events.reporting import EventEmitter, in_words, logger, shown_address
 from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.exchange.holdings import CountReason
 from gradientmail.exchange.jobs import JobLog, early_stop
 from gradientmail.exchange.node_ids import array_task_id
 from gradientmail.exchange.records import LoopState
@@ -406,9 +407,13 @@ class MainWorker(Worker):
         """Let the next snapshots tell the other nodes of this state of the training loop."""
         self.shared_state.loop = state
 
+    def await_elder(self) -> bool:
+        """Return whether a node that was in the run before this one is alive. It may wait."""
+        return self.learner.elders.await_one()
+
     def end_by_count(self) -> None:
         """Let the run end by its samples, since the script does not read whole, equal epochs."""
-        self.shared_state.counts.trail.by_count = True
+        self.shared_state.counts.trail.end_by_count(CountReason.UNEVEN_EPOCHS)
 
     def await_end(self) -> bool:
         """After a loop's last step, wait for the run's end. Return True if the run lacks steps."""

@@ -101,6 +101,10 @@ class PlannedSession(Session):
             return failure
         return None
 
+    def leave_unfinished(self, status: int) -> None:
+        """After leaving, let the process exit with ``status`` unless the run is finished."""
+        self._lifecycle.leave_unfinished(status)
+
     def abandon(self, error: BaseException | None = None) -> None:
         """Leave the run at once, without publishing. The model stays as it is."""
         self._lifecycle.abandon(error)

@@ -75,6 +75,10 @@ class JobWorker(ABC):
     def report_loop(self, state: LoopState) -> None:
         """Let the next snapshots tell the other nodes of this state of the training loop."""
 
+    def await_elder(self) -> bool:
+        """Return whether a node that was in the run before this one is alive. It may wait."""
+        return False
+
     def end_run(self, *, waits: bool = False) -> None:
         """Ask all nodes to end the run. If it ``waits``, the request is stored when it returns."""
 
@@ -101,6 +105,11 @@ def check_statement(worker: JobWorker, statement: Statement) -> None:
 
     if message := _ask_first_rank(worker, refusal):
         raise RunConfigMismatch(message)
+
+
+def has_elder(worker: JobWorker) -> bool:
+    """Return the first rank's answer to ``await_elder`` on all ranks."""
+    return bool(_ask_first_rank(worker, lambda _: "yes" if worker.await_elder() else ""))
 
 
 def ask_store(worker: JobWorker, request: StoreRequest) -> str:
