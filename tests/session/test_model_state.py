@@ -2,16 +2,20 @@
 
 import asyncio
 import copy
+import errno
 import json
+import math
+import os
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
-from tests.session.job.faults import Unreliable, leave_quickly
+from tests.session.job.faults import IMPATIENT, PATIENT, Unreliable, leave_quickly
 from tests.session.models import QUICK, together
 from torch import nn
 
@@ -19,6 +23,7 @@ import gradientmail as gm
 from gradientmail import commands
 from gradientmail.backend.numpy import NumpyBackend
 from gradientmail.backend.torch.module import ModuleParameters
+from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.verification import verify
 
 WAITING = gm.DiLoCo.auto(sync_every=2, sync_warmup=0, fragments=2, overlap_steps=0)
@@ -341,3 +346,113 @@ def test_align_reaches_a_merged_adapter_or_raises():
     (stuck := Merging()).merged = True
     with pytest.raises(ValueError, match="Unmerge"):
         gm.align(stuck, "run")
+
+
+class NearlyFull(WrappedMailbox):
+    """While it ``is_full``, it has room for the rounds, but not for the model's state."""
+
+    def __init__(self, inner):
+        super().__init__(inner)
+        self.is_full = False
+        self.refused = 0
+        self.most_refusals = math.inf
+
+    async def around(self, call, act):
+        is_state = call.operation == "put_if_absent" and call.key.startswith("blobs/states")
+        if is_state and self.is_full and self.refused < self.most_refusals:
+            self.refused += 1
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return await act()
+
+
+def counting_job(model, store, *, full_at=None, **options):
+    """Make a job's 20 steps, each of which adds 1 to a buffer."""
+    algorithm = replace(WAITING, total_samples=20)
+    with gm.Session(model, store, algorithm=algorithm, restart=True, **options) as session:
+        while not session.stopping:
+            model.weight.data += 0.01
+            model.steps += 1
+            if model.steps[0] == full_at:
+                store.is_full = True
+            session.step(samples=1)
+
+
+def counter():
+    model = nn.Linear(2, 2)
+    model.register_buffer("steps", torch.zeros(3))
+    return model
+
+
+def violations():
+    return asyncio.run(verify(gm.FilesystemMailbox("run"), backend=NumpyBackend())).violations
+
+
+def test_a_node_whose_buffers_the_run_lacks_keeps_them_saves_them_and_raises(monkeypatch):
+    leave_quickly(monkeypatch)
+    store = NearlyFull(gm.FilesystemMailbox("run"))
+    with pytest.raises(gm.TrainingIncomplete, match="refused the buffers") as raised:
+        counting_job(model := counter(), store, full_at=5, **IMPATIENT)
+    assert model.steps[0] == load_file(raised.value.path)["steps"][0] >= 20
+    gm.align(other := counter(), "run")
+    assert other.steps[0] < 5
+    assert torch.equal(other.weight, model.weight)
+    assert [violation.invariant for violation in violations()] == ["end"]
+    with pytest.raises(gm.TrainingIncomplete, match="refused the buffers"):
+        counting_job(counter(), "run", **QUICK)
+
+
+@pytest.mark.parametrize("full_at", [5, 20])
+def test_the_last_round_waits_for_a_state_that_is_refused_a_few_times(monkeypatch, full_at):
+    leave_quickly(monkeypatch)
+    store = NearlyFull(gm.FilesystemMailbox("run"))
+    store.most_refusals = 4
+    counting_job(model := counter(), store, full_at=full_at, **PATIENT)
+    gm.align(other := counter(), "run")
+    assert other.steps[0] == model.steps[0] >= 20
+    assert store.refused == 4
+    assert not violations()
+
+
+def test_a_rescue_file_is_private(monkeypatch):
+    leave_quickly(monkeypatch)
+    store = Unreliable()
+    umask = os.umask(0o022)
+    try:
+        with pytest.raises(gm.RunLost) as raised:
+            trained(9, mailbox=store, after_step=lambda *_: store.strike("lost"), **IMPATIENT)
+    finally:
+        os.umask(umask)
+    assert raised.value.path.stat().st_mode & 0o777 == 0o600
+
+
+def test_a_buffer_whose_nans_mark_unused_entries_is_shared():
+    def make():
+        model = Stateful()
+        model.register_buffer("scores", torch.full((40,), torch.nan))
+        return model
+
+    def note(_, step):
+        model.scores[step] = step
+        if step == 10:
+            gm.align(early, "run")
+
+    model = make()
+    early = make()
+    trained(12, model, after_step=note)
+    gm.align(late := make(), "run")
+    assert early.scores[:3].tolist() == [0, 1, 2]
+    assert late.scores[:12].tolist() == list(range(12))
+    assert late.scores[12:].isnan().all()
+
+
+def test_a_nan_that_the_run_cannot_replace_is_not_shared_either():
+    model = Stateful()
+    model.register_buffer("late", torch.zeros(4))
+
+    def spoil(_, step):
+        if step == 6:
+            model.student.weight.data.fill_(torch.nan)
+            model.late[0] = torch.nan
+
+    trained(16, model, after_step=spoil)
+    assert "late" not in exported()

@@ -157,3 +157,23 @@ def test_a_learner_that_is_sick_from_its_first_step_costs_little():
 def test_turning_the_guard_off_changes_nothing_else():
     assert regression([0.02] * 4, guard=False) == regression([0.02] * 4)
     assert regression([0.02] * 3 + [2], guard=False) > 1
+
+
+@pytest.mark.parametrize("sick", [1, 100], ids=["healthy", "one is sick"])
+def test_another_nodes_weight_decay_is_not_the_usual_norm_of_a_head(sick):
+    world = World(replace(OPTIONS, sync_every=30, fragments=3))
+    draw = np.random.default_rng(0)
+    for site, rate in {"a": 0.01, "b": 0.01 * sick}.items():
+
+        def change(model, _, site=site, rate=rate):
+            for name, values in model.items():
+                values *= 1 - 1e-5
+                values += rate * draw.normal(size=200) * (name in (site, "body"))
+
+        model = {name: np.ones(200, np.float32) for name in ("a", "b", "body")}
+        world.node(site, model=model, change=change)
+    live(world, (0, 300), (0, 300))
+    assert set(scales(world, "a")) == {1}
+    late = scales(world, "b", since=150)
+    # Its weight decay of the other head is healthy in any case.
+    assert np.mean(late) == (1 if sick == 1 else pytest.approx(1 / 3, abs=0.1))

@@ -204,13 +204,16 @@ class Collector:
             for learner, snapshot in self.accepted.items()
         }
         judging = Guard(run, self.fragment, context.poller.commit_log.history.values(), moves)
+        has_own_heads = False
         if judging.long:
             periods = judging.periods()
             has_no_yardstick = periods.keys() <= judging.long.keys()
             common = await self._trained_in_common(with_slices=has_no_yardstick)
-            if self.fragment.has_slices or common != run.trained(self.fragment):
+            has_own_heads = not self.fragment.has_slices and common != run.trained(self.fragment)
+            if self.fragment.has_slices or has_own_heads:
                 judging.confirm(periods, self._moves_in(common, moves))
-        self.usual = judging.next_reference()
+        # Neither weight decay nor a delta that nothing could be compared with is the usual one.
+        self.usual = judging.usual if has_own_heads else judging.next_reference()
         for learner in judging.long:
             whole = partial(run.encoded(self.payloads[learner]).whole, take=context.memory.take)
             tensors = (

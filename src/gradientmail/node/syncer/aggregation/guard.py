@@ -43,8 +43,9 @@ class Guard:
         moves = {learner: move for learner, move in moves.items() if move.norm}
         self._moves = moves
         earlier = (record.usual for record in self._history if record.fragment == fragment.index)
-        last = next(earlier, None)
-        reference = guard.Move(*astuple(last)) if last else None
+        self.usual = next(earlier, None)
+        """The fragment's reference before this round."""
+        reference = guard.Move(*astuple(self.usual)) if self.usual else None
         self._reference = reference
         self.long = guard.long_deltas(moves, reference)
         """The outliers to ``judge``: each learner, and its norm relative to the reference."""
