@@ -456,3 +456,14 @@ def test_a_nan_that_the_run_cannot_replace_is_not_shared_either():
 
     trained(16, model, after_step=spoil)
     assert "late" not in exported()
+
+
+def test_a_large_state_that_is_copied_at_the_last_step_reaches_the_run():
+    model = counter()
+    model.steps = torch.zeros(2**16)
+    algorithm = replace(WAITING, fragments=1, in_flight=1)
+    with gm.Session(model, "run", algorithm=algorithm, **QUICK) as session:
+        for _ in range(2):
+            model.steps += 1
+            session.step(samples=1)
+    assert exported()["steps"][0] == model.steps[0] == 2

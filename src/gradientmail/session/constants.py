@@ -21,6 +21,7 @@ from gradientmail.session.job.frozen import ROUNDING, to_hold
 type Call = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine on the node's background thread, and returns its result."""
 
+LARGEST_FLOAT16 = 65504.0
 _LOCAL = 'buffers="local"'
 
 
@@ -81,9 +82,11 @@ def _differs(own: Values, held: Values) -> bool:
 
     if not is_float(held.dtype.name):
         return not np.array_equal(own, held, equal_nan=True)
+    # A mask holds the lowest number of its dtype, which float16 may lack.
+    limit = LARGEST_FLOAT16 if "float16" in (own.dtype.name, held.dtype.name) else np.inf
     with np.errstate(all="ignore"):
-        own = own.astype(np.float32)
-        held = held.astype(np.float32)
+        own = own.astype(np.float32).clip(-limit, limit)
+        held = held.astype(np.float32).clip(-limit, limit)
         sizes = abs(held[np.isfinite(held)])
         usual = np.median(sizes) if sizes.size else 0.0
         return not np.allclose(own, held, 2 * ROUNDING, 2 * ROUNDING * usual, equal_nan=True)

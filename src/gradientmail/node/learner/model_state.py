@@ -142,6 +142,12 @@ class ModelState:
         won = (state.number for state in states if state.learner == self._name)
         return max(self._offers, default=0) <= max(won, default=0)
 
+    @property
+    def has_open_offer(self) -> bool:
+        """Whether this node has a copy that is newer than any that a round has accepted."""
+        states = filter(None, (record.state for record in self._shared_state.records[-1:]))
+        return max(self._offers, default=0) > max((state.number for state in states), default=0)
+
     def _rounds(self) -> int:
         """The rounds from one upload to the next."""
         nbytes = self._held.record.payload.size if self._held else 1
@@ -202,7 +208,7 @@ class ModelState:
         """Whether the run's version is out of date for good, or lacks a copy of this node."""
         if self._shared_state.keeps_state_local:
             return False
-        return self._is_outdated() and (is_finished or not self._is_decided())
+        return self._is_outdated() and (is_finished or self.has_open_offer)
 
     def whole(self) -> State:
         """Copy all of the model's state that training has changed, on any node."""

@@ -128,8 +128,11 @@ class Snapshots:
             if round_number > seen and step == counts.step
         }
         is_untold = counts.trail.by_count and bool(self._shared_state.length.ledger.goals)
+        # An ordinary snapshot does not wait for the upload of a large state.
+        has_missed_state = self._model_state.has_open_offer and not self.in_flight()
         return (
             self._model_state.is_unsent
+            or has_missed_state
             or (is_untold and not sent)
             or any(
                 counters.committed < counts.step

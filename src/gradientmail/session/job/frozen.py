@@ -61,8 +61,8 @@ class Row(NamedTuple):
     """``float``, or the dtype of a tensor of codes."""
     roles: str
     """Words: ``base`` if the frozen parameters outweigh the trained ones; ``held`` by the run."""
-    signs: str
-    """The hash of its signs, as in the manifest."""
+    hashes: str
+    """Those of the manifest, for a run whose description has no samples."""
     sample: str
     """Sampled elements as bfloat16, in Base64. An integer is reduced to its lowest byte."""
 
@@ -83,7 +83,7 @@ def describe_frozen(parameters: Parameters) -> Frozen:
             shape=str(list(constant.shape)),
             kind=FLOAT if is_float(constant.dtype) else constant.dtype,
             roles=" ".join(roles),
-            signs=upgrade.signs_of(fingerprints, name),
+            hashes=upgrade.hashes_of(fingerprints, name),
             sample=_encoded(constant),
         )
         described[name] = tuple(row)
@@ -163,8 +163,7 @@ def _differs(own: Row, stored: tuple[str, ...]) -> bool | None:
     """
     theirs = _row(stored)
     if theirs is None:
-        signs = upgrade.signs_in(stored, own.shape)
-        return signs != own.signs if signs and own.signs else None
+        return upgrade.differs_by_hashes(own.shape, own.hashes, stored)
     if (own.shape, own.kind) == (theirs.shape, theirs.kind):
         with suppress(ValueError):  # the description is damaged
             return _are_unlike(_decoded(own.sample), _decoded(theirs.sample), own.kind)

@@ -167,8 +167,8 @@ def test_another_nodes_weight_decay_is_not_the_usual_norm_of_a_head(sick):
 
         def change(model, _, site=site, rate=rate):
             for name, values in model.items():
-                values *= 1 - 1e-5
-                values += rate * draw.normal(size=200) * (name in (site, "body"))
+                values[:] *= 1 - 1e-5
+                values[:] += rate * draw.normal(size=200) * (name in (site, "body"))
 
         model = {name: np.ones(200, np.float32) for name in ("a", "b", "body")}
         world.node(site, model=model, change=change)
