@@ -13,8 +13,8 @@ from tests.commands.histories import evaluate, history, lease, plant
 from tests.promises.test_recorded_programs import every_run
 
 import gradientmail as gm
-from gradientmail.commands.runs import liveness, removal
-from gradientmail.exchange import layout
+from gradientmail.commands.runs import removal
+from gradientmail.exchange import layout, liveness
 
 SEED = 1_482_093_377
 """A node's seed has 31 random bits."""

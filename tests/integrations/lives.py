@@ -194,7 +194,6 @@ def live(script, life):
             "algorithm": gm.DiLoCo.auto(sync_warmup=0, fragments=1, **timing),
             "resume": life.resume,
             "restart": True,
-            "started_at": time.time(),
             "changes": ["lr", "lr_scheduler_type", "end_factor", "frozen"],
             "learner_id": life.name,
             "lease_timeout": 4.0,

@@ -1,6 +1,5 @@
 """Each training of a script gets a run of its own, and a late node finds the current one."""
 
-import time
 from collections import Counter
 from pathlib import Path
 
@@ -25,13 +24,11 @@ from gradientmail.session.job import admission
 
 
 def start_process(monkeypatch):
-    """Forget the trials that were counted, and let all runs have ended before this moment."""
+    """Forget the trials that were counted, and the runs that were seen."""
     monkeypatch.setattr(sweep, "_begun", Counter())
     monkeypatch.setattr(trainings, "_trials", [])
-    monkeypatch.setattr("gradientmail.utils.process_start._launched_at", [])
-    now = time.time()
-    for module in (sweep, admission):
-        monkeypatch.setattr(module, "started_at", lambda: now)
+    monkeypatch.setattr(sweep, "_unfinished", set())
+    monkeypatch.setattr(admission, "_joined", set())
 
 
 def trials(train, deaths):

@@ -88,7 +88,7 @@ def with_lightning():
 def launches(train):
     folder = LaunchFolder(Path(f"launch-{dist.get_rank()}").absolute())
     folder.path.mkdir()
-    launch = {"level": STORY, "started_at": 0.0}
+    launch = {"level": STORY}
     folder.write_arguments({"mailbox": "run", "total_samples": "trainer"} | launch)
     with (
         patch.dict(os.environ, {VARIABLE: str(folder.path)}),

@@ -15,7 +15,6 @@ from gradientmail.commands.base import (
     redraw,
     table,
 )
-from gradientmail.commands.runs.liveness import Liveness
 from gradientmail.commands.runs.removal import remove_folders, remove_run
 from gradientmail.commands.runs.summary import (
     HEADINGS,
@@ -24,8 +23,9 @@ from gradientmail.commands.runs.summary import (
     read_summary,
 )
 from gradientmail.errors import GradientMailError
-from gradientmail.events.base import shown_learners, shown_seconds
+from gradientmail.events.base import shown_learners
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.liveness import Liveness
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
@@ -72,9 +72,8 @@ async def run(arguments: argparse.Namespace) -> int:
     return FINE
 
 
-def _tell_of_wait(nodes: list[str], seconds: float) -> None:
-    text = f"waiting up to {shown_seconds(seconds)} for a heartbeat of {shown_learners(nodes)}"
-    print(text, file=sys.stderr, flush=True)
+def _tell_of_wait(line: str) -> None:
+    print(line, file=sys.stderr, flush=True)
 
 
 def _refuse(alive: list[str], url: str) -> None:

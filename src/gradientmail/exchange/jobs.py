@@ -32,6 +32,9 @@ from gradientmail.mailbox.base import Mailbox, get_at_most
 type Settings = dict[str, str]
 """Values by dotted name, such as ``{"optimizer.0.lr": "0.001"}``."""
 
+OTHER = "other."
+"""The prefix of the settings that may differ between nodes. A difference is only logged."""
+
 _Texts = Annotated[tuple[str, ...], sequence(any_text)]
 
 
@@ -45,8 +48,6 @@ class Job:
     """The length in the node's steps."""
     batching: Annotated[tuple[int, ...], sequence(integer(1), 3)] = ()
     """The batch size, the accumulation steps and the ranks that ``steps`` and ``settings`` suit."""
-    stride: Annotated[float, number] = 1
-    """The batches per step of the schedule, in a loop that does not state its accumulation."""
     settings: Annotated[Settings, mapping(any_text)] = field(default_factory=dict)
     defaults: _Texts = ()
     """The settings that the script leaves to a library, whose versions may choose differently."""
@@ -57,7 +58,13 @@ class Job:
     frozen: Annotated[dict[str, tuple[str, ...]], mapping(sequence(any_text))] = field(
         default_factory=dict
     )
-    """For each tensor that is not trained, its shape and its hashes."""
+    """For each tensor that is not trained, its shape and a sample of its values."""
+    code: Annotated[dict[str, tuple[str, ...]], mapping(sequence(any_text))] = field(
+        default_factory=dict
+    )
+    """For each module of the script's project, the hashes of the versions that have joined."""
+    variations: Annotated[Settings, mapping(any_text)] = field(default_factory=dict)
+    """For each thing in which a node has differed without being refused, how the first one did."""
 
     def lines(self) -> Iterator[str]:
         """Describe the job to its user, without the settings that it leaves to a library."""
@@ -71,8 +78,10 @@ class Job:
         if self.frozen:
             yield f"frozen tensors: {len(self.frozen)}"
         for name, value in sorted(self.settings.items()):
-            if name not in self.defaults and not name.endswith(".keys"):
+            if not (name in self.defaults or name.endswith(".keys") or name.startswith(OTHER)):
                 yield f"{name}: {value}"
+        for name, variation in sorted(self.variations.items()):
+            yield f"differs between nodes: {name} {variation}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,6 +141,14 @@ class JobLog:
         """Store the revision that follows ``newest``. Return False if another node was quicker."""
         key = layout.job_key(self._run_id, self._next)
         return await self._mailbox.put_if_absent(key, canonical(revision))
+
+    async def add_mark(self, mark: str) -> None:
+        """Record a fact about the job that is too small or too frequent for a revision."""
+        await self._mailbox.put_if_absent(layout.job_mark_key(self._run_id, mark), b"")
+
+    async def has_mark(self, mark: str) -> bool:
+        """Whether a node has recorded this fact."""
+        return await self._mailbox.get(layout.job_mark_key(self._run_id, mark)) is not None
 
     async def add_early_stop(self, stop: str) -> None:
         """Record that a trainer has stopped early, so that a restart trains no further."""

@@ -41,6 +41,11 @@ from gradientmail.node.arguments import (
 )
 from gradientmail.node.diagnostics.costs import cost_warnings
 from gradientmail.node.diagnostics.old_run import resumed_state
+from gradientmail.node.failed_attempt import (
+    check_not_removed,
+    may_be_failed_attempt,
+    remove_if_failed,
+)
 from gradientmail.node.learner.checkpoint import Checkpoint, differs
 from gradientmail.node.learner.learner import Learner
 from gradientmail.node.learner.shared_state import SharedState, SnapshotBuffer, rounds_held
@@ -92,7 +97,7 @@ class Gate(Protocol):
         """Describe the node's job in a run with these options. Runs on the training thread."""
         ...
 
-    async def admit(self, exchange: Exchange, run: Run, poller: RunPoller) -> None:
+    async def admit(self, exchange: Exchange, run: Run, poller: RunPoller, *, is_new: bool) -> None:
         """Raise unless that job may join. Runs on the background thread."""
         ...
 
@@ -138,6 +143,8 @@ class Joiner:
         self._overflow = self._memory
         self.has_created = False
         """Whether this node has created the run."""
+        self._is_new = False
+        """Whether the mailbox held no run when this node first looked."""
         self._at_hand: dict[int, Payload] = {}
         """By fragment, the payloads that this node need not download.
 
@@ -171,6 +178,9 @@ class Joiner:
 
         counting = counting or Counting()
         existing = await self._on_loop(self._exchange.manifest())
+        if existing is not None and gate is not None:
+            existing = await self._unless_failed(existing, close_other_sessions)
+        self._is_new = existing is None
         if existing is None and (
             forked := await self._on_loop(completed_draft(self._exchange, wanted, counting))
         ):
@@ -203,6 +213,8 @@ class Joiner:
             self._shared_state.state = await self._on_loop(downloading)
         close_other_sessions()
         await self._on_loop(self.connection.hold_lease())
+        if existing is not None and gate is not None and not context.poller.next_round:
+            await self._on_loop(check_not_removed(self._exchange, existing, self._clock))
         await self._on_loop(context.poller.ending.poll())
         if existing is not None:
             self._tell_if_resumed(parameters, context)
@@ -251,6 +263,16 @@ class Joiner:
             emit=self._emit,
         )
         self._memory, self._overflow = await self._on_loop(opening)
+
+    async def _unless_failed(
+        self, manifest: Manifest, close_other_sessions: Callable[[], object]
+    ) -> Manifest | None:
+        """Return ``manifest``, or None after removing a run that was only a failed attempt."""
+        if not await self._on_loop(may_be_failed_attempt(self._exchange, manifest)):
+            return manifest
+        close_other_sessions()
+        removing = remove_if_failed(self._exchange, manifest, self._settings.learner, self._clock)
+        return None if await self._on_loop(removing) else manifest
 
     # While there is no run
 
@@ -392,7 +414,7 @@ class Joiner:
             gate.describe(run.algorithm)
         poller = await self._on_loop(self._read_records(run, observe))
         if gate is not None:
-            await self._on_loop(gate.admit(self._exchange, run, poller))
+            await self._on_loop(gate.admit(self._exchange, run, poller, is_new=self._is_new))
         for fragment in run.fragments:
             initial = run.manifest.init[fragment.index]
             if parameters is not None and not self._payloads.held(initial):

@@ -3,7 +3,8 @@
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from concurrent.futures import Future, wait
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -40,6 +41,7 @@ from gradientmail.node.diagnostics.model import model_warnings
 from gradientmail.node.diagnostics.optimizers import OptimizerWatch, StepCheck
 from gradientmail.node.diagnostics.progress import MeanSpeeds
 from gradientmail.node.diagnostics.skipped_steps import SkippedSteps
+from gradientmail.node.failed_attempt import CHECKPOINTED
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.learner.learner import Learner, RunState
 from gradientmail.node.learner.shared_state import SharedState
@@ -51,15 +53,18 @@ from gradientmail.node.states import CLOSED, StopReason
 from gradientmail.node.syncer.memory.scratch.machine import cores, spare_cores
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.node.syncer.syncer import TrainingSyncer
+from gradientmail.session.constants import share_constants
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.admission import Admission, Statement
 from gradientmail.session.job.job_worker import JoinResult, StoreRequest
 from gradientmail.session.nan_recovery import NanCounter
 from gradientmail.session.ranks.process_group import check_no_replicas, has_ranks
+from gradientmail.session.reached_rates import ReachedRates, mark_of
 from gradientmail.session.worker import NOTHING_SAVED, Ending, SessionArguments, Worker
 from gradientmail.utils import open_sessions
 from gradientmail.utils.clock import at_once, inline
 from gradientmail.utils.loop_thread import LoopThread, is_background_thread
+from gradientmail.utils.process_marks import marked_alive
 
 if TYPE_CHECKING:
     from gradientmail.session.ranks.leader import Leader
@@ -87,6 +92,7 @@ class MainWorker(Worker):
 
     least_samples = 1
     _optimizers: OptimizerWatch | None = None
+    _rates: ReachedRates | None = None
 
     def __init__(self, arguments: SessionArguments, leader: "Leader | None" = None) -> None:
         """Start nothing yet. With a ``leader``, the model spans all ranks of its group."""
@@ -99,6 +105,9 @@ class MainWorker(Worker):
         self.thread_id = threading.get_ident()
         self._has_joined = False
         self._has_resumed = False
+        self._has_saved = False
+        self._marks: list[Future[None]] = []
+        self._while_alive = ExitStack()
         self._failure: TrainingIncomplete | None = None
         """The error of a job that has failed, once its weights are saved."""
 
@@ -115,7 +124,6 @@ class MainWorker(Worker):
             arguments.statement,
             arguments.intent,
             self.parameters,
-            arguments.model,
             address=shown_address(self.store),
             learner=self._learner_id,
             ranks=1 if self.broadcast is None else self.broadcast.ranks,
@@ -130,7 +138,8 @@ class MainWorker(Worker):
         )
         node = at_once(joining)
         self._node = node
-        self._admission.after_loading(node.learner.model_state.names)
+        share_constants(node, self.thread.call)
+        self._watch_rates(arguments.statement)
         run = node.syncer.context.run
         if joiner.has_created:
             node.learner.keep_seeds(seed_of_creator(run.manifest))
@@ -170,7 +179,28 @@ class MainWorker(Worker):
             manifest.unit,
             manifest.samples,
             self._admission.has_stopped_early,
+            self._admission.has_described,
         )
+
+    def _watch_rates(self, statement: Statement) -> None:
+        def record(rate: float) -> None:
+            self._marks.append(self._mark(mark_of(self._admission.job, rate)))
+
+        if statement.rates is not None:
+            self._rates = ReachedRates(statement.rates, record)
+
+    def _mark(self, mark: str) -> Future[None]:
+        """Store a mark on the run's job, in the background."""
+        exchange = self.syncer.exchange
+        return self.thread.submit(JobLog(exchange.mailbox, exchange.run_id).add_mark(mark))
+
+    def _watching(self, step: Callable[[int], None]) -> Callable[[int], None]:
+        def watched_step(samples: int) -> None:
+            if (rates := self._rates) is not None:
+                rates.note_step()
+            step(samples)
+
+        return watched_step
 
     def _replica_check(self) -> StepCheck | None:
         """Return a check that no rank outside this node trains the same replica of the model."""
@@ -219,6 +249,7 @@ class MainWorker(Worker):
             store, for_store(settings, store), backend, shared_state, executors, self._news
         )
         self._connection = joiner.connection
+        self._while_alive.enter_context(marked_alive(joiner.connection.token))
         self._pool = backend.pool()
         self._is_running = True
         return joiner
@@ -262,7 +293,7 @@ class MainWorker(Worker):
     @property
     def step(self) -> Callable[[int], None]:
         """The function that counts an optimizer step's samples, and syncs what is due."""
-        return self._admission.guarded(self.learner.step, may_lag=True)
+        return self._watching(self.learner.step)
 
     @property
     def note(self) -> Callable[[Mapping[str, object]], None]:
@@ -303,6 +334,9 @@ class MainWorker(Worker):
 
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
+        if self.shared_state.rounds_seen < 0 and not self._has_saved:
+            self._has_saved = True  # so that the run is not taken for a failed attempt
+            wait([self._mark(CHECKPOINTED)], ABANDON_SECONDS)
         return self._undisturbed(self._node.checkpoint.save)
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -383,7 +417,10 @@ class MainWorker(Worker):
     def compare(self, statement: Statement) -> None:
         """Raise ``RunConfigMismatch`` unless the run's job has this part too."""
         job = self._admission.job_of(statement, self.syncer.context.run.algorithm)
-        self.thread.call(self._admission.compare_more(job, statement))
+        counts = self.shared_state.counts
+        has_stepped = counts.step > counts.resumed_at
+        self.thread.call(self._admission.compare_more(job, statement, has_stepped=has_stepped))
+        self._watch_rates(statement)
 
     def record_early_stop(self, statement: Statement) -> None:
         """After leaving, record that early stopping has ended the job."""
@@ -431,12 +468,11 @@ class MainWorker(Worker):
         if not self._is_running:  # a signal handler has closed the session just now
             return Ending(holds_commit=True, failure=None)
         learner = self.learner
-        self._admission.count_held_back(learner.step)
         self.parameters.end_training()
         self.parameters.check()  # so that no commit goes into tensors that the model has dropped
-        wait = partial(inline, self.shared_state.wait)
+        pause = partial(inline, self.shared_state.wait)
         try:
-            given_up = at_once(self._node.finish(reason, wait, self._emit.unless_blocked))
+            given_up = at_once(self._node.finish(reason, pause, self._emit.unless_blocked))
         except TrainingIncomplete as error:
             self._stop(self._cause(error), None)
             return Ending(holds_commit=False, failure=error)
@@ -559,7 +595,12 @@ class MainWorker(Worker):
         if self._optimizers is not None:
             self._optimizers.skipped_steps.stop()
         self._optimizers = None
+        rates = self._rates
+        self._rates = None
         try:
+            if rates is not None:
+                rates.note_end()
+                wait(self._marks, BLOCKED_SECONDS)
             max_wait = self._node.limited(LEAVE_SECONDS) if clean else ABANDON_SECONDS
             if not clean and cause.reason == "failed" and self._has_joined:
                 max_wait += FAILURE_SECONDS
@@ -625,6 +666,7 @@ class MainWorker(Worker):
     def _release(self) -> None:
         """Free the payloads now, because the session object outlives its ``with`` block."""
         self.thread.stop(BLOCKED_SECONDS)
+        self._while_alive.close()
         if self._has_joined:
             self.syncer.release()
         self.shared_state.release()

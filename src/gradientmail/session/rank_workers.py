@@ -114,7 +114,7 @@ class LeaderWorker(_RankWorker, MainWorker):
     @property
     def step(self) -> Callable[[int], None]:
         """The function that counts an optimizer step's samples, and syncs what is due."""
-        return self._admission.guarded(self._rank.step, may_lag=False)
+        return self._watching(self._rank.step)
 
     def join(self) -> JoinResult:
         """Create the run, or load its newest commits into the models of all ranks."""

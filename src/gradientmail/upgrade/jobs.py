@@ -15,7 +15,7 @@ from gradientmail.exchange.fields import annotated, any_text, mapping, parse
 from gradientmail.exchange.jobs import Job, Revision, early_stop
 from gradientmail.exchange.records import ROUND_LIMIT, Manifest
 from gradientmail.mailbox.base import Mailbox, get_at_most
-from gradientmail.session.job.frozen import frozen_of
+from gradientmail.upgrade.frozen import frozen_in
 
 
 async def descriptions(mailbox: Mailbox, manifest: Manifest) -> list[Revision]:
@@ -30,7 +30,7 @@ async def descriptions(mailbox: Mailbox, manifest: Manifest) -> list[Revision]:
             jobs.append(_job(members, key))
             if members.get("stopped_at") is not None:
                 stops.append(early_stop(members["stopped_at"], members["early_stopping"], ""))
-    common = {"data": await _data(mailbox), "frozen": frozen_of(dict(manifest.untrained))}
+    common = {"data": await _data(mailbox), "frozen": frozen_in(manifest)}
     return [
         Revision(job=replace(job, **common), early_stops=tuple(stops)) for job in jobs or [Job()]
     ]

@@ -6,7 +6,6 @@ To test a driver, subclass ``JobContract`` where its packages are installed, and
 import json
 import math
 import re
-import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -16,7 +15,6 @@ from safetensors.numpy import load_file
 from tests.session.job.faults import STORE_FAULTS, Unreliable, leave_quickly
 
 import gradientmail as gm
-from gradientmail.session.job import admission
 
 RUN = "run"
 EXAMPLES = 62
@@ -183,13 +181,14 @@ class JobContract:
             with pytest.raises(gm.RunConfigMismatch, match="another job") as raised:
                 self.finish(script)
             assert script.saved_files() == [], script.name
-        changes = re.findall(r'(?:"|--change )(\w+)', str(raised.value).partition("on purpose")[2])
+        changes = re.findall(
+            r'(?:"|--change )(\w+)', str(raised.value).partition("node's values")[2]
+        )
         changed = self.started("changed", rate=0.03, node_options={"changes": changes})
         assert changed.stop_reasons() == ["finished"]
 
-    def test_a_new_process_gets_a_finished_runs_model_only_as_a_restart(self, monkeypatch):
+    def test_a_new_process_gets_a_finished_runs_model_only_as_a_restart(self):
         first = self.started()
-        monkeypatch.setattr(admission, "started_at", time.time)
         with pytest.raises(gm.RunConfigMismatch, match="is finished"):
             self.finish(edited := Script("edited"))
         assert edited.saved_files() == []

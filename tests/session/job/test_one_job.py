@@ -3,28 +3,28 @@
 import json
 import os
 import random
+import re
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-from tests.forked import Forked
 from torch import nn
-from torch.optim.lr_scheduler import CosineAnnealingLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, SequentialLR
 from torch.utils.data import DataLoader, Dataset
 
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.exchange import layout
 from gradientmail.exchange.jobs import Job as Description
-from gradientmail.session.job import admission
 from gradientmail.session.job.comparison import differences
-from gradientmail.session.job.settings import shared
+from gradientmail.session.job.settings import declared_by, settings_of
 
 INPUTS = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
 OPTIONS = gm.DiLoCo.auto(sync_every=2, fragments=1, sync_warmup=0, overlap_steps=0)
@@ -47,12 +47,12 @@ class Pictures(Dataset):
 
 
 class Net(nn.Module):
-    """Its ``features`` are frozen, and training changes its ``codes``."""
+    """Its ``features`` are a frozen base model, and training changes its ``codes``."""
 
     def __init__(self, frozen_seed):
         super().__init__()
         torch.manual_seed(frozen_seed)
-        self.features = nn.Linear(4, 8, bias=False).requires_grad_(False)
+        self.features = nn.Sequential(nn.Linear(4, 32), nn.Linear(32, 8)).requires_grad_(False)
         torch.seed()
         self.head = nn.Linear(8, 3)
         self.register_buffer("codes", torch.randn(32))
@@ -71,33 +71,40 @@ class Job:
     rate: float = 0.01
     optimizer: type = torch.optim.Adam
     schedule_epochs: int = 0
+    warmup: int = 0
     rows: range = range(96)
     labels: tuple = (0, 1, 2)
     frozen_seed: int = 0
     deal: object = True
     batch_size: int = 8
     accumulation: int = 1
-    states_accumulation: bool = True
     workers: int = 0
     folder: str = "/data"
     noise: float = 0.0
     foreach: bool | None = None
     checkpoint: dict = field(default_factory=dict)
 
-    def run(self, steps=None, **options):
-        """Train, and leave after this many ``steps``. Return the head's weights."""
+    def run(self, steps=None, meanwhile=lambda: None, **options):
+        """Train, and leave after this many ``steps``. Return the head's weights.
+
+        ``meanwhile`` is called between making the session and joining.
+        """
         model = Net(self.frozen_seed)
         data = Pictures(list(self.rows), self.labels, self.folder, self.noise)
         loader = DataLoader(data, self.batch_size, shuffle=True, num_workers=self.workers)
         optimizer = self.optimizer(model.head.parameters(), self.rate, foreach=self.foreach)
         length = (self.schedule_epochs or self.epochs) * len(loader) // self.accumulation
         scheduler = CosineAnnealingLR(optimizer, length)
+        if self.warmup:
+            warmup = LinearLR(optimizer, 0.1, total_iters=self.warmup)
+            scheduler = SequentialLR(optimizer, [warmup, scheduler], [self.warmup])
         parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
         for name, state in self.checkpoint.items():
             parts[name].load_state_dict(state)
         options = {"algorithm": OPTIONS, "poll_interval": 0.01, "learner_id": "a"} | options
         with gm.Session(model, "run", optimizer=optimizer, scheduler=scheduler, **options) as node:
-            stated = self.accumulation if self.states_accumulation else None
+            meanwhile()
+            stated = self.accumulation if self.accumulation > 1 else None
             loader = node.shard(loader, accumulation=stated, deal=self.deal)
             batches = (batch for _ in node.epochs(self.epochs) for batch in loader)
             for count, (inputs, labels, _) in enumerate(batches, 1):
@@ -117,12 +124,6 @@ def _own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.fixture
-def new_processes(monkeypatch):
-    """Each node counts as a process that has just been started."""
-    monkeypatch.setattr(admission, "started_at", time.time)
-
-
 def stored(pattern="**/*"):
     return {path: path.read_bytes() for path in Path("run").glob(pattern) if path.is_file()}
 
@@ -137,8 +138,8 @@ def stored(pattern="**/*"):
         ({"epochs": 10}, r"epochs is 10 here, and 2 in the run(.|\n)*fork"),
         ({"schedule_epochs": 20}, "T_max is 240 here, and 24 in the run"),
         ({"rows": range(192)}, "192 examples here, and 96 examples"),
-        ({"rows": range(50, 146)}, r'seed its split(.|\n)*deal="name"'),
-        ({"labels": (2, 0, 1)}, "field '1'"),
+        ({"rows": range(50, 146)}, r'seed its split(.|\n)*dataset_num_proc(.|\n)*\["data"\]'),
+        ({"labels": (2, 0, 1)}, "belongs to another job"),
     ],
 )
 def test_an_unfinished_run_refuses_another_job_and_stays_untouched(edit, message):
@@ -149,31 +150,69 @@ def test_an_unfinished_run_refuses_another_job_and_stays_untouched(edit, message
     assert stored() == before
 
 
-def test_other_frozen_weights_are_refused_before_the_first_upload():
+@pytest.mark.parametrize(("rate", "warmup"), [(0.001, 2), (0.01, 20), (0.001, 20)])
+def test_a_changed_warmup_excuses_neither_itself_nor_the_rate(rate, warmup):
+    Job(warmup=2).run(4)
+    with pytest.raises(gm.RunConfigMismatch, match="another job") as error:
+        Job(rate=rate, warmup=warmup).run()
+    assert ("optimizer.0.lr" in str(error.value)) == (rate != 0.01)
+    assert ("total_iters" in str(error.value)) == (warmup != 2)
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        {"rate": 0.001},
+        {"optimizer": torch.optim.AdamW},
+        {"schedule_epochs": 20},
+        {"rows": range(50, 146)},
+        {"rows": range(120)},
+        {"rows": range(64)},
+        {"labels": (2, 0, 1)},
+        {"frozen_seed": 1},
+        {"frozen_seed": 1, "rate": 0.1, "labels": (2, 0, 1)},
+    ],
+    ids=str,
+)
+def test_the_advised_change_continues_the_run_to_its_end(edit):
     Job().run(4)
-    before = stored("[rb]*/**/*")
-    with pytest.raises(gm.RunConfigMismatch, match=r"frozen\.features\.weight is \w+ here"):
+    with pytest.raises(gm.RunConfigMismatch) as error:
+        Job(**edit).run()
+    changes = json.loads(re.search(r"changes=(\[.*?\])", str(error.value))[1])
+    Job(**edit).run(2, changes=changes)
+    with pytest.raises(gm.RunConfigMismatch, match="another job"):
+        Job().run()
+    Job(**edit).run()
+    assert main(["status", "--wait", "run"]) == 0
+
+
+def test_another_base_model_is_refused_before_the_first_upload():
+    Job().run(4)
+    before = stored()
+    with pytest.raises(gm.RunConfigMismatch, match=r"frozen\.features\.0\.weight is unrelated"):
         Job(frozen_seed=1).run()
-    assert stored("[rb]*/**/*") == before
-    with pytest.raises(gm.RunConfigMismatch, match=r"features\.weight"):
+    assert stored() == before
+    with pytest.raises(gm.RunConfigMismatch, match=r"features\.0"):
         gm.align(Net(1), "run")
     assert gm.align(Net(0), "run") == gm.align(Net(1), "run", buffers="local") >= 0
-    result = Job(frozen_seed=1).run(changes=["frozen"])
-    assert Job(frozen_seed=2).run() == result
 
 
-def test_an_unseeded_teacher_may_be_updated_after_the_step():
-    def start(seed):
-        model = Net(seed)
+def test_a_node_that_has_stepped_is_not_refused():
+    def start(rows, own_steps):
+        data = Pictures(list(rows), (0, 1, 2), "/data", 0)
+        model = Net(0)
         with gm.Session(model, "run", algorithm=OPTIONS, poll_interval=0.01) as session:
-            for _ in range(4 * seed):
-                model.head.bias.data += model(INPUTS).mean().item()
+            for _ in range(own_steps):
                 session.step(samples=1)
-                model.features.weight.data *= 0.5
+            for _ in islice(session.batches(DataLoader(data, 8, shuffle=True)), 4):
+                model.head.bias.data += 1
+                session.step(samples=1)
         return session.samples_seen
 
-    start(0)
-    assert start(1) == 4
+    start(range(96), 0)
+    with pytest.raises(gm.RunConfigMismatch):
+        start(range(50, 170), 0)
+    assert start(range(50, 170), 2) == 10
 
 
 def test_of_two_jobs_that_start_together_the_creators_goes_on():
@@ -223,32 +262,31 @@ def test_a_change_that_a_checkpoint_would_undo_is_refused():
     changed.run(4, changes=["lr"])  # this checkpoint has the new rate
 
 
-def test_an_attempt_that_has_trained_nothing_fixes_no_setting_and_no_length():
-    with pytest.raises(IndexError):
-        Job(labels=(7, 8, 9), deal=False).run(learner_id="attempt")
-    Job(rate=0.1, epochs=3, deal=False).run(4)
-    with pytest.raises(gm.RunConfigMismatch, match=r"(?s)2 here, and 3.*0\.01 here, and 0\.1 in"):
-        Job(deal=False).run()
-
-
-def test_data_may_be_repaired_after_an_attempt_that_has_trained_nothing():
-    with pytest.raises(IndexError):
-        Job(labels=(1, 2, 3), rows=range(100)).run(learner_id="attempt")
-    result = Job().run()
-    assert Job().run(restart=True) == result
-    with pytest.raises(gm.RunConfigMismatch, match="100 examples here, and 96"):
-        Job(rows=range(100)).run(restart=True)
-
-
 @pytest.mark.parametrize(("steps", "is_refused"), [(20, False), (40, False), (80, True)])
 def test_a_larger_batch_explains_only_fewer_steps(steps, is_refused):
     run = Description(steps=40, batching=(16, 1, 1))
     assert bool(differences(Description(steps=steps, batching=(32, 1, 1)), run)) == is_refused
 
 
-def test_a_models_probabilities_are_compared_whatever_their_names():
-    settings = {"drop_path_rate": 0.4, "mask_time_prob": 0.05, "path": 3, "max_time": 0.5}
-    assert shared("model", settings).keys() == {"model.drop_path_rate", "model.mask_time_prob"}
+def test_settings_are_compared_by_their_exact_names():
+    values = {"do_norm": True, "time_length": 3, "workers": 2, "timestamp": 1.8e9, "host": "a"}
+    declared = dict.fromkeys(["do_norm", "time_length", "workers"], True)
+    assert settings_of("model", values, declared, ["workers"]) == {
+        "model.do_norm": "True",
+        "model.time_length": "3",
+        "other.model.workers": "2",
+        "other.model.timestamp": "1.8e+09",
+    }
+
+
+def test_a_scaled_rate_is_logged_and_shown_by_status(capsys, caplog):
+    caplog.set_level("INFO", "gradientmail")
+    Job().run(4)
+    Job(batch_size=16, rate=0.02).run(2, learner_id="b")
+    assert "although scheduler.0.T_max is 12 here, and 24 in the run" in caplog.text
+    main(["status", "run", "-v"])
+    shown = "differs between nodes: optimizer.0.lr is 0.02 on b, and 0.01 in the run"
+    assert shown in capsys.readouterr().out
 
 
 def test_named_data_may_differ_from_other_names_but_not_in_length_from_its_own():
@@ -259,7 +297,6 @@ def test_named_data_may_differ_from_other_names_but_not_in_length_from_its_own()
         Job(deal="b", rows=range(48)).run(1)
 
 
-@pytest.mark.usefixtures("new_processes")
 def test_a_finished_run_gives_its_model_only_to_a_restart_of_its_job():
     result = (job := Job()).run()
     before = stored()
@@ -273,34 +310,29 @@ def test_a_finished_run_gives_its_model_only_to_a_restart_of_its_job():
     assert Job().run(restart=True) == job.run(restart=True) == result
 
 
-def come_late(folder):
-    os.chdir(folder)
-    print("started", flush=True)
-    while not Path("go").exists():
-        time.sleep(0.01)
-    print(Job().run())
-
-
-def test_a_process_that_was_started_before_the_end_is_only_late(tmp_path):
-    with Forked(come_late, tmp_path) as late:
-        late.until(lambda: "started" in late.stdout)
-        result = Job().run()
-        Path("go").touch()
-        assert late.wait() == 0
-        assert str(result) in late.stdout
-    with Forked(come_late, tmp_path) as new:
-        assert new.wait() == 1
-        assert "RunConfigMismatch: the run at" in new.stderr
-
-
-def test_a_notebook_that_runs_its_cell_again_is_not_late(monkeypatch):
-    monkeypatch.setattr(sys, "ps1", ">>> ", raising=False)
-    Job().run()
+@pytest.mark.parametrize("skew", [-600, 600])
+def test_a_node_is_late_only_if_it_has_seen_the_run_unfinished(skew, monkeypatch):
+    results = []
+    late = Job().run(learner_id="late", meanwhile=lambda: results.append(Job().run()))
+    assert [late] == results
+    now = time.time
+    monkeypatch.setattr(time, "time", lambda: now() + skew)
     with pytest.raises(gm.RunConfigMismatch, match="is finished"):
-        Job().run()
+        Job().run(learner_id="new")
 
 
-@pytest.mark.usefixtures("new_processes")
+def test_a_second_trial_in_one_process_is_not_late():
+    with pytest.raises(gm.RunConfigMismatch, match="is finished"):
+        Job().run(meanwhile=Job().run)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_finished_run_refuses_named_data_that_it_has_never_read(restart):
+    with pytest.raises(gm.RunConfigMismatch, match="never trained on this node's data 'b'"):
+        Job(deal="b").run(learner_id="b", restart=restart, meanwhile=Job(deal="a").run)
+    Job(deal="a").run(restart=True)
+
+
 @pytest.mark.parametrize("total", [None, 4])
 def test_a_loop_that_counts_its_own_steps_is_refused_only_after_a_length(total):
     def start(**options):
@@ -327,7 +359,6 @@ def on_another_machine(job, scaling, draw):
         rate=0.01 * (batch_size * accumulation / 8) ** scaling,
         batch_size=batch_size,
         accumulation=accumulation,
-        states_accumulation=draw.random() < 0.5,
         workers=draw.choice([0, 0, 0, 1]),
         folder=draw.choice(["/data", "/mnt/my disk", "~/pictures"]),
         foreach=draw.choice([None, True, False]),
@@ -344,15 +375,14 @@ def test_no_machine_is_refused_its_own_job(seed):
     for job in draw.choices(machines, k=7):  # one that comes again loads its checkpoint
         print(seed, replace(job, checkpoint=bool(job.checkpoint)))
         job.run(2)
-    assert len(list(Path("run", layout.JOBS).glob("*/*"))) == 1
 
 
 def test_the_description_does_not_depend_on_the_hash_seed():
     code = """
 from gradientmail.session.data.fingerprint import of_examples
-from gradientmail.session.job.settings import shared
+from gradientmail.session.job.settings import flattened
 words = {"q", "k", "v", "o"}
-print(sorted(shared("adapter", {"target_modules": list(words), "kinds": words, "r": 2}).items()))
+print(sorted(flattened("adapter", {"kinds": words, "r": 2}).items()))
 print(of_examples([dict.fromkeys(words, n) | {"tags": words} for n in range(9)]))
 """
     environments = (os.environ | {"PYTHONHASHSEED": seed} for seed in "12")
@@ -364,27 +394,38 @@ print(of_examples([dict.fromkeys(words, n) | {"tags": words} for n in range(9)])
 
 
 def test_the_description_holds_no_secret_and_no_path():
-    settings = {
-        "hub_token": "hf_abc",
-        "db": {"password": "hunter2", "pin": 1234},
-        "backend": "hf_AbCdEfGhIjKlMnOpQrStUvWxYz0123456789",
-        "source": "/home/me/data",
+    class Optimizer(torch.optim.SGD):
+        def __init__(self, password, database, beta, workers):
+            pass
+
+    values = {
+        "password": "hunter2",
+        "database": {"pin": 1234},
         "beta": 0.1,
-        "loss_type": "ipo",
+        "workers": 4,
+        "momentum": "hf_AbCdEfGhIjKlMnOpQrStUvWxYz0123456789",
+        "dampening": "/home/me/data",
+        "nesterov": True,
     }
-    assert shared("trainer", settings) == {"trainer.beta": "0.1", "trainer.loss_type": "ipo"}
+    assert settings_of("optimizer", values, declared_by(Optimizer)) == {
+        "optimizer.beta": "0.1",
+        "optimizer.nesterov": "True",
+        "other.optimizer.workers": "4",
+    }
 
 
-def test_a_run_of_the_last_release_is_compared_by_its_records():
+@pytest.mark.parametrize(
+    "edit", [{"rate": 0.1}, {"epochs": 3}, {"labels": (1, 2, 0)}, {"frozen_seed": 1}], ids=str
+)
+def test_a_run_without_a_description_is_compared_by_its_records(edit):
     Job().run(4)
-    for path in Path("run", layout.JOBS).glob("*/*"):
+    for path in Path("run", layout.JOBS).glob("*/*.json"):
         path.unlink()
     settings = {"optimizer.0": "Adam", "optimizer.0.lr": "0.01", "loop.epochs": "2"}
     record = {"settings": settings, "weights": {}, "batching": [8], "steps": 24, "stopped_at": None}
     Path("run", layout.JOBS, "a" * 32).write_text(json.dumps(record))
-    for edit in ({"rate": 0.1}, {"epochs": 3}, {"labels": (1, 2, 0)}, {"frozen_seed": 1}):
-        with pytest.raises(gm.RunConfigMismatch, match="another job"):
-            Job(**edit).run()
+    with pytest.raises(gm.RunConfigMismatch, match="another job"):
+        Job(**edit).run()
     Job(batch_size=4, rate=0.005).run()
 
 

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
@@ -16,7 +15,7 @@ from gradientmail.exchange.departures import (
 )
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.layout import DepartureKey, JournalKey
-from gradientmail.exchange.lease_book import KEPT_SECONDS
+from gradientmail.exchange.liveness import read_beats, timeout_of
 from gradientmail.exchange.node_histories import (
     Moment,
     NodeHistory,
@@ -33,14 +32,8 @@ from gradientmail.exchange.node_states import (
     seems_expired,
 )
 from gradientmail.exchange.records import Beat, Participant, RoundRecord
-from gradientmail.mailbox.base import Unreadable
-from gradientmail.mailbox.retrying import optional_reads
 from gradientmail.node.causes import LEFT_LOOP
 from gradientmail.node.run import is_outlier
-from gradientmail.verification.reading import read_concurrently
-
-USUAL_TIMEOUT = 120.0
-"""The ``lease_timeout`` of a node whose heartbeat names none."""
 
 type Contributions = Sequence[tuple[RoundRecord, Participant]]
 
@@ -146,23 +139,6 @@ def gaps_of(records: Sequence[RoundRecord]) -> list[float]:
     """The seconds between commits. None is negative, although the aggregators' clocks differ."""
     times = [record.closed_at for record in records if record.closed_at]
     return [max(end - start, 0.0) for start, end in pairwise(times)]
-
-
-async def read_beats(exchange: Exchange, keys: Sequence[str]) -> dict[str, Beat]:
-    """The newest heartbeat of each node that has one among ``keys``; empty if it is unreadable."""
-    newest = dict(sorted(layout.beats_among(keys)))
-
-    async def read(learner: str) -> Beat:
-        with suppress(Unreadable), optional_reads():
-            return await exchange.beat(layout.beat_key(learner, newest[learner])) or Beat()
-        return Beat()
-
-    return {learner: beat async for learner, beat in read_concurrently(newest, read)}
-
-
-def timeout_of(beat: Beat) -> float:
-    """The seconds for which a heartbeat keeps its lease alive."""
-    return min(max(beat.timeout or USUAL_TIMEOUT, 2 * (beat.every or 0.0)), KEPT_SECONDS)
 
 
 async def read_fleet(exchange: Exchange, leases: Sequence[str]) -> Fleet:

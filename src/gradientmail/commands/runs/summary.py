@@ -8,7 +8,7 @@ from statistics import fmean
 from typing import Literal
 
 from gradientmail.commands.runs.best import best_of
-from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of, read_beats
+from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of
 from gradientmail.commands.runs.overview import Phase, read_overview
 from gradientmail.commands.runs.records import read_records, shown_progress
 from gradientmail.commands.runs.trials import Score, settings_of
@@ -19,6 +19,7 @@ from gradientmail.exchange.departures import UNPLANNED
 from gradientmail.exchange.evaluations import EvaluationLog
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.jobs import JobLog, Settings
+from gradientmail.exchange.liveness import read_beats
 from gradientmail.exchange.records import RoundRecord
 from gradientmail.node.run import Run, read_run
 from gradientmail.node.syncer.run_discovery import find_manifest

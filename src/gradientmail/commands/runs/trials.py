@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 from gradientmail.commands.runs.records import shown_value
 from gradientmail.exchange.fields import canonical
-from gradientmail.exchange.jobs import Job, Settings
+from gradientmail.exchange.jobs import OTHER, Job, Settings
 
 MOST_SHOWN = 6
 """A table shows this many of a run's differing settings."""
-DERIVED = ("optimizer.", "scheduler.", "schedule.")
-"""A trainer makes these settings from its own."""
+DERIVED = ("optimizer.", "scheduler.", "schedule.", OTHER)
+"""A trainer makes these settings from its own, or they matter less."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,12 +4,11 @@ import asyncio
 from collections.abc import Callable
 
 from gradientmail.commands.base import find_run, open_exchange
-from gradientmail.commands.runs.learners import USUAL_TIMEOUT, timeout_of
-from gradientmail.commands.runs.liveness import read_signs
 from gradientmail.commands.runs.overview import read_overview
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.exchange import layout, node_ids
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.exchange.liveness import USUAL_TIMEOUT, Liveness, timeout_of
 from gradientmail.node.syncer.run_discovery import find_manifest
 
 POLL_SECONDS = 10.0
@@ -70,7 +69,7 @@ class _Watcher:
     async def poll(self) -> bool | None:
         """Return whether the run is finished, or None to go on. A live run takes two listings."""
         exchange = self._exchange = self._exchange or await open_exchange(self._url)
-        keys = await read_signs(exchange)
+        keys = await Liveness(exchange).signs()
         claims = set(filter(layout.parse_claim_key, keys))
         beats = {layout.beat_key(*beat) for beat in layout.beats_among(keys) if _trains(beat[0])}
         if claims - self._signs:

@@ -54,8 +54,11 @@ class NodeFolders:
         return self._run
 
     def run_of(self, trainer_session: TrainerSession) -> str:
-        """Return the run's id after joining, without opening another connection."""
-        self._run = self._run or self._ask(trainer_session.find_run)
+        """Return the run's id after joining, which may have created the run anew."""
+        run = self._ask(trainer_session.find_run)
+        if self._run not in (None, run):
+            self._own.clear()
+        self._run = run
         return self._run or ""
 
     def is_run(self, run: str) -> bool:

@@ -15,6 +15,7 @@ from gradientmail.integrations.common.planned_session import TotalSamples, with_
 from gradientmail.integrations.common.sweep import Sweep, Trial
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.data.loaders import checked_deal
+from gradientmail.session.lateness import after_looking
 from gradientmail.session.session import Session
 
 FROM_THE_TRAINER = {"model", "mailbox", "optimizer", "scheduler", "ema", "ema_decay", "manual_lr"}
@@ -68,6 +69,8 @@ class CallbackOptions:
         callbacks = checked(session.get("callbacks", (log_events,)))
         keywords = with_total({**session, "callbacks": callbacks}, total_samples)
         trials = Sweep(mailbox) if sweep and not isinstance(sweep, Sweep) else sweep or None
+        if trials is None:
+            keywords["restart"] = after_looking(mailbox, keywords.get("restart", False))
         return cls(mailbox, count, is_planned, keywords, checked_deal(deal), resume, trials)
 
     def for_training(self, ask: Callable[[Callable[[], Any]], Any]) -> Self:
@@ -75,7 +78,7 @@ class CallbackOptions:
         if self.sweep is None:
             return self
         trial = ask(self.sweep.next_trial)
-        session = self.session | {"restart": True} if trial.is_passed else self.session
+        session = self.session | {"restart": self.session.get("restart") or trial.restart}
         mailbox = self.sweep.mailbox_at(trial.address)
         return replace(self, mailbox=mailbox, session=session, trial=trial)
 

@@ -61,6 +61,8 @@ class PlannedSession(Session):
         self.job = self._lifecycle.begin_job(plan)
         self.has_stopped_early = self._join_result.has_stopped_early
         """Whether the early stopping of ``statement`` has ended the job before."""
+        self.has_described = self._join_result.has_described
+        """Whether this node is the first to describe the job of an existing run, such as a fork."""
 
     def _driver(self) -> Driver:
         driver = self._given_driver

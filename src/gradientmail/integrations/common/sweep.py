@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gradientmail.errors import GradientMailError
-from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.browsing import Subfolder, url_below
 from gradientmail.mailbox.urls import path_of
-from gradientmail.node.run import read_run
-from gradientmail.session import lookup
-from gradientmail.utils.process_start import started_at
+from gradientmail.session.job.admission import LATE
+from gradientmail.session.lateness import is_unfinished, sees_unfinished
 
 _begun = Counter[str]()
 """By address, the trials that this process has begun."""
+_unfinished = set[str]()
+"""The addresses of the sweeps that this process has seen unfinished."""
 
 
 class Trial(NamedTuple):
@@ -28,8 +28,8 @@ class Trial(NamedTuple):
 
     number: int
     address: str
-    is_passed: bool
-    """Whether the other nodes have gone on to a later trial, and this node may catch up."""
+    restart: bool | str
+    """The argument of its session. If the node has seen the sweep unfinished, it is only late."""
 
 
 class Sweep:
@@ -41,6 +41,9 @@ class Sweep:
         folder = path_of(str(address))  # a trial may change the working directory
         self._address = str(address) if folder is None else str(Path(folder).absolute())
         self._process = os.getpid()
+        is_known = self._address in _unfinished
+        if not is_known and sees_unfinished(self.mailbox_at(self._address), is_sweep_unfinished):
+            _unfinished.add(self._address)
 
     def next_trial(self) -> Trial:
         """Return the trial that follows the last one that was begun. On the first rank."""
@@ -50,9 +53,8 @@ class Sweep:
                 'strategy "ddp", or give each trial an address of its own'
             )
         number = self._count()
-        mailbox = self.mailbox_at(self._address)
-        is_passed = lookup.read_run(mailbox, lambda top: _is_passed(top.mailbox, number))
-        return Trial(number, url_below(self._address, _name(number)), is_passed)
+        restart = LATE if self._address in _unfinished else False
+        return Trial(number, url_below(self._address, _name(number)), restart)
 
     def begin(self, trial: Trial) -> None:
         """Count ``trial``. A trainer that only prepares, or that tries again, uses up no number."""
@@ -70,22 +72,13 @@ def _name(number: int) -> str:
     return f"trial-{number}"
 
 
-async def _is_passed(top: Mailbox, number: int) -> bool:
-    """Whether a later trial exists, and the sweep was not over when this script was started."""
-    last = None
-    while True:
+async def is_sweep_unfinished(top: Exchange) -> bool:
+    """Whether the sweep below this address has no trial yet, or its last one is unfinished."""
+    number = 0
+    while await _trial_in(top, number + 1).manifest() is not None:
         number += 1
-        exchange = Exchange(Subfolder(top, f"{_name(number)}/"))
-        if (manifest := await exchange.manifest()) is None:
-            break
-        last = exchange, read_run(manifest)
-    if last is None:
-        return False
-    exchange, run = last
-    commits = await lookup.commit_log(exchange, run)
-    records = map(commits.newest, range(len(run.fragments)))
-    marks = {layout.END, layout.early_stop_key(commits.next_round)}
-    is_marked = not marks.isdisjoint(await exchange.keys(layout.LEASES))
-    is_over = is_marked or run.ledger(filter(None, records)).is_finished
-    ended_at = None if commits.latest is None else commits.latest.closed_at
-    return not is_over or started_at() < (ended_at or 0.0)
+    return await is_unfinished(_trial_in(top, number))
+
+
+def _trial_in(top: Exchange, number: int) -> Exchange:
+    return Exchange(Subfolder(top.mailbox, f"{_name(number)}/"))

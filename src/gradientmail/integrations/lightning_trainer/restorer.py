@@ -5,7 +5,6 @@ keeps *notes* beside its checkpoints: the current state of its schedulers, and o
 ``EarlyStopping`` and ``ModelCheckpoint`` callbacks.
 """
 
-from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -27,11 +26,12 @@ from gradientmail.integrations.common.partial_restore import (
 )
 from gradientmail.integrations.common.weights import seem_equal
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.session.job.settings import flattened, shared
+from gradientmail.session.job.settings import declared_by, flattened, settings_of
 from gradientmail.session.loop.settings import (
     model_settings,
     optimizer_layout,
     optimizer_settings,
+    schedule_settings,
 )
 from gradientmail.upgrade import checkpoints as upgrade
 
@@ -64,12 +64,16 @@ class LightningRestorer(ResumeReport):
         self._schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         module = trainer.lightning_module
         common = optimizer_settings(trainer.optimizers, is_fresh=True) | model_settings(model)
-        common |= shared("hparams", _floats_in(module.hparams))
-        common |= shared("trainer", {name: getattr(trainer, name) or "None" for name in CLIPPING})
+        # No list can name the arguments of every module, so all count as the script's own.
+        common |= settings_of(
+            "hparams", module.hparams, dict.fromkeys(declared_by(type(module)), False)
+        )
+        clipping = {name: getattr(trainer, name) or "None" for name in CLIPPING}
+        common |= settings_of("trainer", clipping, dict.fromkeys(CLIPPING, True))
+        common |= schedule_settings(self._schedulers)
         local = callbacks | optimizer_layout(trainer.optimizers)
         common["schedulers"] = str([type(scheduler).__name__ for scheduler in self._schedulers])
         for number, scheduler in enumerate(self._schedulers):
-            common |= shared(f"scheduler.{number}", _floats_in(scheduler.state_dict()))
             local |= flattened(f"scheduler.{number}", scheduler.state_dict())
         has_steps = trainer.max_steps > 0
         self.job = Job(epochs=0 if has_steps else max(trainer.max_epochs or 0, 0), settings=common)
@@ -238,9 +242,3 @@ def _in_memory(mapped: Checkpoint) -> Checkpoint:
 
 def _load_state(owner: Any, state: object) -> None:
     owner.load_state_dict(intact(state))
-
-
-def _floats_in(values: Mapping[str, Any]) -> dict[str, float]:
-    """Select the floats from −1 to 1. Other numbers count steps or devices, and vary by node."""
-    floats = {name: value for name, value in values.items() if isinstance(value, float)}
-    return {name: value for name, value in floats.items() if abs(value) <= 1}

@@ -19,13 +19,16 @@ from gradientmail.session.lookup import read_run
 
 
 def store_model_files(trainer: Any, trainer_session: TrainerSession) -> None:
-    """Store the files unless the run has them. A failure only costs a warning."""
+    """Store the files unless the run has them for this job. A failure only costs a warning."""
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     if not (trainer.is_world_process_zero() and hasattr(model, "save_pretrained")):
         return
     mailbox = trainer_session.arguments.mailbox
+    session = trainer_session.session
     try:
-        if read_run(mailbox, lambda exchange: exchange.mailbox.list(layout.MODEL_FILES)):
+        if session is not None and session.has_described:  # a fork has its parent's files
+            read_run(mailbox, lambda exchange: exchange.delete([layout.MODEL_FILES]))
+        elif read_run(mailbox, lambda exchange: exchange.mailbox.list(layout.MODEL_FILES)):
             return
         if (data := _packed(trainer, model)) is None:
             return

@@ -2,7 +2,6 @@
 
 import operator
 from collections.abc import Collection, Iterator
-from dataclasses import fields
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,11 +28,10 @@ from gradientmail.integrations.common.partial_restore import (
     set_rates,
 )
 from gradientmail.integrations.transformers import internals
+from gradientmail.integrations.transformers.description import job_of
 from gradientmail.integrations.transformers.saved import BEST, Saved, ask, has_best
-from gradientmail.session.job.settings import changes, flattened, shared
+from gradientmail.session.job.settings import changes, flattened
 from gradientmail.session.loop.settings import (
-    lasting_settings,
-    model_settings,
     optimizer_layout,
     optimizer_settings,
 )
@@ -41,8 +39,6 @@ from gradientmail.upgrade import checkpoints as upgrade
 
 COUNTS = ("global_step", "epoch", "log_history", "total_flos", "num_input_tokens_seen")
 """The fields of ``TrainerState`` that a checkpoint restores. The others describe the plan."""
-SCHEDULE = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio")
-LENGTH = ("num_train_epochs", "max_steps")
 
 
 class TransformersRestorer(ResumeReport):
@@ -54,7 +50,7 @@ class TransformersRestorer(ResumeReport):
     def __init__(self, trainer: Any, *, is_fresh: bool) -> None:
         """``is_fresh`` means that the model and the optimizer have not been trained yet."""
         self._trainer = trainer
-        self.job: Job = ask(partial(_job_of, trainer))
+        self.job: Job = ask(partial(job_of, trainer))
         settings = self.job.settings | ask(partial(_local_settings, trainer, is_fresh=is_fresh))
         super().__init__(settings)
         self.tensors = StateChanges(partial(_local_tensors, trainer.model))
@@ -140,23 +136,6 @@ class TransformersRestorer(ResumeReport):
         for path in Path(saved.state["best_model_checkpoint"]).glob("*.safetensors"):
             safe_open(path, "pt")  # a damaged file would make the trainer fail at its very end
         vars(self._trainer.state).update({name: saved.state[name] for name in BEST})
-
-
-def _job_of(trainer: Any) -> Job:
-    """Describe the trainer's whole configuration, its optimizer and its model."""
-    args = trainer.args
-    settings = lasting_settings([trainer.optimizer]) | model_settings(trainer.model)
-    settings["schedule.options"] = str(sorted(args.lr_scheduler_kwargs or {}))
-    defaults: list[str] = []
-    for field in fields(args):
-        if field.name not in LENGTH:
-            value = vars(args).get(field.name)
-            name = f"{'schedule' if field.name in SCHEDULE else 'trainer'}.{field.name}"
-            found = shared(name, "None" if value is None else value)
-            settings |= found
-            defaults += found if found and value == field.default else ()
-    epochs = 0 if args.max_steps > 0 else float(args.num_train_epochs)
-    return Job(epochs=epochs, settings=settings, defaults=tuple(defaults))
 
 
 def early_stopping_of(trainer: Any) -> Settings:

@@ -1,7 +1,7 @@
 """Compares a node's job with the description that its run stores.
 
-Only a certain difference counts, and the result depends on nothing but the two descriptions.
-``settings.py`` has the table of what may differ between machines.
+The result depends on nothing but the two descriptions. A number may differ only as far as the
+batch size, the accumulation and the ranks that the script has stated.
 """
 
 import math
@@ -9,73 +9,129 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Literal, NamedTuple
 
-from gradientmail.exchange.catalog import DataDescription
-from gradientmail.exchange.jobs import Job
-from gradientmail.session.data.catalog_match import differing_fields
-from gradientmail.session.job.frozen import unrelated
-from gradientmail.session.job.settings import SCALED
+from gradientmail.exchange.jobs import OTHER, Job
+from gradientmail.session.data.differences import data_differences
 
 ROUNDING = 0.1
 """The relative difference in sample counts that rounding to different batch sizes can explain."""
-_RATES = ("lr", "initial_lr", "learning_rate", "peak_lr")
-_OPTIMIZER = re.compile(r"optimizer(\.\d+)?")
-"""The settings that hold an optimizer's class."""
-_DEVICE = re.compile(r"fused|paged|cpu|deepspeed|torch|\d+bit", re.IGNORECASE)
-"""The words in an optimizer's name that only say where it keeps its state, or computes."""
+RATES = ("lr", "initial_lr", "learning_rate", "peak_lr")
+SCALED_TOPICS = ("optimizer", "scheduler", "schedule")
+SCALED_NAMES = (*RATES, "weight_decay", "adam_beta1", "adam_beta2", "ref_model_sync_steps")
+"""Scripts scale these settings with the batch size, and all numbers under ``SCALED_TOPICS``."""
+ADAM_KERNELS = (
+    *("FusedAdam", "FusedAdamW", "DeepSpeedCPUAdam", "Adam8bit", "AdamW8bit", "AdamW4bit"),
+    *("PagedAdam", "PagedAdamW", "PagedAdam8bit", "PagedAdamW8bit", "PagedAdamW32bit"),
+)
+"""These optimizers may stand for Adam or AdamW on another kind of device."""
 
 
 class Difference(NamedTuple):
     """One way in which a node's job differs from the run's, with both values."""
 
-    part: Literal["length", "settings", "data", "frozen"]
+    part: Literal["length", "settings", "data", "frozen", "other"]
+    """A difference in the part ``other`` refuses no node."""
     name: str
     own: str
     theirs: str
 
     def __str__(self) -> str:
+        if self.part == "frozen":
+            return f"{self.name} is unrelated to the run's"
         return f"{self.name} is {self.own} here, and {self.theirs} in the run"
+
+    def as_change(self) -> str:
+        """Describe it as a change that the node has made."""
+        if self.part == "frozen":
+            return "the frozen weights"
+        return f"{self.name} from {self.theirs} to {self.own}"
 
     @property
     def short_name(self) -> str:
         """The name by which a script can state it, such as ``lr`` for ``optimizer.0.lr``."""
-        if self.part == "frozen":
-            return "frozen"
+        if self.part in ("data", "frozen"):
+            return self.part
         words = [word for word in self.name.split(".") if not word.isdigit() and word != "keys"]
         return words[-1] if words else self.name
 
+    @property
+    def may_scale(self) -> bool:
+        """Whether this is a setting that scripts scale with the batch size."""
+        return self.name.partition(".")[0] in SCALED_TOPICS or self.short_name in SCALED_NAMES
+
     def repeats(self, other: "Difference") -> bool:
         """Whether both are one setting under two names, like a trainer's rate and its groups'."""
-        is_telling = _is_fraction(self.own) or self.short_name == other.short_name
-        return is_telling and (self.own, self.theirs) == (other.own, other.theirs)
+        is_fraction = re.fullmatch(r"-?\d+(\.\d+|(\.\d+)?e-\d+)", self.own) is not None
+        is_telling = is_fraction or self.short_name == other.short_name
+        return (
+            is_telling and bool(self.own) and (self.own, self.theirs) == (other.own, other.theirs)
+        )
 
     def is_among(self, names: Collection[str]) -> bool:
         """Whether one of ``names`` is this difference's name, or a part of it between dots."""
-        may_change = self.part in ("settings", "frozen")
-        return may_change and any(f".{name}." in f".{self.name}." for name in names)
+        if self.part == "settings":
+            return any(f".{name}." in f".{self.name}." for name in names)
+        return self.part in ("data", "frozen") and self.part in names
 
 
 def differences(own: Job, run: Job) -> list[Difference]:
-    """Return the certain differences in the parts that both descriptions have."""
-    frozen = (
-        Difference("frozen", f"frozen.{name}", own.frozen[name][1][:8], run.frozen[name][1][:8])
-        for name in unrelated(own.frozen, run.frozen)
-    )
-    return [*_length(own, run), *_settings(own, run), *_data(own, run), *frozen]
+    """Return the differences in the length, the settings and the data that both have."""
+    data = (Difference("data", *each) for each in data_differences(own, run))
+    return [*_length(own, run), *_settings(own, run), *data]
 
 
-def _ratios(own: Job, run: Job) -> list[float]:
-    """Return how many times larger the node's batch size, accumulation and ranks are."""
-    return [ours / theirs for ours, theirs in zip(own.batching, run.batching, strict=False)]
+def _length(own: Job, run: Job) -> Iterator[Difference]:
+    if own.epochs and run.epochs:
+        if own.epochs != run.epochs:
+            yield Difference("length", "the number of epochs", f"{own.epochs:g}", f"{run.epochs:g}")
+    elif own.steps and run.steps:
+        factor = _factor(own, run, is_larger=own.steps < run.steps)
+        if not (_is_within(own.steps, run.steps, factor) or _has_other_data(own, run)):
+            yield Difference("length", "the number of steps", str(own.steps), str(run.steps))
 
 
-def _factor(ratios: list[float]) -> float:
-    """Return how far a number that a script scales with its batching may differ."""
-    return math.prod(max(ratio, 1 / ratio) for ratio in ratios) if ratios else math.inf
+def _settings(own: Job, run: Job) -> Iterator[Difference]:
+    left_to_library = set(own.defaults) & set(run.defaults)
+    found = [
+        Difference("settings", name, value, run.settings[name])
+        for name, value in own.settings.items()
+        if run.settings.get(name, value) != value and name not in left_to_library
+    ]
+    explained = [each for each in found if _is_explained(each, own, run)]
+    for difference in found:
+        if difference.name.startswith(OTHER):
+            yield difference._replace(part="other", name=difference.name.removeprefix(OTHER))
+        elif difference in explained or any(map(difference.repeats, explained)):
+            yield difference._replace(part="other")
+        else:
+            yield difference
 
 
-def _towards(ratios: list[float], *, is_larger: bool) -> list[float]:
-    """Keep the ratios that make the node's step larger than the run's, or those that shrink it."""
-    return [ratio if (ratio > 1) == is_larger else 1.0 for ratio in ratios]
+def _is_explained(difference: Difference, own: Job, run: Job) -> bool:
+    """Whether the node's device, its batching or the size of its data explains a setting."""
+    try:
+        ours = float(difference.own)
+        theirs = float(difference.theirs)
+    except ValueError:
+        others = {difference.own, difference.theirs}.difference(ADAM_KERNELS)
+        return others in (set(), {"Adam"}, {"AdamW"})
+    if not difference.may_scale:
+        return False
+    has_size = bool(own.data or (own.steps and not own.epochs))
+    if ours.is_integer() and theirs.is_integer() and (_has_other_data(own, run) or not has_size):
+        return True  # a number of steps follows from the size of the node's own data
+    is_rate = difference.short_name in RATES  # a larger batch explains no lower rate
+    return _is_within(ours, theirs, _factor(own, run, is_larger=ours > theirs if is_rate else None))
+
+
+def _factor(own: Job, run: Job, *, is_larger: bool | None) -> float:
+    """Return how far a number that a script scales with its batching may differ.
+
+    With ``is_larger``, only what makes the node's step larger than the run's counts, or what makes
+    it smaller. If a batching is unknown, any difference is possible.
+    """
+    ratios = [ours / theirs for ours, theirs in zip(own.batching, run.batching, strict=False)]
+    causes = [ratio for ratio in ratios if is_larger in (None, ratio > 1)]
+    return math.prod(max(ratio, 1 / ratio) for ratio in causes) if ratios else math.inf
 
 
 def _is_within(own: float, theirs: float, factor: float) -> bool:
@@ -87,96 +143,15 @@ def _is_within(own: float, theirs: float, factor: float) -> bool:
     return high <= (low + is_whole) * factor * (1 + ROUNDING)
 
 
-def _length(own: Job, run: Job) -> Iterator[Difference]:
-    if own.epochs and run.epochs:
-        if own.epochs != run.epochs:
-            yield Difference("length", "the number of epochs", f"{own.epochs:g}", f"{run.epochs:g}")
-    elif own.steps and run.steps:
-        causes = _towards(_ratios(own, run), is_larger=own.steps < run.steps)
-        is_scaled = _is_within(own.steps, run.steps, _factor(causes))
-        if not (is_scaled or _has_other_data(own, run)):
-            yield Difference("length", "the number of steps", str(own.steps), str(run.steps))
-
-
 def _has_other_data(own: Job, run: Job) -> bool:
     """Whether the run has data with other names, from whose sizes other numbers of steps follow."""
     return bool(own.data and run.data) and own.data.keys() != run.data.keys()
 
 
-def _settings(own: Job, run: Job) -> Iterator[Difference]:
-    ratios = _ratios(own, run)
-    ratios += [max(own.stride, 1) / max(run.stride, 1)] if ratios else []
-    left_to_library = set(own.defaults) & set(run.defaults)
-    found = [
-        Difference("settings", name, value, run.settings[name])
-        for name, value in own.settings.items()
-        if run.settings.get(name, value) != value and name not in left_to_library
-    ]
-    # A number of steps may follow from the size of a node's own data.
-    has_one_size = bool(own.data or (own.steps and not own.epochs)) and not _has_other_data(
-        own, run
-    )
-    variants = tuple(f"{each.name}." for each in found if _are_variants(each))
-
-    def is_explained(difference: Difference) -> bool:
-        if f"{difference.name}.".startswith(variants) and difference.short_name != "lr":
-            return True
-        try:
-            ours = float(difference.own)
-            theirs = float(difference.theirs)
-        except ValueError:
-            return False
-        is_open = ours.is_integer() and theirs.is_integer() and not has_one_size
-        is_scaled = SCALED.search(difference.name) is not None
-        causes = ratios
-        if difference.short_name in _RATES:  # a larger batch explains no lower rate
-            causes = _towards(ratios, is_larger=ours > theirs)
-        return is_scaled and (is_open or _is_within(ours, theirs, _factor(causes)))
-
-    explained = list(filter(is_explained, found))
+def distinct(found: Collection[Difference]) -> list[Difference]:
+    """Leave out the differences that repeat an earlier one."""
+    kept: list[Difference] = []
     for difference in found:
-        if difference not in explained and not any(map(difference.repeats, explained)):
-            yield difference
-
-
-def _is_fraction(text: str) -> bool:
-    return re.fullmatch(r"-?\d+(\.\d+|(\.\d+)?e-\d+)", text) is not None
-
-
-def _are_variants(difference: Difference) -> bool:
-    """Whether these are one optimizer for different devices, as ``AdamW`` and ``FusedAdam`` are."""
-    names = difference.own, difference.theirs
-    if not (_OPTIMIZER.fullmatch(difference.name) and any(map(_DEVICE.search, names))):
-        return False
-    own, theirs = (name.lower().replace("adamw", "adam") for name in names)
-    return _DEVICE.sub("", own) == _DEVICE.sub("", theirs)
-
-
-def _data(own: Job, run: Job) -> Iterator[Difference]:
-    is_batched_alike = bool(own.batching) and own.batching == run.batching
-    for key, ours in own.data.items():
-        theirs = run.data.get(key)
-        if theirs is None or ours.order != theirs.order:
-            continue
-        if ours.order == "batches" and not is_batched_alike:
-            continue
-        if ours.length == theirs.length:
-            fields = [] if ours.name else list(differing_fields(ours, theirs).items())
-            for field, hashes in fields[:1]:
-                yield Difference("data", f"the hash of the examples' field {field!a}", *hashes)
-        elif not _is_cut_to_batches(ours, theirs, own, run):
-            name = f"the data {ours.name!r}" if ours.name else "the data"
-            sizes = (f"{data.length} {data.order}" for data in (ours, theirs))
-            yield Difference("data", name, *sizes)
-
-
-def _is_cut_to_batches(ours: DataDescription, theirs: DataDescription, own: Job, run: Job) -> bool:
-    """Whether the lengths differ as if a script has cut its data into whole steps, or by rank."""
-    steps = [
-        max(data.batch_size * data.ranks, math.prod(job.batching))
-        for data, job in ((ours, own), (theirs, run))
-    ]
-    if steps[0] == steps[1] and ours.ranks == theirs.ranks:
-        return False
-    gaps = ours.length - theirs.length, ours.length * ours.ranks - theirs.length * theirs.ranks
-    return min(map(abs, gaps)) < max(steps)
+        if not any(map(difference.repeats, kept)):
+            kept.append(difference)
+    return kept

@@ -29,6 +29,8 @@ class JoinResult(NamedTuple):
     """The samples that the run began with, from a checkpoint or from the run that it forks."""
     has_stopped_early: bool = False
     """Whether this trainer's early stopping has ended the job before."""
+    has_described: bool = False
+    """Whether this node is the first of a fork's job, or of a run that had no description."""
 
 
 class JobWorker(ABC):

@@ -1,12 +1,13 @@
 """Describes the job of a loop over ``Session.epochs`` or ``Session.steps``."""
 
 from collections.abc import Sequence
+from functools import partial
 
-from gradientmail.exchange.jobs import Job, Settings
+from gradientmail.exchange.jobs import Job
 from gradientmail.session.data.fingerprint import fingerprints_of, size_of
 from gradientmail.session.job.admission import Statement
 from gradientmail.session.loop.script import Script
-from gradientmail.session.loop.settings import settings_in_use
+from gradientmail.session.loop.settings import first_rates, settings_in_use
 from gradientmail.session.loop.timeline import LoopData, LoopLength, plan_of
 
 type ShardCall = tuple[object, bool | str]
@@ -32,14 +33,11 @@ def statement_of(
     def describe(ranks: int, _has_length: bool) -> Job:
         # A script that resumes from a later step may have built its optimizer from the checkpoint.
         settings = script.settings(has_optimizers=length.span.start <= 1)
-        longest = _longest_schedule(settings)
-        may_accumulate = has_epochs and data.accumulation is None and longest > length.span.stop
         return Job(
             # With a limit, scripts derive the epochs from it and from their batch size.
             epochs=length.span.stop if has_epochs and not length.max_steps else 0,
             steps=iterations // accumulation,
             batching=(max(data.samples // ranks, 1), accumulation, ranks),
-            stride=max(round(iterations / longest, 3), 1) if may_accumulate else 1,
             settings=settings,
             data=fingerprints_of([loader], deal, ranks),
         )
@@ -49,9 +47,10 @@ def statement_of(
         hint = SCALED_BY.format("batch size", "that to session.steps as samples=")
     elif has_epochs and data.accumulation is None:
         hint = SCALED_BY.format("gradient accumulation", "that to session.shard as accumulation=")
-    return Statement(describe, hint=hint, in_use=settings_in_use(script.hooks.optimizers))
-
-
-def _longest_schedule(settings: Settings) -> int:
-    counts = [text for name, text in settings.items() if name.startswith("scheduler.")]
-    return max(map(int, filter(str.isdigit, counts)), default=0)
+    optimizers = script.hooks.optimizers
+    return Statement(
+        describe,
+        hint=hint,
+        in_use=settings_in_use(optimizers),
+        rates=partial(first_rates, list(optimizers)),
+    )

@@ -1,5 +1,6 @@
-"""Reads the settings of optimizers and models, to compare them between starts of a script."""
+"""Reads the settings of optimizers, schedulers and models, to compare them between nodes."""
 
+import inspect
 import sys
 from functools import partial
 from typing import Any
@@ -10,19 +11,21 @@ from torch.optim import lr_scheduler
 from gradientmail.backend.torch.shards import whole_shape
 from gradientmail.exchange.jobs import Settings
 from gradientmail.session.data.contents import digest
-from gradientmail.session.job.settings import shared
+from gradientmail.session.job.settings import KERNEL_OPTIONS, declared_by, settings_of
 from gradientmail.session.loop.rates import innermost
+from gradientmail.utils.project_sources import is_from_library
 
-LENGTHS = {
-    lr_scheduler.ConstantLR: "total_iters",
-    lr_scheduler.CosineAnnealingLR: "T_max",
-    lr_scheduler.CosineAnnealingWarmRestarts: "T_0",
-    lr_scheduler.LinearLR: "total_iters",
-    lr_scheduler.OneCycleLR: "total_steps",
-    lr_scheduler.PolynomialLR: "total_iters",
-    lr_scheduler.StepLR: "step_size",
-}
-"""The argument that gives each of PyTorch's schedulers its length."""
+SCHEDULER_MAY_DIFFER = ("last_epoch", "verbose", "noise_seed")
+MODEL_MAY_DIFFER = (
+    *("pad_token_id", "bos_token_id", "eos_token_id"),  # a trainer sets them from its tokenizer
+    *("use_cache", "cache_implementation", "gradient_checkpointing", "pretraining_tp"),
+    *("reference_compile", "deterministic_flash_attn", "use_mamba_kernels"),
+)
+ADAPTER_MAY_DIFFER = (
+    # The model's tensors show these.
+    *("target_modules", "exclude_modules", "target_parameters", "modules_to_save"),
+    *("init_lora_weights", "inference_mode", "revision", "base_model_name_or_path", "auto_mapping"),
+)
 
 
 def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
@@ -31,13 +34,25 @@ def optimizer_settings(optimizers: list[Any], *, is_fresh: bool) -> Settings:
     for number, optimizer in enumerate(map(innermost, optimizers)):
         name = f"optimizer.{number}"
         found[name] = type(optimizer).__name__
-        found |= shared(name, getattr(optimizer, "defaults", None))
+        defaults = dict(getattr(optimizer, "defaults", {}))
+        for group in optimizer.param_groups[:1]:
+            # The script has passed the rate of a checkpoint, which also holds the original one.
+            if _rate(group.get("lr")) == _rate(defaults.get("lr")) and "initial_lr" in group:
+                defaults["lr"] = group["initial_lr"]
+        found |= _of_optimizer(name, optimizer, defaults)
         for index, group in enumerate(optimizer.param_groups):
-            values = {**group, "params": None} if is_fresh else {}
+            values = dict(group) if is_fresh else {}
             values["lr"] = group.get("initial_lr", values.get("lr"))
             values["weight_decay"] = group.get("weight_decay")
-            found |= shared(f"{name}.group.{index}", values)
+            found |= _of_optimizer(f"{name}.group.{index}", optimizer, values)
     return found
+
+
+def _of_optimizer(topic: str, optimizer: Any, values: dict[str, Any]) -> Settings:
+    """An optimizer declares its settings in its ``defaults``."""
+    declared = dict.fromkeys(getattr(optimizer, "defaults", ()), is_from_library(type(optimizer)))
+    known = {name: value for name, value in values.items() if name in declared}
+    return settings_of(topic, known, declared, KERNEL_OPTIONS)
 
 
 def lasting_settings(optimizers: list[Any]) -> Settings:
@@ -52,23 +67,37 @@ def settings_in_use(optimizers: list[Any]) -> Settings:
     found: Settings = {}
     for number, optimizer in enumerate(map(innermost, optimizers)):
         for group in optimizer.param_groups[:1]:
-            values = {**group, "params": None, "lr": group.get("initial_lr", group.get("lr"))}
-            found |= shared(f"optimizer.{number}", values)
+            values = {**group, "lr": group.get("initial_lr", group.get("lr"))}
+            found |= _of_optimizer(f"optimizer.{number}", optimizer, values)
     return found
 
 
-def schedule_settings(schedulers: list[Any]) -> Settings:
-    """Return the lengths of the schedulers, as far as they show them."""
+def first_rates(optimizers: list[Any]) -> list[float]:
+    """Return the learning rate of each optimizer's first group."""
+    return [_rate(group.get("lr")) for each in optimizers for group in each.param_groups[:1]]
+
+
+def _rate(value: object) -> float:
+    """A rate in a tensor is not read, since that would wait for its device."""
+    return value if isinstance(value, float) else 0.0
+
+
+def schedule_settings(schedulers: list[Any], topic: str = "scheduler") -> Settings:
+    """Return the arguments of the schedulers, as far as they keep them in attributes."""
     found: Settings = {}
     for number, scheduler in enumerate(schedulers):
-        kinds = (kind for kind in LENGTHS if isinstance(scheduler, kind))
-        values = {LENGTHS[kind]: getattr(scheduler, LENGTHS[kind], None) for kind in kinds}
+        declared = declared_by(type(scheduler))
+        kept = getattr(scheduler, "__dict__", {})
+        values = {name: kept.get(name, kept.get(f"_{name}")) for name in declared}
         if isinstance(scheduler, lr_scheduler.MultiStepLR):
             values["milestones"] = sorted(scheduler.milestones)
-        if isinstance(scheduler, lr_scheduler.LambdaLR):
-            for function in scheduler.lr_lambdas:
-                values |= function.keywords if isinstance(function, partial) else {}
-        found |= shared(f"scheduler.{number}", values)
+        for function in kept.get("lr_lambdas", ()):
+            if isinstance(function, partial):
+                values |= function.keywords
+                declared |= dict.fromkeys(function.keywords, is_from_library(function.func))
+        found |= settings_of(f"{topic}.{number}", values, declared, SCHEDULER_MAY_DIFFER)
+        if isinstance(parts := values.get("schedulers"), (list, tuple)):
+            found |= schedule_settings(list(parts), f"{topic}.{number}.schedulers")
     return found
 
 
@@ -90,8 +119,20 @@ def model_settings(model: nn.Module) -> Settings:
     modules: list[Any] = list(model.modules())
     for module in reversed(modules):
         if isinstance(module, pretrained):
-            found |= shared("model", module.config.to_dict())
+            found |= _of_configuration("model", module.config)
         if isinstance(module, (pretrained, adapted)):
             for name, config in getattr(module, "peft_config", {}).items():
-                found |= shared(f"adapter.{name}", vars(config))
+                declared = declared_by(type(config))
+                found |= settings_of(f"adapter.{name}", vars(config), declared, ADAPTER_MAY_DIFFER)
+    return found
+
+
+def _of_configuration(topic: str, config: Any) -> Settings:
+    """What all models' configurations declare concerns only their outputs, precision and files."""
+    base = sys.modules["transformers"].PretrainedConfig
+    may_differ = {*inspect.signature(base).parameters, *MODEL_MAY_DIFFER}
+    found = settings_of(topic, vars(config), declared_by(type(config)), may_differ)
+    found[f"{topic}.model_type"] = str(config.model_type)
+    for name, part in vars(config).items():
+        found |= _of_configuration(f"{topic}.{name}", part) if isinstance(part, base) else {}
     return found

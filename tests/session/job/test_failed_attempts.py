@@ -1,0 +1,131 @@
+"""A run without a commit, another node and a parent is created anew by the next attempt."""
+
+import asyncio
+import json
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+import pytest
+from tests.forked import Forked
+from tests.session.job.test_one_job import Job
+
+import gradientmail as gm
+from gradientmail.commands import main
+from gradientmail.exchange import layout
+from gradientmail.node import failed_attempt
+
+RARE_ROUNDS = gm.DiLoCo(sync_every=1000, fragments=1)
+
+
+@pytest.fixture(autouse=True)
+def _own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def join(value, size=2, **options):
+    """Return a session, and its model's weights, which begin as ``value``."""
+    weights = np.full(size, value, np.float32)
+    options = {"algorithm": RARE_ROUNDS, "learner_id": f"n{value}", "poll_interval": 0.01} | options
+    return gm.Session({"w": weights}, "run", **options), weights
+
+
+def fail(value):
+    with pytest.raises(IndexError), join(value)[0] as session:  # noqa: PT012
+        session.step(samples=1)
+        raise IndexError
+
+
+def held(value, **options):
+    session, weights = join(value, **options)
+    session.close()
+    return weights.tolist()
+
+
+def test_the_next_attempt_has_its_own_weights_shapes_and_options():
+    fail(1)
+    Path("run", layout.MODEL_FILES).write_bytes(b"the first attempt's")
+    Path("run/starts/notes.txt").write_text("the user's")
+    assert held(2) == [2, 2]
+    assert held(3, size=3, algorithm=gm.DiLoCo(sync_every=7, fragments=1)) == [3, 3, 3]
+    assert not Path("run", layout.MODEL_FILES).exists()
+    assert Path("run/starts/notes.txt").exists()
+    assert main(["verify", "run"]) == 0
+
+
+def test_an_attempt_fixes_neither_the_length_nor_the_settings_nor_the_data():
+    with pytest.raises(IndexError):
+        Job(labels=(7, 8, 9), rows=range(100), frozen_seed=1).run(learner_id="attempt")
+    job = Job(rate=0.1, epochs=3)
+    job.run(4)
+    with pytest.raises(gm.RunConfigMismatch, match=r"(?s)2 here, and 3.*0\.01 here, and 0\.1 in"):
+        Job().run()
+    job.run()
+    assert json.loads(Path("run/manifest.json").read_text())["algorithm"]["total_samples"] == 288
+
+
+def test_a_run_with_a_live_node_stays():
+    with join(1)[0]:
+        assert held(2) == [1, 1]
+
+
+def test_a_run_with_a_commit_stays():
+    often = gm.DiLoCo(sync_every=1, fragments=1, overlap_steps=0)
+    with join(1, algorithm=often)[0] as session:
+        session.step(samples=1)
+    assert held(2, algorithm=often) == [1, 1]
+
+
+def test_a_run_stays_if_a_checkpoint_holds_its_training():
+    session, weights = join(1)
+    with pytest.raises(IndexError), session:  # noqa: PT012
+        weights += 5
+        session.step(samples=1)
+        state = session.state_dict()
+        raise IndexError
+    session, weights = join(2)
+    with session:
+        session.load_state_dict(state)
+        assert weights.tolist() == [6, 6]
+
+
+def die(folder):
+    os.chdir(folder)
+    session, _ = join(1, learner_id=None)
+    session.step(samples=1)
+    os._exit(9)
+
+
+def test_a_killed_process_of_this_machine_is_no_other_node(tmp_path):
+    with Forked(die, tmp_path) as process:
+        assert process.wait() == 9
+    assert list(Path("run", layout.LEASES).glob("*/*"))
+    assert held(2) == [2, 2]
+
+
+@pytest.mark.parametrize("_repetition", range(3))
+def test_nodes_that_start_together_create_one_new_run(_repetition):
+    fail(1)
+    together = threading.Barrier(4, timeout=60)
+
+    def start(value):
+        together.wait()
+        session, weights = join(value)
+        with session:
+            together.wait()
+        return weights[0]
+
+    with ThreadPoolExecutor(4) as threads:
+        [value] = set(threads.map(start, (2, 3, 4, 5)))
+    assert value != 1
+
+
+def test_a_node_that_dies_while_it_removes_the_run_blocks_no_other(monkeypatch):
+    fail(1)
+    store = gm.open_mailbox("run")
+    run_id = asyncio.run(failed_attempt.Exchange(store).manifest()).run_id
+    asyncio.run(store.put_if_absent(layout.job_mark_key(run_id, "removing-0"), b""))
+    monkeypatch.setattr(failed_attempt, "STALLED_SECONDS", 0.1)
+    assert held(2) == [2, 2]
