@@ -20,14 +20,17 @@ from gradientmail.commands.base import (
 )
 from gradientmail.events.reporting import STORY
 from gradientmail.exchange.exchange import Exchange
+from gradientmail.integrations.common.sweep import is_sweep_unfinished
 from gradientmail.mailbox.description import description_of
 from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
+from gradientmail.node.failed_attempt import may_be_failed_attempt
 from gradientmail.node.run import matching_run, read_run
 from gradientmail.node.syncer.run_discovery import find_manifest
 from gradientmail.node.syncer.settings import Settings
 from gradientmail.session.data.loaders import checked_deal
+from gradientmail.session.job.admission import LATE
+from gradientmail.session.lateness import is_unfinished
 from gradientmail.session.session import Session
-from gradientmail.utils.process_start import started_at
 
 SESSION_DEFAULTS = {
     name: keyword.default
@@ -75,15 +78,16 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
     parser.add_argument(
         "--restart",
         action="store_true",
-        help="state that a scheduler or a loop starts the same job again: if the run is finished "
-        "by then, load its model instead of failing",
+        help="state that this is the same job again, even if its code has been edited: if the run "
+        "is finished by then, load its model instead of failing",
     )
     parser.add_argument(
         "--change",
         action="append",
         default=[],
         metavar="SETTING",
-        help="change a setting of the run's job on purpose, such as learning_rate; may be repeated",
+        help="change the run's job on purpose: a setting such as learning_rate, or data, or "
+        "frozen; may be repeated",
     )
     length = parser.add_mutually_exclusive_group()
     length.add_argument(
@@ -198,8 +202,10 @@ async def run(arguments: argparse.Namespace) -> int:
 
     command = _checked_command(arguments.command)
     callback_arguments = _callback_arguments(arguments)
-    await _check_mailbox(arguments.url, callback_arguments["algorithm"])
-    launch = {"level": _level(arguments), "started_at": started_at()}
+    algorithm = callback_arguments["algorithm"]
+    is_late = await _check_mailbox(arguments.url, algorithm, is_sweep=arguments.sweep)
+    restart = arguments.restart or (LATE if is_late else False)
+    launch = {"level": _level(arguments), "restart": restart}
     return await supervise(command, callback_arguments | launch)
 
 
@@ -263,12 +269,17 @@ def _level(arguments: argparse.Namespace) -> int:
     return {0: STORY, 1: logging.INFO}.get(arguments.verbose, logging.DEBUG)
 
 
-async def _check_mailbox(url: str, algorithm: DiLoCo) -> None:
-    """Raise if the store cannot be reached, or holds a run with other options."""
+async def _check_mailbox(url: str, algorithm: DiLoCo, *, is_sweep: bool) -> bool:
+    """Raise if the store cannot be reached, or holds a run with other options.
+
+    Return whether its run, or its sweep, is unfinished.
+    """
     store = await asyncio.to_thread(open_with_key, url, customer_key())
     if description_of(store).kind == "memory":
         raise ValueError("no other node can reach memory://: pass a folder or a bucket")
-    manifest = await find_manifest(Exchange(with_few_retries(store)))
-    if manifest is not None:
+    exchange = Exchange(with_few_retries(store))
+    manifest = await find_manifest(exchange)
+    if manifest is not None and not await may_be_failed_attempt(exchange, manifest):
         existing = read_run(manifest)
         matching_run(manifest, existing.schema, algorithm, existing.averaged)
+    return await (is_sweep_unfinished if is_sweep else is_unfinished)(exchange)

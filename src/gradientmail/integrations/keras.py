@@ -38,7 +38,8 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.job.checks import warn_if_short
 from gradientmail.session.job.plan import JobPlan
-from gradientmail.session.job.settings import shared
+from gradientmail.session.job.settings import declared_by, settings_of
+from gradientmail.session.lateness import after_looking
 from gradientmail.session.loop.cautions import refusal
 from gradientmail.session.session import Session
 from gradientmail.utils.checks import count_of
@@ -51,6 +52,8 @@ RATE_EVERY = 1e-3
 """The learning rate is set whenever the run's progress has grown by this much."""
 DESCRIBED_AT = (0.1, 0.5, 0.9)
 """A job is identified by its ``learning_rate`` at these values of the run's progress."""
+MAY_DIFFER = ("name", "gradient_accumulation_steps", "loss_scale_factor")
+"""The optimizer's arguments that may differ between the machines of one job."""
 UNSHARDED = LoopCaution(
     subject="data",
     detail="fit reads its data in the same order in every process, so several nodes would all "
@@ -170,6 +173,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         inspect.signature(Session).bind(None, mailbox, **options)  # refuses an unknown option
         self._mailbox = mailbox
         self._options = planned_session.with_total(options, total_samples)
+        self._options["restart"] = after_looking(mailbox, options.get("restart", False))
         self._learning_rate = learning_rate
         self._is_planned = total_samples == "trainer"
         self._batch_size = None if batch_size is None else count_of("batch_size", batch_size)
@@ -311,7 +315,8 @@ class GradientMailCallback(keras.callbacks.Callback):
             for progress in DESCRIBED_AT:  # in as many digits as machines agree on
                 rate = float(self._learning_rate(progress))
                 settings[f"learning_rate.{100 * progress:.0f}"] = f"{rate:.3g}"
-        settings |= shared("optimizer", config)
+        declared = declared_by(type(self._optimizer()))
+        settings |= settings_of("optimizer", config, declared, MAY_DIFFER)
         accumulation = self._fit.accumulation
         batching = (plan.step_samples // accumulation, accumulation, 1) if plan.step_samples else ()
         return Job(epochs=plan.epochs, settings=settings, batching=batching)

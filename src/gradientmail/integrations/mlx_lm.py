@@ -77,7 +77,7 @@ class _Training(TrainingCallback):
             trial = sweep.next_trial()
             sweep.begin(trial)
             mailbox = sweep.mailbox_at(trial.address)
-            options |= {"restart": True} if trial.is_passed else {}
+            options["restart"] = options.get("restart") or trial.restart
         self._given = given
         self._args = args = given["args"]
         self._deal = deal

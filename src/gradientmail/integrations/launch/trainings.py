@@ -17,7 +17,6 @@ from gradientmail.integrations.launch.folder import LaunchFolder
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
-from gradientmail.utils.process_start import note_launcher
 
 _trials: list[int] = []
 """In a process that counts trials: the number of its first one, and of each next one."""
@@ -61,7 +60,6 @@ def make_callback[T](callback_class: Callable[..., T], stop_on: list[int], **mor
     use_flags()
     use_terminal()
     arguments = LaunchFolder.inherited().read_arguments()
-    note_launcher(arguments.pop("started_at"))
     del arguments["level"]
     arguments.pop("model_files", None)
     if arguments.get("backend"):
