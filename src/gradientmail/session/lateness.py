@@ -1,8 +1,8 @@
 """Tells a node that is merely late from a script that is started at a finished run.
 
 The first may have the run's model, and the second must not mistake that for its result. A node is
-late if it has seen the run unfinished. So a session, a callback and ``gradientmail run`` look at the
-run as soon as they have its address, and pass on what they saw in the argument ``restart``.
+late if it has seen the run unfinished. So a session, a callback and ``gradientmail run`` look at
+the run as soon as they have its address, and pass on what they saw in the argument ``restart``.
 """
 
 import os

@@ -23,7 +23,7 @@ async def descriptions(mailbox: Mailbox, manifest: Manifest) -> list[Revision]:
     jobs: list[Job] = []
     stops: list[str] = []
     keys = await mailbox.list(layout.JOBS)
-    for key in (key for key in keys if layout.parse_job_key(key) is None):
+    for key in (key for key in keys if "/" not in key.removeprefix(layout.JOBS)):
         with suppress(ProtocolError, AttributeError, TypeError, ValueError):  # it is damaged
             data = await get_at_most(mailbox, key, ROUND_LIMIT)
             members: Any = parse(data or b"{}", key, ROUND_LIMIT)  # that of 0.7.0 is empty

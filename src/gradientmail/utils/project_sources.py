@@ -31,7 +31,7 @@ def project_sources() -> dict[str, Source]:
     """Return the project's modules that are imported by now, by name.
 
     The project is the closest folder around the script that has one of ``ROOT_MARKERS``, or else
-    the script's folder. The working folder stands in for that of a notebook or an installed command.
+    the script's folder. For a notebook or an installed command, that is the working folder.
     """
     files = {name: _file_of(module) for name, module in sys.modules.copy().items()}
     own = {name: Path(file) for name, file in files.items() if file and not _is_installed(file)}
