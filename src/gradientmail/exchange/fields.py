@@ -196,7 +196,11 @@ def annotated[T](cls: type[T]) -> Callable[[object, str], T]:
     """
     members: Any = vars(cls)["__dataclass_fields__"].values()
     readers = {field.name: field.type.__metadata__[-1] for field in members}
-    with_default = {field.name for field in members if field.default is not MISSING}
+    with_default = {
+        field.name
+        for field in members
+        if field.default is not MISSING or field.default_factory is not MISSING
+    }
     return instance(cls, readers, may_lack=with_default)
 
 

@@ -51,7 +51,7 @@ def _job(members: Any, key: str) -> Job:
         batching = [*batching, 1, 1]
         steps = 0
     job = {"epochs": epochs, "steps": steps, "batching": batching, "settings": settings}
-    return annotated(Job)(job | {"data": {}, "frozen": {}}, key)
+    return annotated(Job)(job, key)
 
 
 async def _data(mailbox: Mailbox) -> dict[str, DataDescription]:

@@ -429,6 +429,18 @@ def test_a_run_without_a_description_is_compared_by_its_records(edit):
     Job(batch_size=4, rate=0.005).run()
 
 
+def test_a_description_without_code_is_still_compared():
+    Job().run(4)
+    [path] = Path("run", layout.JOBS).glob("*/*.json")
+    revision = json.loads(path.read_text())
+    del revision["job"]["code"], revision["job"]["variations"]
+    revision["job"]["stride"] = 1
+    path.write_text(json.dumps(revision))
+    with pytest.raises(gm.RunConfigMismatch, match="T_max"):
+        Job(schedule_epochs=20).run()
+    Job().run()
+
+
 @pytest.mark.parametrize("options", [{"restart": "yes"}, {"changes": True}, {"changes": {"lr": 1}}])
 def test_a_wrong_statement_is_a_type_error(options):
     with pytest.raises(TypeError, match=next(iter(options))):
