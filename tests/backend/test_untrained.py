@@ -1,4 +1,4 @@
-"""A node is refused, or else told, if the tensors that are not exchanged are not the run's."""
+"""If its untrained tensors are not the run's, a node loads those, is refused, or is told."""
 
 import json
 import re
@@ -16,36 +16,33 @@ from torch import nn
 from torch.nn.utils import parametrizations, prune
 
 import gradientmail as gm
-from gradientmail.session.job import admission
+from gradientmail.session import constants
 
 
 def differing(*models, box=None, **options):
-    """The names that each of the models is refused for or told of, as they join one run in turn."""
+    """For each model that joins one run in turn, the names that it is told of or refused for."""
     box = box or gm.MemoryMailbox()
     named = []
     for model in models:
-        heard = []
-
-        def show(names, heard=heard):
-            heard += names
-
-        with (
-            patch.object(admission, "shown_names", show),
-            patch.object(admission, "MOST_SHOWN", 999),
-        ):
+        with patch.object(constants, "shown_names", lambda names: f"<{' '.join(names)}>"):
+            lines = []
             try:
-                with gm.Session(model, box, **QUICK, **options) as session:
+                with patch.object(constants, "inform", lines.append):
+                    session = gm.Session(model, box, restart=True, **QUICK, **options)
+                with session:
                     session.step(samples=1)
             except gm.RunConfigMismatch as error:
-                heard += re.findall(r"frozen\.(\S+) is", str(error))
-        named.append(sorted(heard))
+                named.append({"refused": sorted(re.findall(r"frozen\.([\w.]*\w)", str(error)))})
+                continue
+        told = (re.match(r"this node (\w+) .*<(.*)>", line) for line in lines)
+        named.append({match[1]: match[2].split() for match in told})
     return named
 
 
 def torch_model(seed):
     torch.manual_seed(seed)
-    model = nn.Linear(4, 3)
-    model.waves = nn.Parameter(torch.randn(5000, 2), requires_grad=False)
+    model = nn.Linear(40, 30)
+    model.waves = nn.Parameter(torch.randn(700, 2), requires_grad=False)
     model.scale = nn.Parameter(torch.randn(()), requires_grad=False)
     model.register_buffer("order", torch.randperm(100))
     model.register_buffer("hidden", torch.randn(3), persistent=False)
@@ -57,7 +54,7 @@ def torch_model(seed):
 
 def mlx_model(seed):
     mx.random.seed(seed)
-    model = mlx.nn.Linear(4, 1)
+    model = mlx.nn.Linear(40, 40)
     model.norm = mlx.nn.BatchNorm(4)
     model.waves = mlx.nn.Linear(40, 40).freeze()
     model.seen = mx.array(seed)
@@ -75,22 +72,26 @@ def numpy_model(seed):
 @pytest.mark.parametrize(
     ("make", "names"),
     [
-        (torch_model, ["features", "hidden", "order", "pruned.weight_mask", "scale", "waves"]),
-        (mlx_model, ["waves.bias", "waves.weight"]),
-        (numpy_model, ["order"]),
+        (
+            torch_model,
+            {
+                "loads": ["order", "pruned.weight_mask", "scale", "waves"],
+                "keeps": ["features", "hidden"],
+            },
+        ),
+        (mlx_model, {"loads": ["seen", "waves.bias", "waves.weight"]}),
+        (numpy_model, {"loads": ["order"]}),
     ],
 )
-def test_constants_that_each_node_draws_are_named(make, names):
-    assert differing(make(1), make(1), make(2)) == [[], [], names]
+def test_constants_that_each_node_draws_are_loaded_or_named(make, names):
+    assert differing(make(1), make(1), make(2)) == [{}, {}, names]
 
 
-def test_align_refuses_other_parameters_and_persistent_buffers():
-    differing(torch_model(1), box=(box := gm.MemoryMailbox()))
-    gm.align(model := torch_model(1), box)
-    model.features = model.hidden = torch.randn(3)
-    gm.align(model, box)
-    with pytest.raises(gm.RunConfigMismatch, match="waves"):
-        gm.align(torch_model(2), box)
+def test_align_loads_frozen_parameters_and_persistent_buffers():
+    differing(first := torch_model(1), box=(box := gm.MemoryMailbox()))
+    gm.align(model := torch_model(2), box)
+    torch.testing.assert_close(model.state_dict(), first.state_dict(), rtol=0, atol=0)
+    assert torch.equal(model.hidden, torch_model(2).hidden)
 
 
 @pytest.mark.parametrize("buffers", ["local", "average"])
@@ -101,12 +102,11 @@ def test_tensors_that_training_changes_or_a_commit_sets_are_not_named(buffers):
         model = nn.Sequential(nn.BatchNorm1d(8), normed)
         model.append(parametrizations.spectral_norm(nn.Linear(8, 8)))
         model(torch.randn(4, 8))
-        model.register_buffer("steps", torch.tensor(seed))
         model.row = normed.bias.detach()[1:]
         model._cache = torch.randn(2)
         return model
 
-    assert differing(trained(1), trained(2), buffers=buffers) == [[], []]
+    assert differing(trained(1), trained(2), buffers=buffers) == [{}, {}]
 
 
 def with_table(table):
@@ -119,21 +119,23 @@ def with_table(table):
 def test_a_copy_in_another_precision_is_equal(first):
     table = torch.randn(3000, generator=torch.manual_seed(0)) * torch.logspace(-9, 6, 3000)
     copies = [table.to(first), table, table.half(), table.bfloat16(), table.flip(0).half()]
-    assert differing(*map(with_table, copies)) == [[], [], [], [], ["table"]]
+    assert differing(*map(with_table, copies)) == [{}, {}, {}, {}, {"refused": ["table"]}]
 
 
 def test_the_sample_covers_added_tokens_and_more_than_one_column():
     table = torch.arange(32_002 * 4).view(-1, 4)
     mask = torch.ones(1024, 1024)
     for original, other in (table, torch.cat([table[:-2], -table[-2:]])), (mask, mask.tril()):
-        assert differing(with_table(original), with_table(other)) == [[], ["table"]]
+        models = nn.Linear(1, 1), nn.Linear(1, 1)
+        models[0].table, models[1].table = original, other
+        assert differing(*models) == [{}, {"keeps": ["table"]}]
 
 
 def test_a_tensor_that_cannot_be_read_is_listed_for_export_and_not_compared(tmp_path):
     unread = torch.empty(3, 3, device="meta"), torch.eye(3).to_sparse(), torch.eye(3) * 1j
-    assert differing(*map(with_table, (*unread, torch.eye(3))), box=tmp_path) == [[]] * 4
+    assert differing(*map(with_table, (*unread, torch.eye(3))), box=tmp_path) == [{}] * 4
     assert "table" in (tmp_path / "manifest.json").read_text()
-    assert differing(*map(with_table, (torch.eye(3), *unread))) == [[]] * 4
+    assert differing(*map(with_table, (torch.eye(3), *unread))) == [{}] * 4
 
 
 def recorded_model(shift=0, dtype=torch.float32):
@@ -157,7 +159,7 @@ def test_the_fingerprints_that_e221aca_has_stored_are_compared(tmp_path):
     path.write_text(json.dumps(manifest))
     shutil.rmtree(tmp_path / "starts/jobs")
     models = recorded_model(), recorded_model(dtype=torch.float16), recorded_model(1)
-    assert differing(*models, box=tmp_path) == [[], [], ["order", "table"]]
+    assert differing(*models, box=tmp_path) == [{}, {}, {"refused": ["table"]}]
 
 
 @pytest.mark.parametrize("frozen", [100, 900])
@@ -169,11 +171,11 @@ def test_fingerprints_never_make_a_manifest_too_large(monkeypatch, frozen):
 
     for module in ("exchange.exchange", "node.syncer.run_creation"):
         monkeypatch.setattr(f"gradientmail.{module}.MANIFEST_LIMIT", 10_000)
-    assert len(differing(model(), model())[1]) == frozen
+    assert differing(model(), model())[1]["refused"]
 
 
 def test_lazy_tensors_that_are_not_exchanged_are_no_error():
     model = nn.Linear(2, 2)
     model.unused = nn.UninitializedParameter(requires_grad=False)
     model.register_buffer("table", nn.UninitializedBuffer())
-    assert differing(model, model) == [[], []]
+    assert differing(model, model) == [{}, {}]

@@ -22,6 +22,7 @@ from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.run import Run, read_run
 from gradientmail.node.stored_state import read_state
 from gradientmail.node.syncer.retention import Retention
+from gradientmail.node.syncer.stored_constants import read_constants
 from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
     FrozenMailbox,
@@ -261,6 +262,7 @@ class Verification:
             await commits.check_kept(fragment, last)
         await self._check_snapshots(run, commits, keys, last)
         damaged_states = await self._check_states(run, last)
+        await self._check_constants(keys)
         await self._check_end(run, keys, records, last)
         last = await self._newest_from(last)  # nodes may have committed and deleted since
         # Going back after damage leaves the payloads of up to P rounds without a record.
@@ -301,6 +303,15 @@ class Verification:
             except PayloadCorrupt as error:
                 damaged[state] = Violation("payloads", state.payload.key, str(error))
         return damaged
+
+    async def _check_constants(self, keys: Sequence[str]) -> None:
+        """Report damage to the frozen tensors and buffers that the run holds."""
+        if layout.CONSTANTS not in keys:
+            return
+        try:
+            await read_constants(self._exchange.mailbox)
+        except PayloadCorrupt as error:
+            self._violations.append(Violation("payloads", layout.CONSTANTS, str(error)))
 
     async def _check_end(
         self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int

@@ -2,7 +2,6 @@
 
 import asyncio
 import math
-import re
 import signal
 import time
 import warnings
@@ -307,29 +306,42 @@ def test_a_zero_redundancy_optimizer_recovers_from_a_nan(tmp_path):
     assert on_ranks(2, recovering, tmp_path) == [[True]] * 2
 
 
-def adapted(seed):
-    model = net(seed).requires_grad_(False)
+def adapted(seed, *, is_base):
+    model = net(seed).requires_grad_(not is_base)
+    model[0].requires_grad_(False)
     model[4].requires_grad_(True)
     model.register_buffer("features", torch.randn(4))
     return model
 
 
-def differing(kind, seed, folder):
-    training = Training(kind, adapted(seed))
+def frozen_after_joining(kind, seed, is_base, folder):
+    training = Training(kind, adapted(seed, is_base=is_base))
     try:
-        with training.session(folder) as session:
-            training.train(session, 1)
-    except (gm.RunConfigMismatch, gm.SessionClosed) as error:
-        return re.findall(r"frozen\.(\S+) is", str(error))
-    return []
+        with training.session(folder, restart=True) as session:
+            training.train(session, 4)
+    except (gm.RunConfigMismatch, gm.SessionClosed):
+        return "refused"
+    weight = training.model[0].weight
+    whole = weight.full_tensor() if isinstance(weight, DTensor) else weight
+    return whole.tolist(), training.model.features.tolist()
 
 
-@pytest.mark.full_size
-def test_frozen_shards_are_listed_for_export_and_only_whole_tensors_are_compared(tmp_path):
-    on_ranks(2, differing, "fsdp", 0, tmp_path)
-    assert "2.weight" in (tmp_path / "manifest.json").read_text()
-    assert differing("plain", 0, tmp_path) == []
-    assert on_ranks(2, differing, "tp", 1, tmp_path)[0] == ["features"]
+def joining_in_turn(folder):
+    """A sharded node creates two runs, and others join them."""
+    return [
+        frozen_after_joining(kind, seed, is_base, folder / str(is_base))
+        for is_base in (True, False)
+        for kind, seed in (("fsdp", 0), ("tp", 0), ("fsdp", 1))
+    ]
+
+
+def test_sharded_nodes_are_refused_for_another_base_and_load_other_frozen_weights(tmp_path):
+    first, second = on_ranks(2, joining_in_turn, tmp_path)
+    expected = frozen_after_joining("plain", 0, True, tmp_path / "True")
+    assert first == second == [expected, expected, "refused", expected, expected, expected]
+    assert frozen_after_joining("plain", 1, True, tmp_path / "True") == "refused"
+    assert frozen_after_joining("plain", 1, False, tmp_path / "False") == expected
+    assert "2.weight" in (tmp_path / "True/manifest.json").read_text()
 
 
 def offloaded(folder):

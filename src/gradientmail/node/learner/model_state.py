@@ -68,6 +68,8 @@ class ModelState:
         """The tensors that had a NaN when this node last copied them."""
         self._spoiled = set[str]()
         """The tensors that have had a NaN ever since the weights had one."""
+        self._undone = 0
+        """The newest version when ``recover`` last replaced the model's state."""
         self.keeps_own = False
         """Whether ``settle`` leaves the model's state alone, since the run's is out of date."""
         self.is_unsent = False
@@ -146,7 +148,8 @@ class ModelState:
     def has_open_offer(self) -> bool:
         """Whether this node has a copy that is newer than any that a round has accepted."""
         states = filter(None, (record.state for record in self._shared_state.records[-1:]))
-        return max(self._offers, default=0) > max((state.number for state in states), default=0)
+        accepted = max((state.number for state in states), default=0)
+        return max(self._offers, default=0) > max(accepted, self._undone)
 
     def _rounds(self) -> int:
         """The rounds from one upload to the next."""
@@ -279,7 +282,7 @@ class ModelState:
     def recover(self) -> None:
         """After the weights had a NaN, load the run's version. Never share what stays spoiled."""
         self.settle()
-        _, arrays = self.unshared()
+        self._undone, arrays = self.unshared()
         self._spoiled = {name for name, array in arrays.items() if has_nan(array)}
 
     def _write(self, stored: StoredState, names: Container[str]) -> None:
