@@ -33,7 +33,9 @@ from gradientmail.backend.keras import advance_averages, refuse_replicas
 from gradientmail.events import JobCaution, LoopCaution
 from gradientmail.exchange.jobs import Job
 from gradientmail.integrations.common import planned_session
+from gradientmail.integrations.common.own_limit import fail_at_own_limit
 from gradientmail.integrations.keras_data import ShardedData
+from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, follow_runs
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.job.checks import warn_if_short
@@ -41,7 +43,7 @@ from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.settings import declared_by, settings_of
 from gradientmail.session.lateness import after_looking
 from gradientmail.session.loop.cautions import refusal
-from gradientmail.session.session import Session
+from gradientmail.session.session import Session, worker_of
 from gradientmail.utils.checks import count_of
 
 __all__ = ["GradientMailCallback"]
@@ -140,13 +142,14 @@ class GradientMailCallback(keras.callbacks.Callback):
     """Makes ``model.fit`` train as one node of the run in ``mailbox``.
 
     It leaves the run after the last batch, so the last validation and checkpoint use the final
-    merged model. Pass the training data through ``shard``, so that the nodes share it.
+    merged model. Pass the training data through ``shard``, so that the nodes share it, and the
+    epochs of ``fit`` are those of the run.
 
     Args:
         mailbox: the run's mailbox: a folder, ``s3://bucket/prefix``, or a store.
         total_samples: the length of a new run. With ``"trainer"``, the nodes split the steps that
-            the creator's ``fit`` would make alone. Without ``batch_size``, a node then joins after
-            its first batch, which shows the size.
+            the creator's ``fit`` would make alone. Without ``shard`` or ``batch_size``, a node then
+            joins after its first batch, which shows the size.
         learning_rate: a function from the run's progress, 0 to 1, to the optimizer's rate. The run
             must have ``total_samples``.
         batch_size: the samples in a batch. Default: what the model's loss metric counts. Pass it
@@ -187,6 +190,9 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._state: Mapping[str, Any] = {}
         self._fit = _Fit()
         self._epoch = _Epoch()
+        self.run_epochs: KerasEpochs | None = None
+        """Set while ``fit`` trains on the result of ``shard``."""
+        follow_runs()
 
     def shard(
         self, x: Any, y: Any = None, sample_weight: Any = None, *, batch_size: int = 32
@@ -205,7 +211,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         if y is None and sample_weight is not None:
             raise ValueError("sample_weight needs y")
         size = count_of("batch_size", batch_size)
-        self._data = ShardedData(arrays, size, self._deal, lambda: self.session)
+        self._data = ShardedData(arrays, size, self._deal)
         return self._data
 
     def state_dict(self) -> dict[str, Any]:
@@ -230,9 +236,17 @@ class GradientMailCallback(keras.callbacks.Callback):
         self.stop_signal = None
         self._failure = None
         self._epoch = _Epoch()
+        if self.run_epochs is not None:  # the script may have called ``shard`` again since
+            self._data = self.run_epochs.data
+        if self._data is not None:
+            self._data.begin_fit()
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         """Join the run, now that other callbacks have loaded their checkpoints."""
+        self.join_at(epoch)
+
+    def join_at(self, epoch: int) -> None:
+        """Begin ``epoch``, and join the run unless that is done, or needs a first batch."""
         fit = self._fit
         epochs = self.params["epochs"]
         self._epoch = _Epoch(epoch, is_last=epoch + 1 == epochs)
@@ -242,7 +256,9 @@ class GradientMailCallback(keras.callbacks.Callback):
             fit.steps = epochs * self.params["steps"] // fit.accumulation
             left = (epochs - epoch) * self.params["steps"] // fit.accumulation
             fit.steps_done = int(fit.steps - left)
-        batch_size = self._batch_size or (None if self._data is None else self._data.batch_size)
+        batch_size = self._batch_size
+        if batch_size is None and self._data is not None:
+            batch_size = self._data.examples_in_batch()
         if self.model.built and (batch_size or not self._is_planned):
             self._join((batch_size or 0) * fit.accumulation)
         elif self._learning_rate is not None:
@@ -283,12 +299,29 @@ class GradientMailCallback(keras.callbacks.Callback):
                 session.load_state_dict(state)
             self._set_rate(session)
             self._check_habits(session)
+            if self._data is not None:
+                self._data.open(worker_of(session), self._whole_epochs(session, self._data))
         except BaseException:
             self._leave(publish=False)
             raise
         if session.stopping:
             fit.final_weights = self.model.get_weights()
         return session
+
+    def _whole_epochs(self, session: planned_session.PlannedSession, data: ShardedData) -> int:
+        """Return the job's epochs if it consists of whole passes over ``data``; else 0."""
+        epochs = self.params["epochs"]
+        batches = self._fit.steps * self._fit.accumulation
+        is_whole = session.job.is_whole_job and not session.job.first_share
+        return epochs if is_whole and batches == epochs * (data.num_batches or 0) else 0
+
+    def run_batches(self) -> tuple[float, float]:
+        """Return the batches that all nodes have trained on, and their number at the run's end."""
+        fit = self._fit
+        if self.session is None or not self.session.job.total_samples:
+            return 0, 0
+        job = self.session.job
+        return job.step * fit.accumulation + fit.batches, job.last_step * fit.accumulation
 
     def _check_habits(self, session: planned_session.PlannedSession) -> None:
         """Warn a lone node of what would spoil a shared run. Raise on one that comes later."""
@@ -349,6 +382,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._epoch.begun = self._capped(batch + self._fit.steps_per_execution)
         if self._fit.has_ended or (self.session and self.session.stopping):
             self.model.stop_training = True
+        elif self.run_epochs is not None and self._epoch.begun != self.params["steps"]:
+            self.run_epochs.end_if_complete(self._epoch.begun - batch)
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
         """Record the loss. On the thread of ``fit``, also count the batch, and leave if done."""
@@ -368,6 +403,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         session = self.session
         if batches <= self._epoch.batches:
             return
+        uncounted = batches - self._epoch.batches
         self._count(batches)
         if not fit.step_samples:
             fit.step_samples = round(self._epoch.batch_size) * fit.accumulation
@@ -375,6 +411,8 @@ class GradientMailCallback(keras.callbacks.Callback):
                 session = self._join(fit.step_samples)
             if not self._is_planned:
                 warn_if_short(session.job, fit.step_samples, "samples")
+        if self._data is not None:
+            self._data.count(uncounted)
         if fit.final_weights:
             self.model.set_weights(fit.final_weights)
         elif session is not None:
@@ -454,7 +492,8 @@ class GradientMailCallback(keras.callbacks.Callback):
         """Leave the run if training ends here, so that the merged model is validated."""
         epoch = self._epoch
         if self._fit.thread is not None:  # within ``fit``
-            if self.model.stop_training or epoch.begun == self.params["steps"]:
+            is_cut = self.run_epochs is not None and self.run_epochs.is_cut
+            if is_cut or self.model.stop_training or epoch.begun == self.params["steps"]:
                 self._advance(epoch.begun)  # otherwise the data has run out within that batch
             epoch.count_at = sys.maxsize  # the validation resets the metrics
             self._fit.validated.append(epoch.number)
@@ -479,7 +518,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._finish_if(is_last=self._epoch.is_last or self.model.stop_training)
         fit = self._fit
         *_, before, last = fit.validated
-        is_validation_pending = 0 < epoch - last < last - before
+        is_validation_pending = 0 < epoch - last < last - before and not self._epoch.is_last
         if fit.has_ended and is_validation_pending:
             fit.final_weights = fit.final_weights or self.model.get_weights()
             self.model.stop_training = False
@@ -518,24 +557,31 @@ class GradientMailCallback(keras.callbacks.Callback):
         epoch = self._epoch
         if session is None or not (is_last or session.stopping):
             return
-        is_early = self.model.stop_training  # another callback may have stopped it
+        stop = self.model.stop_training
+        is_early = bool(stop) and stop is not END_OF_EPOCH  # another callback has stopped it
+        if self.run_epochs is not None and not is_early and session.lacks_steps():
+            epoch.is_last = False  # it is repeated
+            return
+        is_at_own_limit = not (is_early or session.stopping)
         self.model.stop_training = True
         if session.stop_signal:  # the checkpoint comes first
             return
         fit.has_ended = session.stopping
         self._leave(publish=True, is_early=is_early)
+        if is_at_own_limit:
+            fail_at_own_limit(session)
         self._advance_average(session)
         fit.commit_checksum = self._checksum() if session.holds_commit else None
         job = session.job
-        if job.worker.run_state.is_finished and job.has_end(fit.steps) and not epoch.is_last:
+        has_own_epochs = self.run_epochs is None and job.has_end(fit.steps)
+        if job.worker.run_state.is_finished and has_own_epochs and not epoch.is_last:
             job.worker.emit(
                 JobCaution(
                     subject="epochs",
                     detail=f"the run ended in this node's epoch {epoch.number + 1} of "
-                    f"{self.params['epochs']}, because fit counts only this node's batches. So do "
-                    "validation_freq and LearningRateScheduler",
-                    advice="For a schedule that follows the run, pass learning_rate= to "
-                    "GradientMailCallback",
+                    f"{self.params['epochs']}, because its data does not come from callback.shard. "
+                    "So validation_freq and LearningRateScheduler count only this node's epochs",
+                    advice="Pass the data through callback.shard, which also works with deal=False",
                 )
             )
 
@@ -548,3 +594,5 @@ class GradientMailCallback(keras.callbacks.Callback):
             else:
                 session.abandon()
             self.stop_signal = session.stop_signal
+            if self._data is not None:
+                self._data.close()

@@ -3,11 +3,12 @@
 import itertools
 import math
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import keras
 import numpy as np
@@ -15,8 +16,10 @@ import numpy as np
 from gradientmail.errors import SessionClosed
 from gradientmail.exchange.catalog import DataDescription
 from gradientmail.session.data.fingerprint import of_examples
+from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.data.parts import length_of
-from gradientmail.session.session import Session
+from gradientmail.session.loader_readers import note_batch, open_shard
+from gradientmail.session.worker import Worker
 
 
 class _ArrayBatches(Sequence[Any]):
@@ -54,20 +57,22 @@ class _DatasetBatches(Sequence[Any]):
         return self._dataset[index]
 
 
+class _Drawn(NamedTuple):
+    """A batch that Keras has read, and not trained on yet."""
+
+    batch: Any
+    is_sharded: bool
+
+
 class ShardedData(keras.utils.PyDataset):
     """Gives ``fit`` this node's next batch, whichever index it asks for.
 
     Keras also reads batches while no session is open, to build the model or ahead of the last
-    step. Those come from the start of the data, and the run does not count them.
+    step. Those come from the start of the data, and the run does not count them. Since Keras
+    prefetches, a batch counts only when the callback passes it to ``count``.
     """
 
-    def __init__(
-        self,
-        arrays: tuple[Any, ...],
-        batch_size: int,
-        deal: bool | str,
-        session: Callable[[], Session | None],
-    ) -> None:
+    def __init__(self, arrays: tuple[Any, ...], batch_size: int, deal: bool | str) -> None:
         """``arrays`` are the arguments ``x``, ``y`` and ``sample_weight``, as far as given."""
         super().__init__()
         [data, *_] = arrays
@@ -88,11 +93,14 @@ class ShardedData(keras.utils.PyDataset):
             )
         self._data: Iterable[Any] = data
         self._deal = deal
-        self._session = session
-        self._reads_for: Session | None = None
+        self._worker: Worker | None = None
+        self._shard: LoaderShard | None = None
+        self.trained = 0
+        """The batches that this ``fit`` call has counted."""
+        self._drawn = deque[_Drawn]()
         self._batches: Iterator[Any] = iter(())
         self._spares = itertools.chain.from_iterable(itertools.repeat(data))
-        self._lock = threading.Lock()  # TensorFlow and JAX prefetch on threads of their own
+        self._lock = threading.RLock()  # TensorFlow and JAX prefetch on threads of their own
 
     def fingerprint(self, _ranks: int) -> dict[str, DataDescription]:
         """Describe arrays for the run's job. Ready batches may be shuffled by each node."""
@@ -100,6 +108,10 @@ class ShardedData(keras.utils.PyDataset):
             return {}
         name = self._deal if isinstance(self._deal, str) else ""
         return {name: replace(of_examples(_ArrayBatches(self._arrays, 1)), name=name)}
+
+    def examples_in_batch(self) -> int:
+        """Return the batch size: that of the arrays, or else that of the first batch."""
+        return self.batch_size or int(keras.tree.flatten(next(iter(self._data)))[0].shape[0])
 
     @property
     def num_batches(self) -> int | None:
@@ -121,11 +133,96 @@ class ShardedData(keras.utils.PyDataset):
 
     def __getitem__(self, index: int) -> Any:
         with self._lock:
-            session = self._session()
-            if session is not None:
-                with suppress(StopIteration, SessionClosed):
-                    if session is not self._reads_for:
-                        self._reads_for = session
-                        self._batches = session.batches(self._data, deal=self._deal)
-                    return next(self._batches)
-            return next(self._spares)
+            return self.batch(self.trained + len(self._drawn))
+
+    def batch(self, number: int) -> Any:
+        """Return the batch with this number in the ``fit`` call; the same until it is counted."""
+        with self._lock:
+            if number < self.trained:  # for an iterator that Keras has dropped
+                return next(self._spares)
+            while number >= self.trained + len(self._drawn):
+                self._drawn.append(self._draw())
+            return self._drawn[number - self.trained].batch
+
+    def _draw(self) -> _Drawn:
+        if self._shard is not None:
+            with suppress(StopIteration, SessionClosed):
+                return _Drawn(self._next_of(self._shard), is_sharded=True)
+        return _Drawn(next(self._spares), is_sharded=False)
+
+    def _next_of(self, shard: LoaderShard) -> Any:
+        """Return the shard's next batch. Raises ``StopIteration`` if it has none for now."""
+        with suppress(StopIteration):
+            return next(self._batches)
+        # A list's next pass begins with the batches that are drawn, but not counted yet.
+        is_list = isinstance(self._data, Sequence)
+        repeated = sum(drawn.is_sharded for drawn in self._drawn) if is_list else 0
+        self._batches = itertools.islice(shard.uncounted_epoch(), repeated, None)
+        return next(self._batches)
+
+    def begin_fit(self) -> None:
+        """Forget the batches that Keras has read to build the model, or in an earlier ``fit``."""
+        with self._lock:
+            self.trained = 0
+            self._drawn.clear()
+
+    def open(self, worker: Worker, epochs: int) -> None:
+        """Shard the batches from now on. ``epochs`` is as in ``ShardOptions``."""
+        with self._lock:
+            options = ShardOptions(deal=self._deal, epochs=epochs)
+            self._worker = worker
+            self._shard = open_shard(worker, self._data, options)
+            self._batches = iter(())
+
+    def count(self, batches: int) -> None:
+        """Record that the node's next step has trained on this many more batches."""
+        with self._lock:
+            for _ in range(min(batches, len(self._drawn))):
+                drawn = self._drawn.popleft()
+                self.trained += 1
+                if drawn.is_sharded and self._shard is not None and self._worker is not None:
+                    self._shard.count_batch()
+                    note_batch(self._worker, drawn.batch, self._shard)
+
+    def close(self) -> None:
+        """Stop sharding."""
+        with self._lock:
+            if self._shard is not None:
+                self._shard.close()
+            self._worker = None
+            self._shard = None
+            self._batches = iter(())
+
+
+class EpochBatches(keras.utils.PyDataset):
+    """Gives each epoch of ``fit`` the batches that follow those trained on so far.
+
+    Keras drops what it has prefetched when an epoch ends early. The next epoch gets that again.
+    """
+
+    def __init__(self, data: ShardedData, steps: int | None) -> None:
+        """An epoch has this many ``steps``, or else as many as ``data`` has batches."""
+        super().__init__()
+        self._data = data
+        self._steps = steps or data.num_batches
+        self._first = 0
+        self.is_in_epoch = False
+
+    @property
+    def num_batches(self) -> int | None:
+        """The batches in an epoch on one machine; None if it has no end."""
+        return self._steps
+
+    def on_epoch_begin(self) -> None:
+        """Go on after the last batch that was counted."""
+        self.is_in_epoch = True
+        self._first = self._data.trained
+        self._data.on_epoch_begin()
+
+    def on_epoch_end(self) -> None:
+        """Call the script's hook."""
+        self.is_in_epoch = False
+        self._data.on_epoch_end()
+
+    def __getitem__(self, index: int) -> Any:
+        return self._data.batch(self._first + index)
