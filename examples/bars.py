@@ -125,7 +125,7 @@ class Row[Options]:
         code = self.process.exitcode
         if self.running or code is None:
             return "running"
-        if code == 0:
+        if code in (0, 4):  # 4 follows ``gradientmail stop``
             return "done"
         return "killed" if code < 0 else "failed"
 

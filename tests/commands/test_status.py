@@ -75,6 +75,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop("is_cut_short"), status.pop("deals_data")] == [False, False]
     times = {"created_at", "committed_at", "joined_at"}
     assert status.pop("stopped_early") is False
+    assert status.pop("ends_by_count") == ""
     assert (status.pop("unit"), status.pop("job")["settings"]) == ("samples", {})
     assert status.pop("speedup") is None
     assert [status.pop(x) for x in ("phase", "ignores_stop")] == ["training", False]

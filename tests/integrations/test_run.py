@@ -4,6 +4,7 @@ import runpy
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -159,6 +160,16 @@ def test_sigterm_saves_publishes_and_ends_the_script(train, launch, steps):
         train(model)
     assert [part["steps"] for part in kit.participants()] == [3]
     assert [*Path("out").glob("checkpoint-3"), *Path("out").rglob("*step=3.ckpt")]
+
+
+@each_trainer
+def test_a_stop_ends_the_script_and_its_restarts_with_a_status_of_its_own(train, launch):
+    launch("--set", "sync_every=1", "sync_warmup=0", "fragments=1", "overlap_steps=0")
+    model = kit.language_model()
+    model.register_forward_hook(lambda *_: kit.ask_to_stop(0) or time.sleep(0.5))
+    for _ in range(2):  # as under torchrun --max-restarts
+        with pytest.raises(SystemExit, match="4"):
+            train(model)
 
 
 @pytest.mark.parametrize(

@@ -62,3 +62,27 @@ def test_the_run_stays_open_for_a_data_set_that_has_lost_its_node(tmp_path):
         assert (first.wait(), second.wait()) == (0, 0)
     assert is_finished(tmp_path / "run")
     assert count(read(tmp_path), "b") == 100
+
+
+def renamed(folder, deal):
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    options = {"learner_id": "a", "lease_timeout": 1, "rescue_dir": folder}
+    with gm.Session(model, folder / "run", optimizer=optimizer, **options) as session:
+        loader = session.shard(DataLoader(range(100)), deal=deal)
+        for _ in session.epochs(1):
+            for _ in loader:
+                time.sleep(0.02)
+                model(torch.ones(4)).backward()
+                optimizer.step()
+                if deal is True and session.rounds_seen >= 2:
+                    return
+
+
+@pytest.mark.full_size
+def test_a_node_does_not_wait_for_data_that_only_it_has_read(tmp_path):
+    with Forked(renamed, tmp_path, True) as node:
+        assert node.wait() == 0
+    with Forked(renamed, tmp_path, "mine") as node:
+        assert node.wait(100) == 1
+        assert "no node left" in node.stderr

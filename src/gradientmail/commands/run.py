@@ -57,7 +57,8 @@ def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:
         "Lightning or mlx-lm trainer joins the run, or creates it. The nodes shard "
         "the data, and split the training steps that the first node's trainer would "
         "take alone. The exit status is the command's. On SIGTERM the node saves a "
-        "checkpoint, publishes its steps and exits with status 143.",
+        "checkpoint, publishes its steps and exits with status 143. After gradientmail stop it "
+        "does the same, and exits with status 4.",
     )
     parser.add_argument("url", help=URL_HELP)
     parser.add_argument(

@@ -21,6 +21,7 @@ from mlx_lm.tuner.trainer import evaluate
 from gradientmail.events.reporting import STORY, logger
 from gradientmail.exchange.catalog import DataDescription
 from gradientmail.exchange.jobs import Job
+from gradientmail.integrations.common.own_limit import fail_at_own_limit
 from gradientmail.integrations.common.planned_session import (
     PlannedSession,
     TotalSamples,
@@ -30,6 +31,7 @@ from gradientmail.integrations.common.planned_session import (
 from gradientmail.integrations.common.sweep import Sweep
 from gradientmail.integrations.common.trainer_reports import pass_evaluation
 from gradientmail.integrations.launch import trainings
+from gradientmail.node.states import StopReason
 from gradientmail.session.data.contents import digest
 from gradientmail.session.data.fingerprint import of_examples
 from gradientmail.session.data.generators import RandomScope, global_generators
@@ -53,7 +55,9 @@ def train_as_node(train: Callable[..., None], *args: Any, **kwargs: Any) -> None
         train(**call.arguments | {"iterate_batches": training.feed, "training_callback": training})
         training.end_batch()  # ``train`` asks for none after its last
     training.save_and_validate()
-    trainings.end(training.session.stop_signal)
+    fail_at_own_limit(training.session)
+    run_state = training.session.job.worker.run_state
+    trainings.end(run_state.signal, is_stopped=run_state.stop_reason is StopReason.STOPPED)
 
 
 class _Training(TrainingCallback):

@@ -28,9 +28,12 @@ from gradientmail.integrations.common.callers import is_handling_signal
 from gradientmail.integrations.common.counting import counter_for
 from gradientmail.integrations.common.options import CallbackOptions, as_fine_tuning
 from gradientmail.integrations.common.origin import CheckpointOrigin
+from gradientmail.integrations.common.own_limit import fail_at_own_limit, tell_of_rest
 from gradientmail.integrations.common.planned_session import PlannedSession, statement_of
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample
+from gradientmail.node.causes import SIGNAL_STATUS, UNFINISHED_STATUS
+from gradientmail.node.states import StopReason
 from gradientmail.session.data.fingerprint import fingerprints_of
 from gradientmail.session.data.loader_shard import LoaderShard
 from gradientmail.session.job.admission import Statement
@@ -131,6 +134,8 @@ class TrainerSession:
         """Whether to print the run's progress periodically."""
         self.stop_signal: int | None = None
         """The ``stop_on`` signal that ends training. It is the same on all ranks."""
+        self.is_stopped = False
+        """Whether ``gradientmail stop`` has ended the training. It is the same on all ranks."""
         self.failure: TrainingIncomplete | None = None
         """The error of a job that has failed. The callback raises it once the trainer has saved."""
         self._optimizers = list(optimizers)
@@ -403,11 +408,14 @@ class TrainerSession:
         """Whether the run's end, an earlier early stop or a signal ends the training."""
         return self.session is not None and (self.session.stopping or self.repeats_early_stop)
 
-    def close(self, *, stopped_early: bool, has_converged: bool) -> None:
+    def close(
+        self, *, stopped_early: bool, has_converged: bool, is_out_of_time: bool = False
+    ) -> None:
         """Leave the run, with the newest commit in the model.
 
         A trainer has ``stopped_early`` if a callback has asked it to end before its limit. It
-        ``has_converged`` if the criterion of its early stopping is met, rather than a time limit.
+        ``has_converged`` if the criterion of its early stopping is met.
+        It ``is_out_of_time`` if that callback is its own time limit.
         """
         session = self.session
         if session is None or self._model is None:
@@ -417,6 +425,7 @@ class TrainerSession:
         is_at_own_limit = not (stopped_early or session.stopping)
         self.failure = session.finish(is_early=stopped_early)
         self.stop_signal = session.stop_signal
+        self.is_stopped = worker_of(session).run_state.stop_reason is StopReason.STOPPED
         self._metrics[ROUND] = session.rounds_seen
         self.last_progress = session.progress or 0.0
         if session.holds_commit:
@@ -432,6 +441,23 @@ class TrainerSession:
         _models[self._model] = ends_stage and not session.stopping
         if is_at_own_limit and not self._has_told_of_rest:
             tell_of_rest(session)
+        if is_at_own_limit:
+            fail_at_own_limit(session)
+        elif is_out_of_time and not has_converged:
+            session.leave_unfinished(UNFINISHED_STATUS)
+
+    def abandon_without_steps(self) -> None:
+        """Leave at once, since a checkpoint has left the trainer no steps to make."""
+        if (session := self.session) is not None:
+            tell_of_rest(session)
+            self.abandon()
+            session.leave_unfinished(UNFINISHED_STATUS)
+
+    def abandon_after_sigterm(self) -> None:
+        """Leave at once, since the trainer's own handler for SIGTERM ends the training."""
+        if (session := self.session) is not None:
+            self.abandon()
+            session.leave_unfinished(SIGNAL_STATUS + signal.SIGTERM)
 
     def keep_steps(self) -> None:
         """After Ctrl-C, keep the steps that are not merged yet, for ``restore_interrupted``."""
@@ -485,17 +511,6 @@ def has_ended_stage(model: nn.Module) -> bool:
     It is if the last call stopped early, or made all its steps without planning the whole run.
     """
     return _models.get(model, False)
-
-
-def tell_of_rest(session: Session) -> None:
-    """Warn if the trainer has ended before the run."""
-    if session.progress is not None and not session.stopping:
-        detail = (
-            "this trainer has reached its own limit of steps or epochs at "
-            f"{int(100 * session.progress)}% of the run, so its model is not the run's result"
-        )
-        advice = "To continue, start it again"
-        worker_of(session).emit(JobCaution(subject="own limit", detail=detail, advice=advice))
 
 
 def _leave_at_exit(trainer_session: weakref.ref[TrainerSession]) -> None:

@@ -13,9 +13,12 @@ from typing import Any, Literal, Self
 
 from gradientmail.integrations.launch import VARIABLE
 
-type Stage = Literal["started", "stepping", "joined", "catches-hangup", "finished", "preempted"]
+type Stage = Literal[
+    "started", "stepping", "joined", "catches-hangup", "finished", "preempted", "stopped"
+]
 """Python has started; an optimizer has made its first steps; a trainer joins the run; the script
-has its own handler for SIGHUP; the training has ended; a signal has ended it."""
+has its own handler for SIGHUP; the training has ended; a signal has ended it; ``gradientmail stop``
+has ended it."""
 
 
 @dataclass(frozen=True)

@@ -56,4 +56,4 @@ class LaunchHooks:
                 self._added.on_fit_end(trainer, pl_module)  # before the trainer calls it
             except TrainingIncomplete as failure:
                 trainings.fail_later(failure)
-            trainings.end(self._added.stop_signal)
+            trainings.end(self._added.stop_signal, is_stopped=self._added.is_stopped)

@@ -20,6 +20,7 @@ from gradientmail.errors import GradientMailError, TrainingIncomplete
 from gradientmail.events.terminal import write_line
 from gradientmail.integrations.launch import VARIABLE
 from gradientmail.integrations.launch.folder import LaunchFolder
+from gradientmail.node.causes import STOPPED_STATUS
 
 POLL_SECONDS = 0.1
 STARTUP = Path(__file__).with_name("startup")
@@ -51,6 +52,8 @@ async def supervise(command: Sequence[str], callback_arguments: dict[str, Any]) 
         status = await _Command(command, folder).wait()
         if failure := folder.read_failure():
             raise TrainingIncomplete(failure)
+        if folder.has_reached("stopped"):  # a launcher exits with 1, whatever its workers do
+            return STOPPED_STATUS
         if status == 0 and not folder.has_reached("joined"):
             raise GradientMailError(NO_TRAINER)
         return status

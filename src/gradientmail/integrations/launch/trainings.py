@@ -17,6 +17,7 @@ from gradientmail.integrations.launch.folder import LaunchFolder
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
+from gradientmail.node.causes import STOPPED_STATUS
 
 _trials: list[int] = []
 """In a process that counts trials: the number of its first one, and of each next one."""
@@ -100,6 +101,8 @@ def begin(stop_on: list[int] | None = None) -> None:
     """
     refuse_second()
     folder = LaunchFolder.inherited()
+    if folder.has_reached("stopped"):  # a launcher that restarts its workers would resume the run
+        sys.exit(STOPPED_STATUS)
     if stop_on and signal.SIGHUP in stop_on and callable(signal.getsignal(signal.SIGHUP)):
         stop_on.remove(signal.SIGHUP)
         folder.mark("catches-hangup")
@@ -128,8 +131,8 @@ def fail_later(failure: TrainingIncomplete) -> None:
         raise failure from None
 
 
-def end(stop_signal: int | None) -> None:
-    """Record that the trainer has left the run. After a signal, end the process.
+def end(stop_signal: int | None, *, is_stopped: bool = False) -> None:
+    """Record that the trainer has left. After a signal or ``gradientmail stop``, end the process.
 
     The script would go on to evaluate and publish a half-trained model. If it has a handler of its
     own for the signal, that runs first.
@@ -140,6 +143,9 @@ def end(stop_signal: int | None) -> None:
         if callable(signal.getsignal(stop_signal)):
             signal.raise_signal(stop_signal)
         sys.exit(128 + stop_signal)
+    if is_stopped and not folder.read_arguments().get("allow_unfinished"):
+        folder.mark("stopped")
+        sys.exit(STOPPED_STATUS)
     if _trials:
         folder.write_trials(_trials[-1])
     folder.mark("finished")

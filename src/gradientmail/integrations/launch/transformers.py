@@ -32,7 +32,7 @@ class _AddedCallback(GradientMailCallback):
             super().on_train_end(args, state, control, **kwargs)
         except TrainingIncomplete as failure:
             trainings.fail_later(failure)
-        trainings.end(self.stop_signal)
+        trainings.end(self.stop_signal, is_stopped=self.is_stopped)
 
 
 def adapt_arguments(args: Any) -> None:

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.trainer_session import TrainerSession, has_ended_stage
+from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer import run as lightning_run
 from gradientmail.integrations.lightning_trainer.best import save_best
@@ -76,6 +77,8 @@ class Fit:
         self._is_fresh = trainer.global_step == 0
         self._stepped = False
         self._has_trained = False
+        self.follows_module = False
+        """Whether ``end_batch`` runs after the module's ``on_train_batch_end``."""
         self._is_validated = False
         """Whether training ended with a validation of the merged model."""
         self._outdated = frozenset[int]()
@@ -123,6 +126,32 @@ class Fit:
                 self._undo.callback(optimizer.register_step_post_hook(self._note_step).remove)
             self.trainer_session.scale_rates(optimizer, self._undo)
         self._follow_run(trainer, self._undo)
+        self._follow_module(trainer)
+
+    def _follow_module(self, trainer: Any) -> None:
+        """End each batch only after the module's own ``on_train_batch_end``, if it has one.
+
+        Lightning calls that hook after those of all callbacks. It may update an average or a
+        teacher, which belongs to the step. Checkpoints wait too, since they hold the counted steps.
+        """
+        module = trainer.lightning_module
+        hook = "on_train_batch_end"
+        definitions = sum(hook in vars(base) for base in type(module).__mro__)
+        if definitions < 2 or hook in vars(module):  # Lightning's own is empty
+            return
+        savers = trainer.checkpoint_callbacks
+        saves = [saver.on_train_batch_end for saver in savers]
+
+        def end_batch(method: Method, outputs: Any, batch: Any, batch_idx: int) -> None:
+            method(outputs, batch, batch_idx)
+            self.end_batch(trainer, outputs, batch)
+            for save in saves:
+                save(trainer, module, outputs, batch, batch_idx)
+
+        wrap(module, hook, end_batch, self._undo)
+        for saver in savers:
+            wrap(saver, hook, lambda *_, **__: None, self._undo)
+        self.follows_module = True
 
     def _follow_run(self, trainer: Any, undo: ExitStack) -> None:
         """If the run has a length, shard the data and make epochs and schedulers follow it."""
@@ -317,9 +346,10 @@ class Fit:
 
     def _close(self, trainer: Any) -> None:
         if self.trainer_session.session is not None:
-            has_converged = lightning_run.has_converged(trainer)
             self.trainer_session.close(
-                stopped_early=trainer.should_stop, has_converged=has_converged
+                stopped_early=trainer.should_stop,
+                has_converged=lightning_run.has_converged(trainer),
+                is_out_of_time=lightning_run.is_out_of_time(trainer),
             )
             self._outdated = frozenset(
                 id(saver)

@@ -48,6 +48,13 @@ def has_converged(trainer: Any) -> bool:
     return False
 
 
+def is_out_of_time(trainer: Any) -> bool:
+    """Whether the trainer has used up its ``max_time``."""
+    timers = (callback for callback in trainer.callbacks if internals.is_a(callback, "Timer"))
+    left = (timer.time_remaining() for timer in timers)
+    return any(seconds is not None and seconds <= 0 for seconds in left)
+
+
 def tell_of_epochs(trainer: Any, job: JobProgress) -> None:
     """At the run's end, warn if this node has not reached the trainer's last epoch."""
     if not (job.worker.run_state.is_finished and job.has_end(planned(trainer))):

@@ -106,6 +106,11 @@ class GradientMailCallback(TrainerCallback):
         """The ``stop_on`` signal that ended the last ``train`` call, if any."""
         return self._trainer_session.stop_signal if self._trainer_session else None
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether ``gradientmail stop`` ended the last ``train`` call."""
+        return self._trainer_session is not None and self._trainer_session.is_stopped
+
     # The trainer's events
 
     def _train(self, method: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:

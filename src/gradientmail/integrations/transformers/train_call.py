@@ -12,11 +12,7 @@ from transformers import ProgressCallback
 
 from gradientmail.events.metrics import PREFIX
 from gradientmail.integrations.common.options import CallbackOptions
-from gradientmail.integrations.common.trainer_session import (
-    TrainerPlan,
-    TrainerSession,
-    tell_of_rest,
-)
+from gradientmail.integrations.common.trainer_session import TrainerPlan, TrainerSession
 from gradientmail.integrations.common.wrapping import Method, wrap
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.best import load_best, own_metric
@@ -254,8 +250,8 @@ class TrainCall:
 
     def end(self) -> None:
         """Detach without writing a commit: the trainer may have loaded its best checkpoint."""
-        if self.trainer_session.session is not None:  # its checkpoint has left it no steps to make
-            tell_of_rest(self.trainer_session.session)
+        if self.trainer_session.session is not None:
+            self.trainer_session.abandon_without_steps()
         self.detach()
         is_cut_short = self.trainer_session.stop_signal or self.trainer_session.failure
         if self._has_length and not is_cut_short:
@@ -400,7 +396,7 @@ class TrainCall:
             and not self.trainer_session.stop_signal
         ):
             # ``enable_jit_checkpoint`` is saving after SIGTERM, with no time to wait for rounds.
-            self.trainer_session.abandon()
+            self.trainer_session.abandon_after_sigterm()
         return result
 
 
