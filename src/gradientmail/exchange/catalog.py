@@ -1,11 +1,10 @@
 """The run's catalog, which lists each dataset that nodes have read and the cursor that shards it.
 
 Entries are numbered, and each is created once. So of two nodes that bring the same data at the same
-time, one names the cursor and the other finds that name. An entry holds hashes, never examples.
+time, one names the cursor and the other finds that name. An entry identifies no example.
 """
 
 import asyncio
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -17,6 +16,7 @@ from gradientmail.exchange.fields import (
     boolean,
     canonical,
     integer,
+    pair,
     parse,
     sequence,
     text,
@@ -32,16 +32,29 @@ _Count = Annotated[int, integer()]
 
 
 @dataclass(frozen=True, slots=True)
+class Sketch:
+    """A few bits that sum up one field, such as the image or the label, over many examples."""
+
+    field: _Text
+    kind: _Text
+    """What is compared. ``session/data/sketches.py`` lists the kinds."""
+    bits: _Text
+    """The digits 0 and 1."""
+
+
+@dataclass(frozen=True, slots=True)
 class FieldDigest:
-    """Hashes of one field, such as the image or the label, in a few examples of a dataset."""
+    """Hashes of one field in a few examples. Only ``upgrade/examples.py`` reads them."""
 
     name: _Text
     kind: _Text
-    """``text``, ``integers`` or ``floats``."""
     size: _Count
     """The bytes of its values when compressed; 0 if it is the same in all examples."""
     hashes: Annotated[tuple[int, ...], sequence(integer())]
     """One for each probed example."""
+
+
+_hashes = sequence(annotated(FieldDigest))
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +65,8 @@ class DataDescription:
     """How positions become batches. Nodes share a cursor only if they agree on this."""
     length: _Count
     """The number of examples; 0 for a stream."""
-    fields: Annotated[tuple[FieldDigest, ...], sequence(annotated(FieldDigest))]
+    sketches: Annotated[tuple[Sketch, ...], sequence(annotated(Sketch))] = ()
+    """Empty if the data has a name."""
     name: _Text = ""
     """The user's argument ``deal``, if that is a name."""
     batch_size: Annotated[int, integer(1)] = 1
@@ -62,8 +76,30 @@ class DataDescription:
     """A digest of the first indices of a sampler that is run, at this batch size and ranks."""
     distinct_draws: _Text = ""
     """If that sampler repeats each list, the ``draws`` that it would have without the repeats."""
-    uncollated: Annotated[tuple[FieldDigest, ...], sequence(annotated(FieldDigest))] = ()
-    """If ``fields`` are those of a stream's first batch: those of the examples in it."""
+    indices: Annotated[tuple[tuple[int, int], ...], sequence(pair(integer(), integer()))] = ()
+    """If that sampler's batches have one size: some positions, each with a hash of its index."""
+    batches: _Count = 0
+    """The batches in a pass of a stream or of such a sampler, without repeats; 0 if unknown."""
+    rows: _Count = 0
+    """The examples in one of their first batches, on one rank."""
+    fields: Annotated[tuple[FieldDigest, ...], _hashes] = ()
+    """In an older record, what stands in the place of ``sketches``."""
+
+    def __post_init__(self) -> None:
+        """Drop what describes the content of named data, which is recognized by its name."""
+        if self.name:
+            object.__setattr__(self, "sketches", ())
+            object.__setattr__(self, "fields", ())
+
+    @property
+    def is_stream(self) -> bool:
+        """Whether the data can be read only from its start."""
+        return self.order.startswith("stream")
+
+    @property
+    def pass_positions(self) -> int:
+        """The positions in one pass; 0 if that is unknown."""
+        return self.batches * self.batch_size if self.is_stream or self.draws else self.length
 
 
 def _is_cursor_name(name: str) -> bool:
@@ -83,31 +119,15 @@ class CatalogEntry:
     """Whether a fork has copied the entry. It may well go on with other data."""
     known: _Count = 0
     """The number of leading examples that the parent run had. The others are read first."""
-
-
-@dataclass(frozen=True, slots=True)
-class StreamSample:
-    """A fingerprint of one batch from the middle of a streaming dataset, as one node read it.
-
-    Other nodes compare their batch with it, to detect streams that only begin alike.
-    """
-
-    learner: _Text
-    data: Annotated[DataDescription, annotated(DataDescription)]
+    epoch: Annotated[int | None, integer()] = None
+    """The epoch that the loader was made for, if each epoch may have other data."""
+    replaces: _Text = ""
+    """The cursor of the data whose place this data has taken, if it could not share that cursor."""
+    resumes_at: Annotated[int | None, integer()] = None
+    """The position at which its own cursor then begins."""
 
 
 _read = annotated(CatalogEntry)
-_read_sample = annotated(StreamSample)
-
-
-async def first_sample(mailbox: Mailbox, place: str, own: StreamSample) -> StreamSample:
-    """The sample that was stored first for ``place``. That is ``own`` if it is gone or damaged."""
-    key = layout.sample_key(place)
-    if not await mailbox.put_if_absent(key, canonical(own)):
-        with suppress(ProtocolError):
-            if data := await get_at_most(mailbox, key, ROUND_LIMIT):
-                return _read_sample(parse(data, key, ROUND_LIMIT), key)
-    return own
 
 
 class Catalog:

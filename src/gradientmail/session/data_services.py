@@ -61,13 +61,12 @@ class DataServices:
         """
         units = PendingUnits(node, thread.notify)
         random = Random(node.learner.seed)
-        coordinator = ShardCoordinator(node.syncer, node.shared_state, random, thread.notify)
-        coordinator.changes_data = changes_data
+        coordinator = ShardCoordinator(
+            node.syncer, node.shared_state, random, thread.notify, changes_data=changes_data
+        )
         for task in (units, coordinator):
             thread.submit(task.run())
-        comparison = StartComparison(
-            node.syncer, thread, own, emit, node.shared_state.fail, has_resumed
-        )
+        comparison = StartComparison(node.syncer, thread, own, emit, has_resumed)
         idle = None if has_ranks else units.idle
         peers = Peers(is_ending=node.shared_state.will_stop, has_read=units.add, idle=idle)
         return cls(comparison.first_batches, coordinator, peers, (units, coordinator, comparison))

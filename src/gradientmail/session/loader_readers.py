@@ -49,6 +49,7 @@ def open_shard(
         is_trainer=accumulation is not None,
         accumulation=accumulation or 1,
         is_too_late=run_state.is_finished,
+        epoch=options.epoch,
     )
     return shard_for(loader, reader, options)
 
@@ -70,6 +71,8 @@ def _has_run_ended(worker: Worker) -> bool:
 def note_batch(worker: Worker, batch: object, loader_shard: LoaderShard | None) -> None:
     """Record a batch, so that the node's first examples are compared with other nodes'."""
     first = worker.data_services.first_batches
+    if loader_shard is not None and loader_shard.is_named:
+        first.ignore_examples()
     if first.wants_examples and worker.data_services.coordinator is not None:
         if loader_shard is not None:
             first.cursor = loader_shard.name

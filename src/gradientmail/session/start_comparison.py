@@ -23,7 +23,7 @@ class StartComparison:
     """Detects nodes that train on identical data, by fingerprints of their first batches.
 
     It uploads this node's fingerprints, compares them with the other nodes', and emits one warning
-    if they are alike. It fails the node if a live one has begun with the very same examples.
+    if they are alike. That never fails the node, which has counted steps by then.
     """
 
     def __init__(
@@ -32,13 +32,11 @@ class StartComparison:
         thread: LoopThread,
         own: Parameters,
         emit: Callback,
-        fail: Callable[[Exception], None],
         has_resumed: Callable[[], bool],
     ) -> None:
         self._syncer = syncer
         self._thread = thread
         self._emit = emit
-        self._fail = fail
         self._has_resumed = has_resumed
         self._has_warned = False
         self._short: Start | None = None
@@ -61,11 +59,7 @@ class StartComparison:
             )
             if losses:
                 self._short = own if len(finite) == FEW_LOSSES else None
-            event = await compare(syncer.exchange, own, counts)
-            if event and event.is_certain and syncer.poller.roster.lives(event.other):
-                self._fail(RuntimeError(str(replace(event, advice=self.first_batches.advice))))
-            else:
-                self._warn(event)
+            self._warn(await compare(syncer.exchange, own, counts))
 
         self._thread.notify(partial(syncer.advise, work))
 

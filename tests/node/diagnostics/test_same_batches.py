@@ -10,7 +10,13 @@ from gradientmail.events import SameBatches
 from gradientmail.exchange import layout
 from gradientmail.exchange.exchange import Exchange
 from gradientmail.exchange.records import FIRST_LOSSES, Start
-from gradientmail.node.diagnostics.same_batches import FEW_LOSSES, SLOTS, are_alike, compare
+from gradientmail.node.diagnostics.same_batches import (
+    FEW_LOSSES,
+    SLOTS,
+    are_alike,
+    compare,
+    histogram,
+)
 
 
 def start(curve, noise, seed):
@@ -49,3 +55,13 @@ def test_the_mailbox_keeps_few_starts_and_a_damaged_one_is_passed_over():
         assert await compare(exchange, Start("z", "3")) == SameBatches(learner="z", other="n3")
 
     asyncio.run(main())
+
+
+def test_a_histogram_shows_common_examples_but_not_whether_it_holds_a_given_one():
+    def start_of(first):
+        return Start("a", examples=histogram(range(first, first + 2048)))
+
+    assert are_alike(start_of(0), start_of(1500))
+    assert not any(are_alike(start_of(0), start_of(2048 * n)) for n in range(1, 30))
+    counts = start_of(0).examples
+    assert counts.count(0) < len(counts) / 5  # so most absent examples seem to be present too

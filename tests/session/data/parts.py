@@ -156,9 +156,9 @@ SAMPLERS = {
     "own generator": OwnGenerator,
 }
 STREAMS = ["stream", "stream by epoch", "stream by its own count", "stream by global seed"]
-"""Each is the same on all nodes: the last one, if it has a name."""
-OWN_STREAMS = ["stream by global seed", "stream at random", "stream of the model"]
-"""Without a name, each node has another."""
+"""Each is the same on all nodes."""
+OWN_STREAMS = ["stream at random", "stream of the model"]
+"""They have no epochs to share."""
 BATCHERS = {"plain": BatchSampler, "packing": Packing, "buckets": Buckets}
 DATA_SETS = ["table", "mixture", "by lists"]
 
@@ -178,17 +178,13 @@ class Recipe:
     drop_last: bool = False
     workers: int = 0
     persistent: bool = False
-    is_named: bool = True
-    """Whether a stream that shuffles by the global generator has a name."""
+    deal: bool = True
 
     @property
     def is_plain_shuffle(self):
         if self.order in ("shuffle", "subset", "distributed"):
             return self.batcher == "plain"
         return self.order == "stream by global seed"
-
-    def deal(self, name="name"):
-        return name if self.order == "stream by global seed" and self.is_named else True
 
     def build(self, site="a", first_row=0, model=None):
         """The loader, and the part of it on which a script calls ``set_epoch``."""

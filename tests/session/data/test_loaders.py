@@ -297,34 +297,20 @@ def test_a_stream_with_equal_passes_skips_earlier_ones_without_epochs():
     assert stream.loaded == 5
 
 
-class RandomAfterOne:
-    made = 0
+def test_a_stream_that_shuffles_by_global_seeds_is_shared_without_a_name():
+    store = gm.MemoryMailbox()
+    loaders = (parts.Recipe(order="stream by global seed", length=60).build()[0] for _ in "ab")
+    read = [life(store, Tensors(each), steps) for each, steps in zip(loaders, (7, 8), strict=True)]
+    assert sorted(read[0] + read[1]) == ALL
 
-    def __iter__(self):
+
+def test_an_endless_generator_around_a_shuffled_loader_is_shared():
+    def endless():
         while True:
-            self.made += 1
-            yield torch.randint(10**9, (2,)) * (self.made > 1)
+            yield from DataLoader(ALL, 4, shuffle=True)
 
-
-def test_a_stream_that_only_begins_alike_is_not_replayed(caplog):
-    caplog.set_level("INFO", logger="gradientmail")
-    life(store := gm.MemoryMailbox(), RandomAfterOne(), 200, every=100)
-    life(store, stream := RandomAfterOne(), 20, every=100)
-    assert stream.made == 20 + streams.COMPARED[0]
-    assert caplog.text.count("does not shard them") == 1
-
-
-def test_a_stream_that_shuffles_by_global_seeds_draws_advice_on_sharing_it(caplog):
-    caplog.set_level("INFO", logger="gradientmail")
-
-    def read(store, deal):
-        loaders = (parts.Recipe(order="stream by global seed", length=60).build()[0] for _ in "ab")
-        return [row for loader in loaders for row in life(store, Tensors(loader), 7, deal)]
-
-    assert len(set(read(gm.MemoryMailbox(), "name"))) == 56
-    assert "deal=" not in caplog.text
-    assert len(set(read(gm.MemoryMailbox(), True))) < 56
-    assert 'deal="name"' in caplog.text
+    store = gm.MemoryMailbox()
+    assert sorted(row for steps in (4, 5, 6) for row in life(store, endless(), steps)) == ALL
 
 
 @pytest.mark.parametrize(("reshuffle", "epochs"), [(None, []), (False, []), (True, [0, 1])])
@@ -390,6 +376,7 @@ def test_a_store_that_refuses_the_cursor_stops_no_training(kind):
 
 def test_a_node_says_that_it_is_catching_up(monkeypatch, caplog):
     monkeypatch.setattr(streams, "SLOW_SECONDS", 0)
+    monkeypatch.setattr(streams, "SLOW_SHARE", 0)
     life(store := gm.MemoryMailbox(), LOADERS["stream"](2), 4)
     assert "skipping batches" not in caplog.text
     life(store, LOADERS["stream"](2), 1)

@@ -48,7 +48,7 @@ def node(store, recipe, is_zipped, name, flushes=True):
     """Gives a function that trains so many steps, and returns their batches."""
     run = gm.DiLoCo(1000, 1, sync_warmup=0, flush_on_close=flushes)
     with gm.Session(net(), store, algorithm=run, learner_id=name, **QUICK) as session:
-        loops = [session.batches(recipe.build(name)[0], deal=recipe.deal())]
+        loops = [session.batches(recipe.build(name)[0], deal=recipe.deal)]
         if is_zipped and recipe.order != "stream by global seed":
             loops.append(session.batches(replace(recipe, field="none").build(name, TARGETS)[0]))
 
@@ -134,7 +134,7 @@ def test_three_nodes_at_once_read_no_example_twice(order):
 # Dealing is never worse than not dealing
 
 MIXED = ["stream", "stream by epoch", "stream by its own count", "sequential", "by epoch"]
-LOOKAHEAD = 16
+LOOKAHEAD = 32
 """The examples by which a stream is known. Workers load two more batches each."""
 
 
@@ -155,7 +155,7 @@ class Life:
         for number, recipe in enumerate(recipes):
             loader, source = recipe.build(name, 10_000 * number, self.model)
             self.sources.append(source)
-            self.loops.append(self.session.batches(loader, deal=recipe.deal(f"name {number}")))
+            self.loops.append(self.session.batches(loader, deal=recipe.deal))
             stack.callback(self.loops[-1].close)
 
     def step(self):
@@ -232,7 +232,7 @@ def _seeded_nodes(monkeypatch):
 def test_nodes_and_restarts_repeat_no_more_than_with_independent_seeds(
     recipe, order, shifts, sizes
 ):
-    recipe = replace(recipe, order=order or recipe.order, is_named=False)
+    recipe = replace(recipe, order=order or recipe.order)
     reads = [life.read[0] for life in live([recipe], [1], shifts, 14, sizes)]
     counts = list(map(len, reads))
     references = [collisions(with_independent_seeds(recipe, counts, seed)) for seed in range(8)]
@@ -243,15 +243,10 @@ def test_nodes_and_restarts_repeat_no_more_than_with_independent_seeds(
 @pytest.mark.parametrize("order", OWN_STREAMS)
 @pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.one_case
-def test_a_stream_that_differs_between_nodes_makes_only_what_its_node_trains_on(order, workers):
-    recipe = Recipe(
-        order=order, length=60, size=2, workers=workers, persistent=True, is_named=False
-    )
+def test_a_stream_that_is_not_dealt_makes_only_what_its_node_trains_on(order, workers):
+    recipe = Recipe(order=order, length=60, size=2, workers=workers, persistent=True, deal=False)
     lives = live([recipe], [1], shifts=[3, 1], steps=90)
-    wasted = [life.sources[0].made.value - len(life.read[0]) for life in lives]
-    # It takes some steps to see that a stream which the model makes is not the same.
-    assert max(wasted) <= (70 * recipe.size if order == "stream of the model" else LOOKAHEAD)
-    assert wasted[-1] <= LOOKAHEAD
+    assert max(life.sources[0].made.value - len(life.read[0]) for life in lives) <= LOOKAHEAD
     if order == "stream at random":
         assert collisions(life.read[0] for life in lives) == 0
 
@@ -271,6 +266,7 @@ def test_each_part_of_a_mixture_goes_on_where_its_own_commits_are(parts, steps):
 
 
 def test_a_stream_that_draws_at_random_is_not_replayed_for_its_mixture():
-    recipes = [Recipe(order=order, length=900, size=2) for order in ("stream", "stream at random")]
+    recipes = [Recipe(order="stream", length=900, size=2)]
+    recipes.append(replace(recipes[0], order="stream at random", deal=False))
     *_, last = live(recipes, ratio=[4, 1], shifts=[1, 1], steps=40)
     assert last.sources[1].made.value <= len(last.read[1]) + LOOKAHEAD

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.exchange import layout
-from gradientmail.session.data.probe import probe, stable_fields
+from gradientmail.session.data.probe import probe, stable_sketches
 
 INPUTS = torch.randn(120, 8, generator=torch.Generator().manual_seed(0))
 
@@ -45,7 +45,7 @@ def second_node(store, first, second, deals=(True, True)):
     ("first", "second", "message"),
     [
         (table(), table(labels=(2, 0, 1)), "field 'label'"),
-        (table(), table(range(60, 120)), "hash of the examples"),
+        (table(), table(range(60, 120)), "of the examples"),
         (table(), table(range(60, 99)), "39 examples here, and 60"),
         (Noisy(ALL), Noisy(range(60, 120)), "field 'row'"),
     ],
@@ -66,7 +66,6 @@ def test_other_data_is_refused(first, second, message):
     ids=["paths", "noise", "another stream"],
 )
 def test_what_may_differ_in_a_correct_job_is_not_refused(first, second, read, is_told, caplog):
-    caplog.set_level("INFO", logger="gradientmail")
     assert second_node(gm.MemoryMailbox(), first, second) == read
     assert caplog.text.count("that a has read") == is_told
 
@@ -146,5 +145,5 @@ def test_probing_changes_no_generator():
             return self.own.random(), random.random(), torch.rand(1).item()
 
     expected = Drawing()[0]
-    assert len(probe(data := Drawing(), range(5), stable_fields)) == 3
+    assert probe(data := Drawing(), range(16), stable_sketches) == ()  # all three are constant
     assert data[0] == expected

@@ -1,14 +1,17 @@
 """Finds nodes (learners) that train on the same examples, however far apart they have started.
 
 Each node describes its first batches by their digest and by their losses: a batch that is
-hard for a young model is hard for an older one too. Hashes of its first examples also show the same
-data in another order. If a training loop shows neither, gradient norms stand in for its losses.
+hard for a young model is hard for an older one too. A histogram of its first examples' hashes also
+shows the same data in another order. If a training loop shows neither, gradient norms stand in for
+its losses. A node with named data describes nothing, since its name says whose data it has.
 """
 
 import math
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Sequence
-from statistics import fmean
+from hashlib import sha256
+from statistics import correlation, fmean
 from typing import Any, NamedTuple
 
 from gradientmail.backend.base import Parameters
@@ -28,10 +31,15 @@ STRONG = 0.8
 """So few losses are alike if their correlation exceeds this, and 3.5 standard errors."""
 OVERLAP = 0.05
 """Two learners read the same examples if this share of the first ones are common to both."""
+DUPLICATES = 0.02
+"""Examples with a larger share of duplicates are not compared: any two samples of them overlap."""
+FEWEST_BINS = 32
+DIGEST_DIGITS = 4
+"""A longer digest would confirm a guess of the few examples in it."""
 
 
 class Description(NamedTuple):
-    """A fingerprint of a node's first batches: their digest, their losses, or example hashes."""
+    """A fingerprint of a node's first batches: their digest, their losses, or a histogram."""
 
     digest: str = ""
     losses: Callable[[], Sequence[float]] = tuple
@@ -58,6 +66,7 @@ class FirstBatches:
         self._norms: list[Any] = []
         self._examples: list[int] = []
         self._batches = 0
+        self._is_compared = True
         self.is_open = True
         self.wants_examples = True
 
@@ -67,8 +76,12 @@ class FirstBatches:
         self._batches += 1
         if len(self._examples) >= FIRST_EXAMPLES or self._batches >= FIRST_LOSSES:
             self.wants_examples = False
-            if self._examples:
-                self._send(Description(examples=tuple(self._examples[:FIRST_EXAMPLES])))
+            if counts := histogram(self._examples[:FIRST_EXAMPLES]):
+                self._send(Description(examples=counts))
+
+    def ignore_examples(self) -> None:
+        """Describe nothing, because the data has a name."""
+        self.is_open = self.wants_examples = self._is_compared = False
 
     def add_loss(self, loss: object) -> None:
         """Note a step's loss, without waiting for its device. All ranks call it."""
@@ -80,7 +93,8 @@ class FirstBatches:
     @property
     def wants_norms(self) -> bool:
         """Whether nothing else describes the batches so far."""
-        return not (self._losses or self._examples) and len(self._norms) < FIRST_LOSSES
+        is_described = bool(self._losses or self._examples)
+        return self._is_compared and not is_described and len(self._norms) < FIRST_LOSSES
 
     def add_norm(self, norm: object) -> None:
         """Note the norm of a step's gradient. Call it while ``wants_norms``."""
@@ -94,7 +108,22 @@ class FirstBatches:
     def add_digest(self, digest: str) -> None:
         """Describe the batches by their contents. Augmented ones show only in the losses."""
         if self.is_open:
-            self._send(Description(digest))
+            self._send(Description(digest[:DIGEST_DIGITS]))
+
+
+def histogram(hashes: Sequence[int]) -> tuple[int, ...]:
+    """Count the distinct hashes in a power of two of bins, with two or more to a bin on average.
+
+    So a bin does not show whether a given example is present. Empty if there are too few hashes.
+    """
+    distinct = set(hashes)
+    bins = 2 ** len(distinct).bit_length() // 4
+    if bins < FEWEST_BINS or len(distinct) < (1 - DUPLICATES) * len(hashes):
+        return ()
+    # A CRC is linear, so the bins of unrelated but similar examples would be correlated.
+    digests = (sha256(b"%d" % value).digest() for value in distinct)
+    counts = Counter(int.from_bytes(each) % bins for each in digests)
+    return tuple(counts[number] for number in range(bins))
 
 
 async def compare(
@@ -142,9 +171,12 @@ def _kind(start: Start) -> tuple[bool, bool, bool]:
 
 
 def _overlap(own: Sequence[int], other: Sequence[int]) -> bool:
-    """Data with duplicates has them within a learner, and about twice as many between two."""
-    duplicates = max(1 - len(set(hashes)) / len(hashes) for hashes in (own, other))
-    return len(set(own) & set(other)) / min(len(own), len(other)) > OVERLAP + 3 * duplicates
+    """The correlation of two histograms estimates the share of the examples that both have."""
+    bins = min(len(own), len(other))
+    folded = [[sum(counts[first::bins]) for first in range(bins)] for counts in (own, other)]
+    if any(len(set(counts)) < 2 for counts in folded):
+        return False
+    return correlation(*folded) > OVERLAP + (SIGMAS - 1) / math.sqrt(bins)
 
 
 def are_alike(own: Start, other: Start) -> bool:

@@ -50,6 +50,8 @@ class Account:
         """The other grants in that record."""
         self.has_closed = False
         """Whether that record was written after the loader was released."""
+        self.is_succeeded = False
+        """Whether the account of a later loader has taken over the grant."""
 
     def kept(self, trail: Trail) -> Spans:
         """Return the positions that the node has yet to train on, or to get into every fragment."""
@@ -62,6 +64,8 @@ class Account:
     def is_due(self, trail: Trail) -> bool:
         """Whether to write a cursor record, either to claim more positions or to return some."""
         grant_queue = self.grant_queue
+        if self.is_succeeded:
+            return True
         if grant_queue.is_released:
             return not (self.has_closed and common(self.held, self.kept(trail)))
         if grant_queue.take_overs:

@@ -225,17 +225,34 @@ class Bookmark:
             assignments.grant_queue.is_released = True
 
 
+def numbered_as(
+    cursor: FoundCursor, size: int, batches: int | None, pieces: Iterator[PositionRange]
+) -> Iterator[Assignment]:
+    """Like ``numbered``, for a stream or a sampler whose batches cannot be cut anew.
+
+    Its passes begin where those of the cursor's creator do, whose last batch has another size.
+    """
+    if size != cursor.batch_size and batches and cursor.pass_positions:
+        return numbered(pieces, size, cursor.pass_positions, batches, may_overlap=True)
+    return numbered(pieces, size, may_overlap=True)
+
+
 def numbered(
     pieces: Iterator[PositionRange],
     size: int,
     length: int | None = None,
     batches: int | None = None,
+    *,
+    may_overlap: bool = False,
 ) -> Iterator[Assignment]:
     """Yield an assignment for each batch whose first position is in ``pieces``.
 
     A batch has ``size`` positions and a pass has ``length``, so a pass's last batch may be short.
     Only the first ``batches`` batches of each pass are read and numbered, and the last of them
     stands for the rest of its pass. Positions of another node's batch count with the next one.
+
+    If nodes cut their batches in different places, those of two nodes ``may_overlap``. A batch is
+    then read by each node that has any of its positions.
     """
     length = length or size
     batches = batches or math.ceil(length / size)
@@ -248,7 +265,7 @@ def numbered(
             number = min(place // size, batches - 1)
             start = pass_number * length + number * size
             stop = (pass_number + 1) * length if number == batches - 1 else start + size
-            if position == start:
+            if position == start or (may_overlap and previous != (start, stop)):
                 previous = start, stop
                 own = [previous] if piece.is_counted else []
                 yield Assignment(pass_number * batches + number, (*skipped, *own))

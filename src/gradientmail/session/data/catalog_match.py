@@ -1,36 +1,62 @@
 """Matches a node's data against the run's catalog, to find the cursor that it can share.
 
-In doubt, data counts as the same. If different shards share a cursor, some examples repeat early.
-That is better than giving identical data two cursors, which may read it twice in the same order.
+Nodes share a cursor only if its positions stand for the same examples to all of them. In doubt,
+examples count as the same. If different shards share a cursor, some examples repeat early. That is
+better than giving identical data two cursors, which may read it twice in the same order.
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
 
-from gradientmail.exchange.catalog import CatalogEntry, DataDescription, FieldDigest
-from gradientmail.session.data.contents import digest
+from gradientmail.exchange.catalog import CatalogEntry, DataDescription
+from gradientmail.session.data.sketches import unrelated_field
+from gradientmail.upgrade import examples as upgrade
 
-FLOAT_TOLERANCE = 0.1
-"""This share of the examples may differ in a field of floats, as CPUs round differently."""
+OTHER_CUT = 1.1
+"""A sampler's seed changes its number of batches by less than this factor."""
 
 
 def partner_of(data: DataDescription, entries: Sequence[CatalogEntry]) -> CatalogEntry | None:
     """Return the catalog entry whose cursor ``data`` can share; None if it needs its own."""
-    alike = [
+    partners = (
         entry
         for entry in entries
-        if entry.data.order == data.order and is_same_data(data, entry.data)
-    ]
-    # With equal batch sizes, different draws mean different seeds or shards. With different batch
-    # sizes, the draws cannot be compared.
-    comparable = [
-        entry
-        for entry in alike
-        if (entry.data.batch_size, entry.data.ranks) == (data.batch_size, data.ranks)
-    ]
-    if comparable and data.draws:
-        alike = [entry for entry in comparable if _draws_of(entry.data) & _draws_of(data)]
-    return alike[0] if alike else None
+        if entry.data.order == data.order
+        and is_same_data(data, entry.data)
+        and _has_same_sequence(data, entry.data)
+    )
+    return next(partners, None) or upgrade.only_stream(data, entries)
+
+
+def differing_fields(ours: DataDescription, theirs: DataDescription) -> dict[str, tuple[str, str]]:
+    """Return a field that shows that the examples differ, with some of each side's bits."""
+    sketch = unrelated_field(ours.sketches, theirs.sketches)
+    return {sketch.field: (sketch.bits[:8], "other")} if sketch else {}
+
+
+def is_same_data(ours: DataDescription, theirs: DataDescription) -> bool:
+    """Whether both have the same name and length, and related examples at the same indices."""
+    if (ours.name, ours.length) != (theirs.name, theirs.length):
+        return False
+    if theirs.fields:
+        return upgrade.hashes_agree(ours, theirs)
+    # A stream is read only once, so nothing shows whether its augmentation ignores the seeds.
+    return unrelated_field(ours.sketches, theirs.sketches, may_be_random=ours.is_stream) is None
+
+
+def _has_same_sequence(ours: DataDescription, theirs: DataDescription) -> bool:
+    """Whether a position stands for the same example in two loaders of the same data and order."""
+    if ours.is_stream:
+        return not is_cut_otherwise(ours, theirs)
+    if not ours.draws:
+        return True
+    is_batched_alike = (ours.batch_size, ours.ranks) == (theirs.batch_size, theirs.ranks)
+    if is_batched_alike:
+        return bool(_draws_of(ours) & _draws_of(theirs))
+    if not theirs.rows:  # the entry does not describe its sequence
+        return True
+    their_indices = dict(theirs.indices)
+    agree = [their_indices[at] == index for at, index in ours.indices if at in their_indices]
+    return bool(agree) and all(agree)
 
 
 def _draws_of(data: DataDescription) -> set[str]:
@@ -38,50 +64,24 @@ def _draws_of(data: DataDescription) -> set[str]:
     return {data.draws, data.distinct_draws or data.draws}
 
 
-def is_same_data(ours: DataDescription, theirs: DataDescription) -> bool:
-    """Whether both have the same length, and the same name or else the same examples."""
-    if (ours.name, ours.length) != (theirs.name, theirs.length):
-        return False
-    return bool(ours.name) or _examples_agree(ours, theirs)
+def is_cut_otherwise(ours: DataDescription, theirs: DataDescription) -> bool:
+    """Whether two streams, or two samplers that are run, form their batches in different ways."""
+    if ours.is_stream:
+        # The first batch of a stream without a name or a length may be that of another shard.
+        counts_batches = ours.batch_size == 1 == theirs.batch_size and (ours.name or ours.batches)
+        has_other_rows = bool(counts_batches and theirs.rows) and ours.rows != theirs.rows
+        return ours.order != theirs.order or has_other_rows
+    if ours.indices and theirs.indices:
+        return (ours.batch_size, ours.ranks) != (theirs.batch_size, theirs.ranks)
+    sizes = (ours.batches, theirs.batches)
+    fewer, more = sorted(sizes if all(sizes) else (ours.rows, theirs.rows))
+    return ours.ranks != theirs.ranks or more > OTHER_CUT * fewer > 0
 
 
-def _examples_agree(ours: DataDescription, theirs: DataDescription) -> bool:
-    """Compare by the largest field, ignoring fields that only one side could read."""
-    compared = _compared(ours, theirs)
-    varied = [field for field in compared if field.size]
-    if not varied:
-        return all(compared.values())
-    largest = max(varied, key=lambda field: field.size)
-    if compared[largest]:
-        return True
-    # A stream is read only once, so random augmentation that we cannot seed may change its floats.
-    exact = [field for field in varied if field.kind != "floats"]
-    return not ours.length and bool(exact) and all(compared[field] for field in exact)
-
-
-def _compared(ours: DataDescription, theirs: DataDescription) -> dict[FieldDigest, bool]:
-    """For each field of ``ours`` that ``theirs`` has too, whether the two agree."""
-    if ours.uncollated and theirs.uncollated:
-        ours = replace(ours, fields=ours.uncollated)
-        theirs = replace(theirs, fields=theirs.uncollated)
-    their_hashes = {field.name: field.hashes for field in theirs.fields}
-    compared = dict[FieldDigest, bool]()
-    for field in ours.fields:
-        if field.name in their_hashes:
-            pairs = zip(field.hashes, their_hashes[field.name], strict=False)
-            unequal = [pair for pair in pairs if pair[0] != pair[1]]
-            tolerance = FLOAT_TOLERANCE if field.kind == "floats" else 0.0
-            compared[field] = len(unequal) <= tolerance * len(field.hashes)
-    if ours.fields and theirs.fields and not compared:
-        return dict.fromkeys(ours.fields, False)
-    return compared
-
-
-def differing_fields(ours: DataDescription, theirs: DataDescription) -> dict[str, tuple[str, str]]:
-    """Return the fields that both have, and whose values differ, with a hash of each side's."""
-    their_hashes = {field.name: field.hashes for field in theirs.fields}
-    return {
-        field.name: (digest(repr(field.hashes))[:8], digest(repr(their_hashes[field.name]))[:8])
-        for field, agrees in _compared(ours, theirs).items()
-        if not agrees and field.name in their_hashes
-    }
+def position_scale(old: DataDescription, new: DataDescription) -> float:
+    """Return how many positions of ``new`` make up as much of an epoch as one of ``old``."""
+    if old.pass_positions and new.pass_positions:
+        return new.pass_positions / old.pass_positions
+    if old.rows and new.rows:
+        return old.rows * old.ranks / old.batch_size / (new.rows * new.ranks / new.batch_size)
+    return 1.0

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 
 from gradientmail.exchange.catalog import DataDescription
 from gradientmail.exchange.jobs import Job
-from gradientmail.session.data.catalog_match import differing_fields
+from gradientmail.session.data.contents import digest
+from gradientmail.session.data.sketches import unrelated_field
 
 DATA_ADVICE = (
     "If the data should be the same, seed its split, sort its lists of files and labels, and use "
@@ -25,12 +26,17 @@ def data_differences(own: Job, run: Job) -> Iterator[tuple[str, str, str]]:
         if ours.order == "batches" and not is_batched_alike:
             continue
         if ours.length == theirs.length:
-            fields = [] if ours.name else list(differing_fields(ours, theirs).items())
-            for field, hashes in fields[:1]:
-                yield f"the hash of the examples' field {field!a}", *hashes
+            if sketch := unrelated_field(ours.sketches, theirs.sketches):
+                what = f"the sketch of the examples' field {sketch.field!a}"
+                yield what, _shown(ours, sketch.field), _shown(theirs, sketch.field)
         elif not _is_cut_to_batches(ours, theirs, own, run):
             name = f"the data {ours.name!r}" if ours.name else "the data"
             yield name, f"{ours.length} {ours.order}", f"{theirs.length} {theirs.order}"
+
+
+def _shown(data: DataDescription, field: str) -> str:
+    bits = "".join(sketch.bits for sketch in data.sketches if sketch.field == field)
+    return digest(bits)[:8] if bits else "missing"
 
 
 def _is_cut_to_batches(ours: DataDescription, theirs: DataDescription, own: Job, run: Job) -> bool:

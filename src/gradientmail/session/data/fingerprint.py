@@ -7,7 +7,7 @@ from typing import Any
 from gradientmail.exchange.catalog import DataDescription
 from gradientmail.session.data import samplers
 from gradientmail.session.data.parts import length_of, parts_of
-from gradientmail.session.data.probe import probe, probe_loader, spread, stable_fields
+from gradientmail.session.data.probe import probe, probe_loader, spread, stable_sketches
 
 
 def fingerprints_of(
@@ -20,7 +20,7 @@ def fingerprints_of(
     name = deal if isinstance(deal, str) else ""
     found: dict[str, DataDescription] = {}
     for number, loader in enumerate(loaders if deal else ()):
-        if data := _fingerprint(loader):
+        if data := _fingerprint(loader, is_named=bool(name)):
             found[f"{name}#{number}" if number else name] = replace(data, name=name, ranks=ranks)
     return found
 
@@ -33,11 +33,11 @@ def size_of(loader: object) -> int:
 
 def of_examples(dataset: Any, order: str = "examples") -> DataDescription:
     """Fingerprint a sequence of examples or, with that ``order``, of ``batches``."""
-    fields = probe(dataset, spread(range(len(dataset))), stable_fields)
-    return DataDescription(order, len(dataset), fields or ())
+    sketches = probe(dataset, spread(range(len(dataset))), stable_sketches)
+    return DataDescription(order, len(dataset), sketches or ())
 
 
-def _fingerprint(loader: Any) -> DataDescription | None:
+def _fingerprint(loader: Any, *, is_named: bool) -> DataDescription | None:
     if isinstance(loader, Sequence):
         return of_examples(loader, "batches") if len(loader) else None
     inner = samplers.indexed_loader(loader)
@@ -59,5 +59,5 @@ def _fingerprint(loader: Any) -> DataDescription | None:
         keys = [[key] for key in keys]  # the data set is indexed by lists
     elif inner.batch_sampler is None:
         order = "batches"
-    fields = probe_loader(inner, keys, stable_fields)
-    return DataDescription(order, len(examples), fields or (), batch_size=batch_size)
+    sketches = () if is_named else probe_loader(inner, keys, stable_sketches)
+    return DataDescription(order, len(examples), sketches or (), batch_size=batch_size)

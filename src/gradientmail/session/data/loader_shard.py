@@ -63,6 +63,11 @@ class LoaderShard:
         """The name of the data's cursor; empty while there is none."""
         return "" if self._bookmark is None else self._bookmark.assignments.cursor.name
 
+    @property
+    def is_named(self) -> bool:
+        """Whether the script has given the data a name."""
+        return bool(self._options.name)
+
     def epoch(self) -> Iterator[Any]:
         """Yield the batches of one pass, and count each as trained on by the node's next step."""
         for batch in self.uncounted_epoch():

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from gradientmail.errors import SessionClosed
+from gradientmail.errors import RunConfigMismatch, SessionClosed
 from gradientmail.events import Callback
 from gradientmail.session.data.assignments import (
     Assignment,
@@ -62,6 +62,8 @@ class Reader:
     """The batches per optimizer step. They may belong together, like the repeats of a prompt."""
     is_too_late: bool = False
     """Whether the run was finished before this loop began."""
+    epoch: int | None = None
+    """As in ``ShardOptions``."""
     number: int = 0
     """How many loaders with the same order had started in the step of the first ``join``."""
     _parted_from: tuple[Assignments, int] | None = None
@@ -74,12 +76,19 @@ class Reader:
         return 1 if self.broadcast is None else self.broadcast.ranks
 
     def find_cursor(self, query: Callable[[], CursorQuery]) -> FoundCursor:
-        """Return the cursor of the data that ``query`` describes. Only the first rank calls it."""
+        """Return the cursor of the data that ``query`` describes. Only the first rank calls it.
+
+        Raises ``RunConfigMismatch`` if the node must not read that data.
+        """
 
         def find(coordinator: ShardCoordinator) -> FoundCursor:
-            return coordinator.find_cursor(query()._replace(is_too_late=self.is_too_late))
+            asked = query()._replace(is_too_late=self.is_too_late, epoch=self.epoch)
+            return coordinator.find_cursor(asked)
 
-        return FoundCursor(*self.ask_first_rank(find))
+        cursor = FoundCursor(*self.ask_first_rank(find))
+        if cursor.refusal:
+            raise RunConfigMismatch(cursor.refusal)
+        return cursor
 
     def join(self, pairing: Pairing) -> Bookmark | None:
         """Pair with an open loader and return a bookmark; if None is returned, call ``open``."""

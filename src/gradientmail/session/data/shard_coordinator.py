@@ -14,9 +14,9 @@ from typing import Any
 from gradientmail.errors import ProtocolError
 from gradientmail.events import CursorDamaged
 from gradientmail.exchange import layout
-from gradientmail.exchange.catalog import DataDescription
+from gradientmail.exchange.catalog import CatalogEntry
 from gradientmail.exchange.cursors import Chain, Cursor, Grant
-from gradientmail.exchange.holdings import Goal
+from gradientmail.exchange.holdings import CountReason, Goal
 from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.learner.trail import Trail
 from gradientmail.node.syncer.syncer import Syncer
@@ -50,8 +50,13 @@ class ShardCoordinator:
         shared_state: SharedState,
         random: Random,
         notify: Callable[[Callable[[], None]], None],
+        *,
+        changes_data: bool = False,
     ) -> None:
-        """``notify`` schedules a function on the background thread."""
+        """``notify`` schedules a function on the background thread.
+
+        If the node ``changes_data``, its data takes the place of the run's.
+        """
         self._context = syncer.context
         self._token = syncer.token
         self._shared_state = shared_state
@@ -67,9 +72,9 @@ class ShardCoordinator:
         self._turn = asyncio.Lock()
         self._claim_seconds = deque[float](maxlen=5)
         self._queries = deque[tuple[Callable[[], Awaitable[object]], queue.SimpleQueue[Any]]]()
-        self._recognizer = Recognizer(self._context.exchange.mailbox, self._context.learner)
-        self.changes_data = False
-        """Whether the script has stated that its data takes the place of the run's."""
+        self._recognizer = Recognizer(syncer, changes_data=changes_data)
+        self._earlier: list[CatalogEntry] | None = None
+        """The catalog's entries when this node first asked for them."""
         manifest = self._context.run.manifest
         ancestors = manifest.parent.lineage if manifest.parent else ()
         self.first_run_id = ancestors[-1] if ancestors else manifest.checkpoint_id
@@ -78,17 +83,18 @@ class ShardCoordinator:
     def find_cursor(self, query: CursorQuery) -> FoundCursor:
         """Look the data up in the run's catalog. Call it on the training thread; it blocks."""
         former = query.former_name() if upgrade.may_have_cursors(self._context.run.manifest) else ""
+        if any(entry.data.fields for entry in self.earlier_entries()):
+            query = query._replace(data=replace(query.data, fields=query.former_hashes() or ()))
+        counts = self._shared_state.counts
+        query = query._replace(is_first_step=counts.step == counts.resumed_at)
         found = self._ask(partial(self._recognizer.find, query, former, self._chain))
         return found or FoundCursor(query.new_name, query.data.batch_size)
 
-    def data_of_parent(self) -> list[DataDescription]:
-        """Return the data that this fork's ancestors have read. Blocks like ``find_cursor``."""
-        is_fork = self._context.run.manifest.parent is not None
-        return (self._ask(self._recognizer.data_of_parent) or []) if is_fork else []
-
-    def goes_on_alike(self, place: str, batch: DataDescription) -> bool:
-        """Whether a stream's later batch matches the other nodes'. Blocks like ``find_cursor``."""
-        return self._ask(partial(self._recognizer.goes_on_alike, place, batch)) is not False
+    def earlier_entries(self) -> list[CatalogEntry]:
+        """Return the catalog as it was before this node read data. Blocks like ``find_cursor``."""
+        if self._earlier is None:
+            self._earlier = self._ask(self._recognizer.entries) or []
+        return self._earlier
 
     def _ask[T](self, question: Callable[[], Awaitable[T]]) -> T | None:
         """Run ``question`` on the background thread; return None if it fails or times out."""
@@ -103,14 +109,25 @@ class ShardCoordinator:
     def open(self, source: Source) -> GrantQueue:
         """Start claiming positions of ``source`` for a loader. Call it on the training thread."""
         shared_state = self._shared_state
+        if (start := self._recognizer.resumes_at.get(source.name)) is not None:
+            source = replace(source, start=start, job_positions=0)
+            self._trail.end_by_count(CountReason.OTHER_DATA)  # the former goal is out of reach
         if source.job_positions:
             self._job_cursor = self._job_cursor or source.name
-            self._trail.by_count |= source.name != self._job_cursor  # its data has changed
+            if source.name != self._job_cursor:
+                self._trail.end_by_count(CountReason.OTHER_DATA)
         grant_queue = GrantQueue(source, shared_state, self._random, self._wake)
         supplies = (one for one in shared_state.supplies if not one.is_released)
         shared_state.supplies = (*supplies, grant_queue)
         chain = self._chain(source.name)
-        self._accounts.append(Account(grant_queue, chain, next(self._loops), self._now()))
+        # A loader that follows another on the same data takes over its grant, or a script that
+        # makes one in each epoch would have an account for each epoch since the last commit.
+        former = (one for one in self._accounts.copy() if one.has_closed and not one.is_succeeded)
+        last = next((one for one in former if one.grant_queue.cursor == source.name), None)
+        if last is not None:
+            last.is_succeeded = True
+        loop = next(self._loops) if last is None else last.loop
+        self._accounts.append(Account(grant_queue, chain, loop, self._now()))
         self._wake()
         return grant_queue
 
@@ -157,6 +174,9 @@ class ShardCoordinator:
         """Write the account's next cursor record, with a random backoff after each lost race."""
         context = self._context
         grant_queue = account.grant_queue
+        if account.is_succeeded:
+            self._accounts.remove(account)
+            return
         try:
             if not account.granted and await self._comes_from_queue(grant_queue.source):
                 grant_queue.go_alone()
@@ -244,7 +264,7 @@ class ShardCoordinator:
         ledger = self._context.poller.ending.ledger
         is_fresh = bool(ledger.goals) or ledger.latest is None
         has_goal = source.job_positions and is_fresh and not source.start and ledger.total
-        if not has_goal or (source.is_stream and not source.given_name):
+        if not has_goal:
             return None
         name = digest(source.given_name)[:16] if source.given_name else ""
         return Goal((first, first + source.job_positions), name, source.is_stream)

@@ -8,11 +8,10 @@ from typing import Any
 
 from gradientmail.events import LoopCaution
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.exchange.catalog import DataDescription
-from gradientmail.exchange.fields import canonical
-from gradientmail.session.data import catalog_match, samplers
-from gradientmail.session.data.assignments import Bookmark, numbered
+from gradientmail.session.data import samplers
+from gradientmail.session.data.assignments import Bookmark, numbered_as
 from gradientmail.session.data.contents import digest
+from gradientmail.session.data.example_values import read_example
 from gradientmail.session.data.generators import RandomScope, generators_of, global_generators
 from gradientmail.session.data.grant_queue import Source
 from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
@@ -22,27 +21,24 @@ from gradientmail.session.data.passes import END, Passes
 from gradientmail.session.data.reader import Reader
 from gradientmail.session.data.recognizer import CursorQuery
 from gradientmail.session.data.set_epoch import set_stream_epoch
-from gradientmail.session.data.stream_start import StreamShape, describe_batch
+from gradientmail.session.data.stream_start import StreamShape
 
-COMPARED = (8, 64, 512)
-"""Nodes also compare these batches, since a model-generated stream starts the same everywhere."""
 SLOW_SECONDS = 30.0
-"""A node warns if skipping takes this long, and again each time the duration doubles."""
+"""A node warns if skipping has taken this long in all, and again each time that doubles."""
+SLOW_SHARE = 0.25
+"""It does not while skipping takes less than this share of its time."""
 
 
 class StreamShard(LoaderShard):
     """Yields this node's share of any iterable, by reading it and skipping other nodes' batches.
 
-    The stream keeps the node's own seeds, and shares a cursor if it turns out to match the run's
-    data. Only a stream that the user has named gets the same global seeds on all nodes. An unnamed
-    one might be an endless random stream, and every node would then generate all nodes' batches.
+    The stream gets the same global seeds on all nodes, so that a shuffle buffer or a wrapped loader
+    yields the same sequence everywhere.
     """
 
     advice = (
-        'If the stream shuffles with the global random generators, pass the same deal="name" on '
-        "every node. Otherwise use the same seed and the same number of workers and ranks on "
-        "every node; with workers or ranks, also the same batch size. If a generator wraps a "
-        "DataLoader, pass the DataLoader itself"
+        "Give the stream the same seed, and its loader the same batch size and number of workers "
+        "and ranks, on every node. If a generator wraps a DataLoader, pass the DataLoader itself"
     )
 
     def __init__(self, loader: Any, reader: Reader, options: ShardOptions) -> None:
@@ -51,6 +47,8 @@ class StreamShard(LoaderShard):
         """Whether the run has ended, or the nodes together have exhausted the stream."""
         self._has_passed_over = False
         self._slow_seconds = SLOW_SECONDS
+        self._skipping_seconds = 0.0
+        self._opened_at = time.monotonic()
         self._shape = StreamShape(loader, reader.ranks)
         batches = options.limit or length_of(loader)
         self._pairing = Pairing(BY_NUMBER, batches, is_forward_only=True, name=options.name)
@@ -60,9 +58,8 @@ class StreamShard(LoaderShard):
         self._holds_iterator = any(isinstance(part, Iterator) for part in parts)
         self._reshuffle = options.reshuffle
         self._gets_epochs = False
-        self._first_batch: DataDescription | None = None
+        self._first_batch: str | None = None
         self._has_equal_passes = False
-        self._reads_all = False
         self._seed_pass: Callable[[int], None] | None = None
         self._scope = RandomScope([])
         self._passes = Passes(self._begin_pass)
@@ -90,13 +87,13 @@ class StreamShard(LoaderShard):
     def _own_batches(self) -> Generator[Any]:
         """Yield this node's batches, with ``END`` between two passes."""
         joined = self._reader.join(self._pairing)
-        if name := self._options.name:
-            # Nodes that cannot share a cursor must get different seeds, or they would repeat data.
-            salt = digest([name, self._shape.turns, self._reader.number])
-            self._seed_pass = self._reader.pass_seeder(salt)
-            self._scope = RandomScope(global_generators())
+        name = self._options.name
+        # Two streams of one loop must not draw the same numbers.
+        salt = digest([name, self._shape.turns, self._reader.number])
+        self._seed_pass = self._reader.pass_seeder(salt)
+        self._scope = RandomScope(global_generators())
         with self._scope.entered():
-            query = self._shape.query(self._passes, name)
+            query = self._shape.query(self._passes, name, self._pairing.batches or 0)
         while query is not None and not (self.has_ended or self._passes.is_used_up):
             self._bookmark = self._open(query, joined)
             yield from self._batches_of(self._bookmark)
@@ -125,7 +122,8 @@ class StreamShard(LoaderShard):
             job_positions=self._options.epochs * (self._pairing.batches or 0) * size,
             given_name=self._options.name,
         )
-        bookmark = reader.open(cursor, source, partial(numbered, size=size), self._pairing)
+        cut = partial(numbered_as, cursor, size, self._pairing.batches)
+        bookmark = reader.open(cursor, source, cut, self._pairing)
         self._has_equal_passes |= cursor.equal_passes
         self._passes.follow(bookmark.assignments)
         return bookmark
@@ -162,15 +160,15 @@ class StreamShard(LoaderShard):
     def _read_on_to(self, wanted: int) -> Any:
         """Skip to batch ``wanted`` and return it; ``END`` if a pass or the run ends first."""
         passes = self._passes
-        began = time.monotonic()
         while True:
+            began = time.monotonic()
             if passes.can_leap(wanted) and self._may_leap():
                 passes.leap_towards(wanted)
             batch = passes.read()
             if batch is END:
                 return batch
             self._look_at(batch)
-            if passes.position > wanted or self._reads_all:
+            if passes.position > wanted:
                 return batch
             self._has_passed_over = True
             if self._reader.has_run_ended():
@@ -191,42 +189,25 @@ class StreamShard(LoaderShard):
         return all(generator.state_text() == first for generator, first in self._first_states)
 
     def _look_at(self, batch: Any) -> None:
-        """Compare a few batches with the first one, and with those of other nodes."""
+        """Note whether the second pass begins like the first."""
         passes = self._passes
         if self._first_batch is None:
-            self._first_batch = describe_batch(batch)
+            self._first_batch = digest(read_example(batch))
         elif passes.number == 1 and passes.position == passes.start + 1:
-            self._has_equal_passes = catalog_match.is_same_data(
-                describe_batch(batch), self._first_batch
-            )
-        if passes.position - 1 in COMPARED and not (passes.has_leapt or self._options.name):
-            self._compare(describe_batch(batch))
-
-    def _compare(self, batch: DataDescription) -> None:
-        """Stop sharding if a node whose stream started identically had a different batch here."""
-        coordinator = self._reader.coordinator
-        bookmark = self._bookmark
-        if coordinator is None or bookmark is None or bookmark is not bookmark.assignments.first:
-            return
-        assignments = bookmark.assignments
-        grant_queue = assignments.grant_queue
-        if grant_queue is None or grant_queue.is_released:
-            return
-        place = digest([self.name, canonical(self._first_batch), self._passes.position])
-        if not coordinator.goes_on_alike(place, batch):
-            grant_queue.go_alone()
-            # Paired loaders and ranks must all finish the current range of positions.
-            self._reads_all = self._reader.ranks == 1 and len(assignments.bookmarks) == 1
+            self._has_equal_passes = digest(read_example(batch)) == self._first_batch
 
     def _tell_if_slow(self, seconds: float, left: int) -> None:
-        if seconds >= self._slow_seconds:
-            self._slow_seconds = 2 * seconds
+        self._skipping_seconds += seconds
+        total = self._skipping_seconds
+        if total >= max(self._slow_seconds, SLOW_SHARE * (time.monotonic() - self._opened_at)):
+            self._slow_seconds = 2 * total
             self._reader.emit(
                 LoopCaution(
                     subject="slow stream",
-                    detail=f"this node has spent {seconds:.0f} s skipping batches of its stream "
+                    detail=f"this node has spent {total:.0f} s skipping batches of its stream "
                     f"that were already assigned, and has {left} more to skip",
                     advice="For a large corpus, shard its files with shared_queue instead. If the "
-                    f"stream draws random examples, pass {as_user_writes('deal=False')}",
+                    "stream draws random examples, or the model generates it, pass "
+                    + as_user_writes("deal=False"),
                 )
             )

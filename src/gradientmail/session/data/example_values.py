@@ -1,4 +1,4 @@
-"""Fingerprints examples, with one digest for each field. Nothing in this module raises.
+"""Copies numbers and text out of examples and batches, by field. Nothing in this module raises.
 
 Unreadable values, such as a date or an open file, are skipped. Of a path, only the file name
 counts, because folders differ between machines.
@@ -8,17 +8,16 @@ import itertools
 import os
 import re
 import sys
-import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from types import ModuleType
 from typing import Any
 
-from gradientmail.exchange.catalog import FieldDigest
 from gradientmail.session.data.contents import VALUES
 
 MOST_FIELDS = 32
+MOST_ROWS = 1024
 DEPTH = 4
 """Mappings and objects are searched for fields up to this depth."""
 _PATH = re.compile(r"(?:[/~][^\n]{0,999}|\S{0,999})/([^/\n]{1,255})")
@@ -29,13 +28,47 @@ type Example = dict[str, list[Value]]
 
 
 def read_example(example: object) -> Example:
-    """Copy up to about ``VALUES`` values out of each field."""
-    found: Example = {}
+    """Copy up to ``2 * VALUES`` values out of each field."""
+    return _read(fields_in(example))
+
+
+def read_rows(batch: object) -> list[Example]:
+    """Like ``read_example``, for each row of a batch, up to ``MOST_ROWS``."""
     with suppress(Exception):
-        for name, field in itertools.islice(_fields(example, "", DEPTH), MOST_FIELDS):
-            with suppress(Exception):
-                found[name] = list(itertools.islice(_values(field), 2 * VALUES))
+        if isinstance(batch, list) and batch and _are_rows(batch):
+            return list(map(read_example, batch[:MOST_ROWS]))
+    columns = dict[str, list[Any]]()
+    for name, field in fields_in(batch):
+        with suppress(Exception):  # the field has no rows
+            if not isinstance(field, (str, bytes)):
+                columns[name] = list(field[:MOST_ROWS])
+    count = max(map(len, columns.values()), default=0)
+    rows = (
+        _read((name, column[row]) for name, column in columns.items() if row < len(column))
+        for row in range(count)
+    )
+    return list(rows) or [read_example(batch)]
+
+
+def _are_rows(batch: list[Any]) -> bool:
+    """Whether a list holds examples. PyTorch's collator makes a list of columns instead."""
+    return len(batch) > MOST_FIELDS or all(
+        isinstance(row, (Mapping, str, int, float)) for row in batch
+    )
+
+
+def _read(named: Iterable[tuple[str, object]]) -> Example:
+    found: Example = {}
+    for name, field in named:
+        with suppress(Exception):
+            found[name] = list(itertools.islice(_values(field), 2 * VALUES))
     return found
+
+
+def fields_in(example: object) -> Iterator[tuple[str, Any]]:
+    """Yield the dotted name and the value of up to ``MOST_FIELDS`` fields."""
+    with suppress(Exception):
+        yield from itertools.islice(_fields(example, "", DEPTH), MOST_FIELDS)
 
 
 def _fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, object]]:
@@ -53,25 +86,31 @@ def _members(value: Any, *, is_example: bool) -> Mapping[Any, object] | None:
         return value
     if isinstance(value, (list, tuple)):
         return dict(enumerate(value)) if is_example and len(value) <= MOST_FIELDS else None
-    if isinstance(value, (int, str, os.PathLike, type, ModuleType)) or _is_array(value):
+    if isinstance(value, (int, str, os.PathLike, type, ModuleType)) or is_array(value):
         return None
     if is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in fields(value)}
     return getattr(value, "__dict__", None)
 
 
-def _is_array(value: object) -> bool:
+def is_array(value: object) -> bool:
+    """Whether ``value`` is an array of any framework, or an image."""
     return any(hasattr(value, name) for name in ("reshape", "__array__", "__array_interface__"))
+
+
+def text_of(value: str | os.PathLike[str]) -> str:
+    """Return the beginning of a text, or the file name of a path."""
+    path = _PATH.fullmatch(str(value))
+    return path[1] if path else str(value)[: 16 * VALUES]
 
 
 def _values(value: Any) -> Iterator[Value]:
     if isinstance(value, float):
-        yield float(f"{value:.2g}")  # the last digits differ between machines
+        yield float(value)
     elif isinstance(value, int):
         yield int(value)
     elif isinstance(value, (str, os.PathLike)):
-        path = _PATH.fullmatch(str(value))
-        yield path[1] if path else str(value)[: 16 * VALUES]
+        yield text_of(value)
     elif isinstance(value, bytes):
         yield from value[:: len(value) // VALUES | 1]
     elif isinstance(value, Mapping):
@@ -79,7 +118,7 @@ def _values(value: Any) -> Iterator[Value]:
     elif isinstance(value, (list, tuple)):
         for item in value:
             yield from _values(item)
-    elif _is_array(value):
+    elif is_array(value):
         yield from _values(_array_values(value))
 
 
@@ -87,28 +126,6 @@ def _array_values(value: Any) -> list[object]:
     if not hasattr(value, "reshape"):
         value = sys.modules["numpy"].asarray(value)
     flat = value.reshape(-1)
+    if len(value.shape) == 1 and isinstance(next(iter(flat[:1].tolist()), None), int):
+        return flat[: 2 * VALUES].tolist()  # a stride would skip other tokens after an insertion
     return flat[:: len(flat) // VALUES | 1].tolist()
-
-
-def field_digests(examples: Sequence[Example]) -> tuple[FieldDigest, ...]:
-    """A digest for each field of ``examples`` that has values."""
-    names = sorted({name for example in examples for name in example if example[name]})
-    return tuple(
-        _digest(name, [example.get(name, []) for example in examples])
-        for name in names[:MOST_FIELDS]
-    )
-
-
-def _digest(name: str, column: Sequence[Sequence[Value]]) -> FieldDigest:
-    texts = [ascii(values).encode() for values in column]
-    distinct = {value for values in column for value in values}
-    is_constant = len(distinct) == 1 or (len(texts) > 1 and len(set(texts)) == 1)
-    size = 0 if is_constant else len(zlib.compress(b"".join(texts)))
-    types = {type(value) for values in column for value in values}
-    if float in types:
-        kind = "floats"
-    elif str in types:
-        kind = "text"
-    else:
-        kind = "integers"
-    return FieldDigest(name, kind, size, tuple(zlib.crc32(text) % 2**16 for text in texts))
