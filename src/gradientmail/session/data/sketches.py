@@ -80,14 +80,14 @@ def unrelated_field(
     changed the others. Identifiers count only in examples that have nothing else. If the content
     ``may_be_random``, labels are enough.
     """
-    if ours and theirs and {one.field for one in ours}.isdisjoint(one.field for one in theirs):
-        return ours[0]
     their_bits = {(one.field, one.kind): one.bits for one in theirs}
     is_related = {
         one: _are_related(one.bits, their_bits[one.field, one.kind])
         for one in ours
         if (one.field, one.kind) in their_bits
     }
+    if ours and theirs and not is_related:  # the examples have different fields
+        return ours[0]
     contents = [one for one in is_related if one.kind in _CONTENTS]
     labels = [one for one in is_related if one.kind in _LABELS]
     needs_content = contents and not (may_be_random and labels)
