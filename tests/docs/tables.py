@@ -170,7 +170,8 @@ def record_fields() -> str:
         "a cursor's grant": cursors.Grant,
         "catalog entry": catalog.CatalogEntry,
         "its data": catalog.DataDescription,
-        "a field of that": catalog.FieldDigest,
+        "a sketch of that": catalog.Sketch,
+        "one of its `fields`": catalog.FieldDigest,
     }
 
     def names(kind: type, *, required: bool) -> str:

@@ -265,7 +265,7 @@ def test_a_restored_loader_goes_on_at_its_position(kind):
     stateful = pytest.importorskip("torchdata.stateful_dataloader")
     read = []
     saved = None
-    for steps in (12, 18):
+    for steps in (18, 12):
         sampler = stateful.sampler.StatefulDistributedSampler(ROWS, 1, 0)
         options = {"shuffle": {"shuffle": True}, "sampler": {"sampler": sampler}}.get(kind, {})
         loader = stateful.StatefulDataLoader(ROWS if options else files(), 2, **options)

@@ -39,7 +39,12 @@ MOST_BITS = 128
 FEWEST_BITS = 16
 """Fewer bits could not tell related data from chance."""
 GROUP = 4
-GROUP_BITS = {"class": 32, "number": 64, "id": 32}
+MOST_GROUPS = 8
+BITS_EACH = {"values": 4, "sorted": 4, "ngrams": 16, "class": 4, "number": 8, "id": 4}
+"""The bits for each pair of neighbors, or for each group up to ``MOST_GROUPS``.
+
+A few examples resemble others by chance. Their sketch is short, and so has to agree more closely.
+"""
 SIGMAS = 4
 """Related sketches agree by this many standard deviations more than random bits would."""
 BUCKETS = 1024
@@ -78,7 +83,7 @@ def unrelated_field(
 
     All labels must be related, and so must one field with content, since augmentation may have
     changed the others. Identifiers count only in examples that have nothing else. If the content
-    ``may_be_random``, labels are enough.
+    ``may_be_random``, the labels of many examples are enough.
     """
     their_bits = {(one.field, one.kind): one.bits for one in theirs}
     is_related = {
@@ -90,7 +95,8 @@ def unrelated_field(
         return ours[0]
     contents = [one for one in is_related if one.kind in _CONTENTS]
     labels = [one for one in is_related if one.kind in _LABELS]
-    needs_content = contents and not (may_be_random and labels)
+    has_many_labels = any(len(one.bits) == BITS_EACH[one.kind] * MOST_GROUPS for one in labels)
+    needs_content = contents and not (may_be_random and has_many_labels)
     if needs_content and not any(is_related[one] for one in contents):
         return contents[0]
     deciding = labels if contents or labels else is_related
@@ -107,17 +113,24 @@ def _sketched(column: _Column) -> Iterator[tuple[str, str]]:
     """Yield the kind and the bits of each sketch of a field."""
     column = _without_one_hot(column)
     if kind := _kind_of_single_values(column):
-        yield kind, _of_groups(column, kind)
+        groups = min(len(column) // GROUP, MOST_GROUPS)
+        yield kind, _of_groups(column, kind)[: max(BITS_EACH[kind] * groups, FEWEST_BITS)]
         return
     size = sum(len(value) if isinstance(value, str) else 1 for row in column for value in row)
-    bits = min(size // 2, MOST_BITS)
+    for kind, vectors in _views(column):
+        bits = min(BITS_EACH[kind] * (len(column) // 2), size // 2)
+        yield kind, _of_neighbors(vectors)[:bits]
+
+
+def _views(column: _Column) -> Iterator[tuple[str, list[_Vector]]]:
+    """Yield each kind of sketch that suits arrays or text, and the examples as its vectors."""
     types = {type(value) for row in column for value in row}
     if str not in types:
         arrays = list(map(_finite, column))
-        yield "values", _of_neighbors(list(map(_dense, arrays)))[:bits]
-        yield "sorted", _of_neighbors([_dense(_quantiles(array)) for array in arrays])[:bits]
+        yield "values", list(map(_dense, arrays))
+        yield "sorted", [_dense(_quantiles(array)) for array in arrays]
     if str in types or float not in types:
-        yield "ngrams", _of_neighbors([_ngrams(row, is_text=str in types) for row in column])[:bits]
+        yield "ngrams", [_ngrams(row, is_text=str in types) for row in column]
 
 
 def _without_one_hot(column: _Column) -> _Column:
@@ -223,7 +236,7 @@ def _of_groups(column: _Column, kind: str) -> str:
     if np.linalg.norm(centered) <= ROUNDING * np.linalg.norm(sums):
         return ""
     total = np.sum([_folded((coordinates, row), group) for group, row in enumerate(centered)], 0)
-    return _signs(total)[: GROUP_BITS[kind]]
+    return _signs(total)
 
 
 def _folded(vector: _Vector, salt: int) -> "NDArray[Any]":
