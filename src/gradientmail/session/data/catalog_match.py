@@ -27,12 +27,6 @@ def partner_of(data: DataDescription, entries: Sequence[CatalogEntry]) -> Catalo
     return next(partners, None) or upgrade.only_stream(data, entries)
 
 
-def differing_fields(ours: DataDescription, theirs: DataDescription) -> dict[str, tuple[str, str]]:
-    """Return a field that shows that the examples differ, with some of each side's bits."""
-    sketch = unrelated_field(ours.sketches, theirs.sketches)
-    return {sketch.field: (sketch.bits[:8], "other")} if sketch else {}
-
-
 def is_same_data(ours: DataDescription, theirs: DataDescription) -> bool:
     """Whether both have the same name and length, and related examples at the same indices."""
     if (ours.name, ours.length) != (theirs.name, theirs.length):
