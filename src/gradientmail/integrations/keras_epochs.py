@@ -15,7 +15,7 @@ from typing import Any, Protocol, runtime_checkable
 import keras
 from keras.src.trainers.data_adapters.py_dataset_adapter import PyDatasetAdapter
 
-from gradientmail.integrations.common.wrapping import Method, wrap
+from gradientmail.integrations.common.wrapping import Method, mute, wrap
 from gradientmail.integrations.keras_data import EpochBatches, ShardedData
 
 SPARE_EPOCHS = 100
@@ -76,7 +76,7 @@ class KerasEpochs(keras.callbacks.Callback):
                 callbacks.append(kind())
         self._begin_hooks = [(callback, callback.on_epoch_begin) for callback in callbacks]
         for callback in callbacks:
-            wrap(callback, "on_epoch_begin", lambda *_, **__: None, undo)
+            mute(callback, "on_epoch_begin", undo)
             wrap(callback, "on_epoch_end", self._end_with_runs_number, undo)
         arguments.update(
             x=self._adapter,

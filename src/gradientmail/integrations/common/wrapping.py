@@ -24,3 +24,12 @@ def wrap(owner: object, name: str, wrapper: Method, undo: ExitStack) -> None:
     else:
         undo.callback(vars(owner).pop, name, None)
     setattr(owner, name, update_wrapper(_Wrapped(wrapper, method), method))
+
+
+def mute(owner: object, name: str, undo: ExitStack) -> None:
+    """Until ``undo`` closes, let ``owner.name(...)`` do nothing."""
+    wrap(owner, name, _nothing, undo)
+
+
+def _nothing(*_: object, **__: object) -> None:
+    pass

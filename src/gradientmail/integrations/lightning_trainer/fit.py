@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.trainer_session import TrainerSession, has_ended_stage
-from gradientmail.integrations.common.wrapping import Method, wrap
+from gradientmail.integrations.common.wrapping import Method, mute, wrap
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer import run as lightning_run
 from gradientmail.integrations.lightning_trainer.best import save_best
@@ -150,7 +150,7 @@ class Fit:
 
         wrap(module, hook, end_batch, self._undo)
         for saver in savers:
-            wrap(saver, hook, lambda *_, **__: None, self._undo)
+            mute(saver, hook, self._undo)
         self.follows_module = True
 
     def _follow_run(self, trainer: Any, undo: ExitStack) -> None:
