@@ -254,6 +254,15 @@ def test_examples_stay_grouped_by_length():
     assert all([*group] == sorted(group, reverse=True) for group in groups)
 
 
+def test_groups_by_length_are_refused_at_another_batch_size():
+    def loader(size):
+        return DataLoader(ALL, size, sampler=LengthGroupedSampler(size, lengths=ALL))
+
+    life(RUN, loader(2), 4)
+    with pytest.raises(gm.RunConfigMismatch, match="group_by_length"):
+        life(RUN, loader(4), 4)
+
+
 @pytest.mark.parametrize("kind", TRAINERS_LOADERS)
 @pytest.mark.parametrize("release", ["0.5.0", "0.6.0"])
 def test_the_cursor_of_a_trainers_sampler_goes_on(release, kind, tmp_path):

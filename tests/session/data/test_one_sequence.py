@@ -121,6 +121,7 @@ def test_another_sequence_is_refused_at_the_start_and_the_advice_finishes_the_jo
 
 @pytest.mark.parametrize("is_new", [False, True], ids=["one loader", "one in each epoch"])
 @pytest.mark.parametrize("length", [120, 180, 60])
+@pytest.mark.each_value
 def test_changed_data_goes_on_at_the_position_of_the_old(length, is_new):
     def changed():
         return DataLoader(other(range(length)), 4)
@@ -145,6 +146,69 @@ def test_an_unseeded_split_is_refused_in_a_later_epoch_of_new_loaders():
     with pytest.raises(gm.RunConfigMismatch, match="seed its split"):
         job(store, split(1), epochs=4, is_new=True)
     assert len(job(store, split(0), epochs=4, is_new=True)) == 7 * 20
+
+
+@pytest.mark.parametrize("options", [{"deal": False}, {"deal": "mine", "changes": ["data"]}])
+def test_a_lone_node_finishes_the_job_with_another_deal(options):
+    store = gm.MemoryMailbox()
+    job(store, lambda: DataLoader(Sized(ROWS), 4), stop=10)
+    read = job(store, lambda: DataLoader(Sized(other(ROWS)), 4), **options)
+    assert (set(read), len(read)) == (set(other(ROWS)), 200)
+
+
+def test_a_node_that_adds_named_data_finishes_the_job_beside_the_others():
+    store = gm.MemoryMailbox()
+    job(store, lambda: DataLoader(ROWS, 4), stop=2)
+    job(store, lambda: DataLoader(other(ROWS), 4), stop=1, deal="mine", learner_id="b")
+    first, second = set(), set()
+    together(
+        lambda: first.update(job(store, lambda: DataLoader(ROWS, 4))),
+        lambda: second.update(
+            job(store, lambda: DataLoader(other(ROWS), 4), deal="mine", learner_id="b")
+        ),
+    )
+    assert (first, second) == (set(ROWS), set(other(ROWS)))
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize("sizes", [(4, 7), (7, 4)])
+@pytest.mark.each_value
+def test_data_that_is_cut_to_whole_batches_has_one_position(sizes, shuffle):
+    def loader(size):
+        return lambda: DataLoader(ROWS[: len(ROWS) // size * size], size, shuffle)
+
+    store = gm.MemoryMailbox()
+    read = job(store, loader(sizes[0]), stop=8, epochs=1) + job(store, loader(sizes[1]), epochs=1)
+    assert set(read) >= set(range(119))
+    assert len(read) < len(ROWS) + 7
+
+
+def test_a_loop_over_steps_is_refused_for_an_unseeded_split():
+    def steps(seed):
+        model = net()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        run = gm.DiLoCo.auto(sync_every=1, fragments=1, overlap_steps=0, sync_warmup=0)
+        with gm.Session(model, store, optimizer=optimizer, algorithm=run, **QUICK) as session:
+            batches = iter(session.shard(DataLoader(random.Random(seed).sample(ROWS, 80), 4)))
+            for _ in itertools.islice(session.steps(20), 5):
+                model[0].bias.sum().mul(next(batches).sum()).backward()
+                optimizer.step()
+
+    store = gm.MemoryMailbox()
+    steps(0)
+    with pytest.raises(gm.RunConfigMismatch, match="seed its split"):
+        steps(1)
+    steps(0)
+
+
+def test_a_shard_of_a_distributed_sampler_is_not_refused_in_new_loaders():
+    def loader(part):
+        sampler = data.DistributedSampler(ROWS, 2, part, shuffle=False)
+        return lambda: DataLoader(ROWS, 4, sampler=sampler)
+
+    store = gm.MemoryMailbox()
+    assert job(store, loader(0), stop=3, is_new=True) == ROWS[0:24:2]
+    assert job(store, loader(1), stop=3, is_new=True) == ROWS[1:24:2]
 
 
 def test_an_attempt_that_trained_nothing_fixes_no_data():

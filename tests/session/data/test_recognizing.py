@@ -1,6 +1,7 @@
 """Which data counts as the same, and what becomes of data that differs."""
 
 import random
+import uuid
 from types import SimpleNamespace
 
 import numpy as np
@@ -35,6 +36,20 @@ class Noisy(list):
         }
 
 
+def computed(day, dtype):
+    """It has a dated prompt, rounded inputs, a seeded augmentation and a UUID."""
+    return [
+        {
+            "row": row,
+            "prompt": f"Today is {9 + day} May. What is {row} squared?",
+            "x": INPUTS[row].to(dtype),
+            "view": INPUTS[row] + np.random.default_rng([day, row]).normal(0, 0.2),
+            "id": str(uuid.uuid4()),
+        }
+        for row in ALL
+    ]
+
+
 def second_node(store, first, second, deals=(True, True)):
     """The first batch of a node that comes after another has read two."""
     life(store, DataLoader(first, 2), 2, deals[0], learner_id="a")
@@ -61,9 +76,10 @@ def test_other_data_is_refused(first, second, message):
     [
         (table(), table(folder="/mnt/other disk"), [4, 5], False),
         (Noisy(ALL), Noisy(ALL), [4, 5], False),
+        (computed(0, torch.float32), computed(1, torch.bfloat16), [4, 5], False),
         (Stream(table()), Stream(table(range(60, 120))), [60, 61], True),
     ],
-    ids=["paths", "noise", "another stream"],
+    ids=["paths", "noise", "computed values", "another stream"],
 )
 def test_what_may_differ_in_a_correct_job_is_not_refused(first, second, read, is_told, caplog):
     assert second_node(gm.MemoryMailbox(), first, second) == read

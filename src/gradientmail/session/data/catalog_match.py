@@ -8,9 +8,11 @@ better than giving identical data two cursors, which may read it twice in the sa
 from collections.abc import Sequence
 
 from gradientmail.exchange.catalog import CatalogEntry, DataDescription
+from gradientmail.session.data.probe import probed_length
 from gradientmail.session.data.sketches import unrelated_field
 from gradientmail.upgrade import examples as upgrade
 
+TRIMMED = 0.2
 OTHER_CUT = 1.1
 """A sampler's seed changes its number of batches by less than this factor."""
 
@@ -35,6 +37,24 @@ def is_same_data(ours: DataDescription, theirs: DataDescription) -> bool:
         return upgrade.hashes_agree(ours, theirs)
     # A stream is read only once, so nothing shows whether its augmentation ignores the seeds.
     return unrelated_field(ours.sketches, theirs.sketches, may_be_random=ours.is_stream) is None
+
+
+def is_trimmed(ours: DataDescription, theirs: DataDescription) -> bool:
+    """Whether two plain loaders have the same data, but for a few examples at its end.
+
+    Some scripts cut their data to a multiple of the batch size.
+    """
+    is_plain = ours.order == theirs.order and ours.order in ("sequential", "shuffled")
+    is_close = 0 < abs(ours.length - theirs.length) < TRIMMED * theirs.length
+    return is_plain and is_close and not differing_field(ours, theirs)
+
+
+def differing_field(ours: DataDescription, theirs: DataDescription) -> str:
+    """Return a field that shows that the examples differ; empty if none does, or can."""
+    if probed_length(ours.length) != probed_length(theirs.length):
+        return ""
+    sketch = unrelated_field(ours.sketches, theirs.sketches)
+    return sketch.field if sketch else ""
 
 
 def _has_same_sequence(ours: DataDescription, theirs: DataDescription) -> bool:

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 
 from gradientmail.exchange.catalog import DataDescription
 from gradientmail.exchange.jobs import Job
+from gradientmail.session.data.catalog_match import differing_field
 from gradientmail.session.data.contents import digest
-from gradientmail.session.data.sketches import unrelated_field
 
 DATA_ADVICE = (
     "If the data should be the same, seed its split, sort its lists of files and labels, and use "
-    "the same dataset_num_proc wherever examples are packed. If this node has other data on "
-    'purpose, give that a name: deal="name". Nodes that pass the same name share their data.'
+    "the same dataset_num_proc wherever examples are packed. If this node adds data of its own, "
+    'while other nodes go on with the run\'s, give that a name: deal="name".'
 )
 """The likely causes of a difference in data. Pass it through ``as_user_writes``."""
 
@@ -25,13 +25,12 @@ def data_differences(own: Job, run: Job) -> Iterator[tuple[str, str, str]]:
             continue
         if ours.order == "batches" and not is_batched_alike:
             continue
-        if ours.length == theirs.length:
-            if sketch := unrelated_field(ours.sketches, theirs.sketches):
-                what = f"the sketch of the examples' field {sketch.field!a}"
-                yield what, _shown(ours, sketch.field), _shown(theirs, sketch.field)
-        elif not _is_cut_to_batches(ours, theirs, own, run):
+        if ours.length != theirs.length and not _is_cut_to_batches(ours, theirs, own, run):
             name = f"the data {ours.name!r}" if ours.name else "the data"
             yield name, f"{ours.length} {ours.order}", f"{theirs.length} {theirs.order}"
+        elif field := differing_field(ours, theirs):
+            what = f"the sketch of the examples' field {field!a}"
+            yield what, _shown(ours, field), _shown(theirs, field)
 
 
 def _shown(data: DataDescription, field: str) -> str:

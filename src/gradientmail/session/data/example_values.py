@@ -119,10 +119,11 @@ def _values(value: Any) -> Iterator[Value]:
         for item in value:
             yield from _values(item)
     elif is_array(value):
-        yield from _values(_array_values(value))
+        values = _array_values(value)
+        yield from values if values and type(values[0]) in (int, float) else _values(values)
 
 
-def _array_values(value: Any) -> list[object]:
+def _array_values(value: Any) -> list[Any]:
     if not hasattr(value, "reshape"):
         value = sys.modules["numpy"].asarray(value)
     flat = value.reshape(-1)

@@ -1,7 +1,7 @@
 """Decides whether data that can share no cursor of the run is a mistake. Pure functions.
 
 The job's description has only a map-style data set that lasts for all epochs. These rules cover
-streams, the order of a sampler, and loaders that are made anew in each epoch.
+streams, the order of a sampler, and loaders that the script passes later, as in each epoch.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,12 +20,13 @@ OTHER_SAMPLER = (
 OTHER_TURNS = (
     "this node's stream forms its batches differently from that of {other}, so the nodes would "
     "skip some examples and repeat others. Use the same batch size, number of workers and number "
-    'of GPUs on all nodes. If this node has other data on purpose, give that a name: deal="name".'
+    "of GPUs on all nodes. If this node adds data of its own, while other nodes go on with the "
+    'run\'s, give that a name: deal="name".'
 )
 OTHER_EXAMPLES = "this node's examples are not those that {other} has read in the same places. "
 GO_ON = (
-    "To continue the run with this node's data instead, pass {changes}. To let this node read all "
-    "of its data, pass deal=False."
+    "To continue the run with this node's data instead, stop the other nodes and pass {changes}. "
+    "If its examples are random, so that there is nothing to split, pass deal=False."
 )
 
 
@@ -34,11 +35,14 @@ def refusal(
     epoch: int | None,
     rivals: Sequence[CatalogEntry],
     trained: Callable[[str], int],
+    *,
+    must_agree: bool,
 ) -> str:
     """Return why ``data`` must not be read beside the ``rivals``; empty if it may.
 
     The ``rivals`` are the run's entries of the same name. ``epoch`` is the one that the loader was
-    made for, if any, and ``trained`` counts the positions of a cursor that the run holds.
+    made for, if any, and ``trained`` counts the positions of a cursor that the run holds. Other
+    examples are a reason only if they ``must_agree``.
     """
     if data.is_stream:
         alike = [entry for entry in rivals if entry.data.is_stream]
@@ -47,7 +51,7 @@ def refusal(
     has_cut = data.is_stream or data.draws
     if has_cut and alike and all(is_cut_otherwise(data, entry.data) for entry in alike):
         reason = OTHER_TURNS if data.is_stream else OTHER_SAMPLER
-    elif _is_other_data(data, epoch, rivals, trained):
+    elif must_agree and _is_other_data(data, epoch, rivals, trained):
         reason = OTHER_EXAMPLES + DATA_ADVICE
     else:
         return ""
@@ -74,5 +78,6 @@ def _is_other_data(
     has_one_size = theirs.length == data.length
     if epoch is not None:  # a later epoch may have new data, unless the earlier ones had not
         return has_one_size and trained(first.cursor) > theirs.pass_positions > 0
-    # A stream without a length promises no epoch, and may be this node's own shard.
-    return bool(data.batches) if data.is_stream else has_one_size and bool(theirs.fields)
+    if data.is_stream:  # without a length it promises no epoch, and may be this node's own shard
+        return bool(data.batches)
+    return has_one_size and data.order != "batches"  # each node may have shuffled into batches
