@@ -6,11 +6,9 @@ indices, such as ``("state", "exp_avg")``.
 """
 
 import math
-import sys
 from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -22,6 +20,7 @@ from gradientmail.backend.torch.samples import TENSORS, elements_of, is_capturin
 from gradientmail.backend.torch.shards import local
 from gradientmail.backend.torch.state import write
 from gradientmail.events.reporting import logger
+from gradientmail.utils.step_observer import StepObserver
 
 type Role = tuple[object, ...]
 type Pairs = list[tuple[Tensor, Tensor]]
@@ -60,10 +59,26 @@ class Optimizers:
         """By their place in ``outside``, the run's values for those that are not found yet."""
 
     def watch(self, given: Sequence[Any]) -> None:
-        """Add the ``given`` optimizers now, and any other at its first step on the model."""
+        """Add the ``given`` optimizers now, and any other at its first step on the model.
+
+        Only the given ones are hooked, if they train all parameters.
+        """
         self._add(given, [])
-        _hook_all_optimizers()
         _watching.append(ref(self, _watching.remove))
+        self._observer = StepObserver(before=self._before_step)
+        hooked = []
+        for optimizer in self._settings:
+            with suppress(AttributeError):  # a wrapper, whose inner optimizer is hooked
+                self._observer.hook(optimizer)
+                hooked.append(optimizer)
+        if self._parameters.keys() <= set(map(id, trained_by(hooked))):
+            return
+        self._observer.hook_all()
+        if given:
+            logger.info(
+                "the model has trainable parameters that are in none of the session's optimizers, "
+                "so it observes all optimizers. To avoid that, freeze them, or pass their optimizer"
+            )
 
     def _add(self, optimizers: Sequence[Any], others: Sequence["Optimizers"]) -> None:
         """Add optimizers. The parameters that belong to ``others`` are not outside."""
@@ -80,7 +95,7 @@ class Optimizers:
         for index in self.loaded.keys() & range(len(self.outside)):
             write(Place("", "", {"": self.outside[index]}, ""), self.loaded.pop(index))
 
-    def before_step(self, optimizer: Any, all_watching: Sequence["Optimizers"]) -> None:
+    def _before_step(self, optimizer: Any) -> None:
         """Before an optimizer's first step, replace the copies that it has of earlier weights."""
         if optimizer in self._stepped or is_capturing():
             return
@@ -88,7 +103,7 @@ class Optimizers:
         if optimizer not in self._copies:
             if self._parameters.keys().isdisjoint(map(id, trained_by([optimizer]))):
                 return
-            self._add([optimizer], all_watching)
+            self._add([optimizer], [each for other in _watching.copy() if (each := other())])
         samples = self._initial.items()
         if not all(torch.equal(old, elements_of(self._parameters[key])) for key, old in samples):
             for weight, copy in self._copies_in(searches=True):
@@ -267,26 +282,3 @@ def _reset(optimizer: Any, first_settings: Sequence[dict[str, Any]]) -> None:
         is_plain = type(local(value)) is Tensor and value.layout == torch.strided
         if is_plain and not is_finite([value]):
             local(value).data.nan_to_num_(0.0, 0.0, 0.0)
-
-
-@cache
-def _hook_all_optimizers() -> None:
-    """Register a global hook. It stays, since another thread may be iterating over the hooks."""
-    sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(_before_any_step)
-
-
-def _before_any_step(optimizer: Any, *_: object) -> None:
-    if _watching and not torch.compiler.is_compiling():
-        _uncompiled()(optimizer)
-
-
-@cache
-def _uncompiled() -> Any:
-    """Keep ``torch.compile`` out of the hook. This imports Dynamo, as any optimizer does."""
-    return torch.compiler.disable(_before_step)
-
-
-def _before_step(optimizer: Any) -> None:
-    all_watching = [watching for reference in _watching.copy() if (watching := reference())]
-    for watching in all_watching:
-        watching.before_step(optimizer, all_watching)

@@ -1,30 +1,25 @@
 """Passes the first steps of a model's PyTorch optimizer on to the checks that need them.
 
-A session may not know the optimizer. So one global hook sees the steps of all optimizers, and each
-session examines the first that trains its model. The hook stays, since removing it could break
-the iteration of another thread's step.
+A session may not know the optimizer, so it examines the first that trains its model.
 """
 
 import sys
-import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache
 from typing import Any
 
 from gradientmail.node.diagnostics.same_batches import FirstBatches
 from gradientmail.node.diagnostics.skipped_steps import SkippedSteps
+from gradientmail.utils.step_observer import StepObserver
 
 type StepCheck = Callable[[Sequence[Any]], bool]
 """Gets the model's trained parameters after a step. Returns whether it needs another step."""
 
-_watches: list[weakref.ref["OptimizerWatch"]] = []
-
 
 class OptimizerWatch:
-    """Checks the PyTorch optimizer that trains a session's model, through a global step hook.
+    """Checks the PyTorch optimizer that trains a session's model, while its owner keeps it alive.
 
-    The hook refers to it only weakly, so its owner must keep it alive.
+    It hooks nothing itself, since the backend has hooked the model's optimizers.
     """
 
     def __init__(
@@ -41,9 +36,15 @@ class OptimizerWatch:
         self._first_batches = first_batches
         self._check = check
         self._optimizer_id: int | None = None
-        if "torch.optim.optimizer" in sys.modules:
-            _install_hook()
-            _watches.append(weakref.ref(self, _watches.remove))
+        self._observer = StepObserver(after=self._after_step)
+
+    def _after_step(self, optimizer: Any) -> None:
+        self.skipped_steps.note_step(optimizer)
+        if self.is_waiting:
+            self.examine(optimizer)
+        if self.is_observing:
+            self.run_check(optimizer)
+            self.note_gradient(optimizer)
 
     @property
     def is_observing(self) -> bool:
@@ -81,30 +82,3 @@ class OptimizerWatch:
             if is_plain and tensor.ndim > 1 and tensor.grad.layout == torch.strided:
                 self._first_batches.add_norm(tensor.grad.detach().norm())
                 return
-
-
-@cache
-def _install_hook() -> None:
-    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(_after_step)
-
-
-def _after_step(optimizer: Any, *_: object) -> None:
-    if _watches and not sys.modules["torch"].compiler.is_compiling():
-        _uncompiled_check()(optimizer)
-
-
-@cache
-def _uncompiled_check() -> Callable[[Any], None]:
-    """Keep ``torch.compile`` out of the checks. This imports Dynamo, as any optimizer does."""
-    return sys.modules["torch"].compiler.disable(_check)
-
-
-def _check(optimizer: Any) -> None:
-    watches = [watch for reference in _watches.copy() if (watch := reference())]
-    for watch in watches:
-        watch.skipped_steps.note_step(optimizer)
-        if watch.is_waiting:
-            watch.examine(optimizer)
-        if watch.is_observing:
-            watch.run_check(optimizer)
-            watch.note_gradient(optimizer)

@@ -78,4 +78,5 @@ class SkippedSteps:
 
 
 def _is_finite(gradient: Any) -> bool:
-    return gradient is None or math.isfinite(gradient.detach().float().sum())
+    float32 = sys.modules["torch"].float32
+    return gradient is None or math.isfinite(gradient.detach().sum(dtype=float32))

@@ -12,12 +12,13 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from time import perf_counter, thread_time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from gradientmail.backend.base import Parameters
 from gradientmail.exchange.records import LoopState
 from gradientmail.node.learner.aligner import Aligner
 from gradientmail.node.learner.counts import SavedCounts
+from gradientmail.node.learner.elders import Elders
 from gradientmail.node.learner.job_end import JobEnd
 from gradientmail.node.learner.model_state import ModelState
 from gradientmail.node.learner.overrun import Overrun
@@ -32,9 +33,6 @@ from gradientmail.node.learner.step_time import LoopLoad, LoopMeter, StepTime
 from gradientmail.node.run import Fragment, Run
 from gradientmail.node.states import INTERRUPTIONS, RUN_IS_OVER, StopReason
 from gradientmail.node.timing.due import NEVER, SnapshotTimer
-
-if TYPE_CHECKING:
-    from gradientmail.node.learner.undone_weights import UndoneWeights
 
 MOST_DISCARDS = 3
 """After this many NaNs in a row, a loop no longer tries to make up for the steps that they cost."""
@@ -124,7 +122,7 @@ class Learner:
         self.step_time = StepTime()
         carries = run.carries(carry)
         self.model_state = ModelState(parameters, run, shared_state, name, now)
-        self.undone_weights: UndoneWeights | None = None
+        self.elders = Elders(shared_state, name, len(run.fragments))
         self.snapshots = Snapshots(
             parameters,
             run,
@@ -225,8 +223,6 @@ class Learner:
             raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
         with self.using_model():
             self._parameters.finish_steps()
-            if self.undone_weights is not None and self.undone_weights.wants_next_step:
-                self.undone_weights.observe(self.counts.step)
             self.note_steps(self.counts.step - self._acted_at)
             self._acted_at = self.counts.step
             entered = self._now()
@@ -337,8 +333,7 @@ class Learner:
         shared_state.exchange_share = self._busy / max(self._now() - self._began, 1e-9)
         if upcoming.round != previous.round:
             shared_state.wake()
-        is_watched = self.undone_weights is not None and self.undone_weights.wants_next_step
-        timed_at = NEVER if self.step_time.is_settled and not is_watched else step + 1
+        timed_at = NEVER if self.step_time.is_settled else step + 1
         self._act_at = min(due, self.snapshots.waits_at(), timed_at, self._overrun.warns_at)
         self._act_at_tokens = self.job_end.due_tokens()
 
@@ -349,23 +344,12 @@ class Learner:
             self._take_notice()
             if shared_state.failure is not None:
                 raise self.before_failing(shared_state.failure)
-            if shared_state.repairs or shared_state.arrivals:
-                with self.loading():
-                    _work_off(shared_state.repairs, self.aligner.repair)
-                    _work_off(shared_state.arrivals, self.aligner.align)
+            _work_off(shared_state.repairs, self.aligner.repair)
+            _work_off(shared_state.arrivals, self.aligner.align)
             self.model_state.load()
         except BaseException:  # also Ctrl-C, after which a notebook may train on
             shared_state.news = True
             raise
-
-    @contextlib.contextmanager
-    def loading(self) -> Generator[None]:
-        """Wrap a load of global weights, so that the next steps can be checked for undoing it."""
-        if self.undone_weights is not None:
-            self.undone_weights.observe(self.counts.step)
-        yield
-        if self.undone_weights is not None:
-            self.undone_weights.observe(self.counts.step)
 
     # Resuming
 
@@ -378,8 +362,6 @@ class Learner:
         """
         self.snapshots.published_at = published_at
         self._act_at = 0
-        if self.undone_weights is not None:
-            self.undone_weights.forget(step)
         self.counts.resume(step, rows)
         self._shared_state.length.resume()
 

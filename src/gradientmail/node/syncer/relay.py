@@ -109,6 +109,8 @@ class Relay:
         shared_state.usual_wait = waits.silence(durations)
         shared_state.is_ending = poller.ending.is_due
         shared_state.present = frozenset(poller.roster.present)
+        book = poller.roster.book
+        shared_state.beats = {node: book.newest_beat(node) for node in poller.roster.present}
         shared_state.records = tuple(poller.commit_log.history.values())
         if error := poller.commit_log.newer_format():
             shared_state.fail(error)

@@ -1,20 +1,20 @@
 """Observes the steps of PyTorch optimizers through their public hooks."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from functools import cache
 from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from gradientmail.backend.torch.optimizers import trained_by
 from gradientmail.backend.torch.samples import samples_of
 from gradientmail.events import LoopCaution
+from gradientmail.events.reporting import logger
 from gradientmail.session.loop import cautions
 from gradientmail.session.loop.rates import innermost, scale_rates
-from gradientmail.session.loop.unknown_average import UnknownAverage
+from gradientmail.utils.step_observer import StepObserver
 
 CONVINCING = 3
 """After this many replays in a row, every iteration without a hook counts as one."""
@@ -40,6 +40,8 @@ class ReplayDetector:
         """The longest gap between two hooks; −1 before the first hook."""
         self._replays = 0
         self._samples: list[Tensor] | None = None
+        self.has_changed = False
+        """Whether most weights have ever changed in an iteration without a hook."""
 
     def begin_iteration(self) -> None:
         """Remember the weights, if the next iteration is to be checked."""
@@ -56,11 +58,13 @@ class ReplayDetector:
     def has_replayed(self, *, is_reported: bool) -> bool:
         """End an iteration that has fired no hook, and return whether it has made a step."""
         self._gap += 1
-        if self._samples is not None and (is_reported or self._gap > LONG_GAP):
+        if self._samples is not None:
             pairs = zip(self._samples, samples_of(self._weights), strict=True)
             changes = [not torch.equal(old, new) for old, new in pairs if len(old)]
             is_step = any(changes) and 2 * sum(changes) >= len(changes)
-            self._replays = self._replays + 1 if is_step else 0
+            self.has_changed |= is_step
+            if is_reported or self._gap > LONG_GAP:
+                self._replays = self._replays + 1 if is_step else 0
         return self._replays > 0
 
 
@@ -95,8 +99,8 @@ class StepListener(Protocol):
 class OptimizerHooks:
     """Records which optimizers have stepped, and scales their learning rates and momenta.
 
-    A step of any other optimizer that trains the model is recorded too. Otherwise a script that
-    replaces its optimizer, or steps the one inside it, would lose all that it trains.
+    It hooks only these optimizers, until the weights change without them. From then on it records
+    any optimizer that trains the model, or a script that replaces its own would lose its training.
     """
 
     def __init__(
@@ -120,19 +124,19 @@ class OptimizerHooks:
         self._is_replayed = False
         self.is_reported = False
         """Whether the script calls ``Session.step``."""
-        self.average: UnknownAverage | None = None
-        """Set while the script may keep a moving average that the session does not know."""
         self._found_inf: Any = None
         self._warn = warn
         self._reported_samples: int | None = None
         self._listener = listener
         self._factor = torch.compiler.disable(listener.rate_factor)
         self._power = torch.compiler.disable(listener.momentum_power)
+        self._unscale: dict[int, Callable[[], None]] = {}
+        self._observer = StepObserver(before=self._before, after=self._after)
         with ExitStack() as undo:
+            undo.callback(self._observer.remove)
             for optimizer in map(innermost, optimizers):
                 self._register(optimizer, undo)
             self._undo = undo.pop_all()
-        _hook_all_optimizers()
 
     def _register(self, optimizer: Any, undo: ExitStack) -> None:
         earlier = _by_optimizer.get(id(optimizer))
@@ -140,10 +144,9 @@ class OptimizerHooks:
             raise ValueError("optimizer= lists the same optimizer twice")
         if earlier is not None:  # a notebook's cell is run again
             earlier.remove()
-        try:  # in this order, both of these hooks see the script's own settings
-            undo.callback(optimizer.register_step_pre_hook(self._before).remove)
-            scale_rates(optimizer, self._factor, undo, self._power)
-            undo.callback(optimizer.register_step_post_hook(self._after).remove)
+        try:  # in this order, ``_before`` sees the script's own settings
+            self._observer.hook(optimizer)
+            self._unscale[id(optimizer)] = scale_rates(optimizer, self._factor, undo, self._power)
         except AttributeError:
             raise TypeError(
                 "optimizer must be a torch.optim.Optimizer that supports step hooks, or a list of "
@@ -153,18 +156,27 @@ class OptimizerHooks:
         _by_optimizer[id(optimizer)] = self
         undo.callback(_by_optimizer.pop, id(optimizer), None)
 
-    @torch.compiler.disable
-    def _before(self, optimizer: object, *_: object) -> None:
-        self._listener.before_step(optimizer, id(optimizer) in self.stepped)
+    def _before(self, optimizer: object) -> None:
+        if id(optimizer) in self._given:
+            self._listener.before_step(optimizer, id(optimizer) in self.stepped)
 
-    @torch.compiler.disable
-    def _after(self, optimizer: object, *_: object) -> None:
+    def _after(self, optimizer: object) -> None:
+        if id(optimizer) not in self._given:
+            self._after_unknown(optimizer)
+            return
+        self._unscale[id(optimizer)]()
         self.stepped.add(id(optimizer))
         self.fired += 1
         self._found_inf = getattr(optimizer, "found_inf", None)
         self._listener.after_step(optimizer)
-        if self.average is not None and self._given <= self.stepped:
-            self.average.begin()
+
+    def _after_unknown(self, optimizer: object) -> None:
+        if self.stepped or id(optimizer) in _by_optimizer:
+            return
+        if not self._parameters.isdisjoint(map(id, trained_by([optimizer]))):
+            self.stepped.add(id(optimizer))
+            self.fired += 1
+            self._listener.after_unknown_step(optimizer)
 
     def report(self, samples: int | None) -> None:
         """Note that the script has called ``Session.step`` with these ``samples``."""
@@ -182,24 +194,20 @@ class OptimizerHooks:
         """Whether a ``GradScaler`` had a fused optimizer skip its last step. Waits for the GPU."""
         return self._found_inf is not None and bool(self._found_inf)
 
-    def note_any_step(self, optimizer: Any) -> None:
-        """Record the step that ``optimizer`` has made, if it trains the model."""
-        if not self.stepped and not self._parameters.isdisjoint(map(id, trained_by([optimizer]))):
-            self.stepped.add(id(optimizer))
-            self.fired += 1
-            if id(optimizer) not in self._given:
-                self._listener.after_unknown_step(optimizer)
-
     def end_iteration(self) -> None:
         """If the iteration has fired no hook, find out whether it has replayed a step."""
-        if self.average is not None:
-            self.average.end()
         if self.stepped or self._has_fired:
             self._replays.note_hook()
         else:
             self._is_replayed = self._replays.has_replayed(is_reported=self.is_reported)
             if self._is_replayed:
                 self._listener.after_replay()
+            if self._replays.has_changed and not self._observer.has_all:
+                self._observer.hook_all()
+                logger.info(
+                    "the weights have changed without a step of the session's optimizers, so it "
+                    "observes all optimizers from now on. If another trains the model, pass it too"
+                )
 
     def begin_iteration(self) -> None:
         """Call this after the session has counted the last step, and may have loaded weights."""
@@ -218,44 +226,12 @@ class OptimizerHooks:
         self._has_fired = True
         return True
 
-    def look_for(self, average: UnknownAverage | None) -> None:
-        """Begin to look for a moving average that the session was not given."""
-        self.average = average
-
-    def forget_average(self) -> None:
-        """Stop looking for a moving average."""
-        if self.average is not None:
-            self.average.stop()
-            self.average = None
-
     def remove(self) -> None:
         """Remove the hooks from the optimizers."""
         self._undo.close()
         self.optimizers.clear()
+        self._unscale.clear()
         self._replays = ReplayDetector(())
 
 
-def trained_by(optimizers: Iterable[Any]) -> list[torch.Tensor]:
-    """Return the parameters of all groups of the ``optimizers``."""
-    groups = (group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ()))
-    return [tensor for group in groups for tensor in group["params"]]
-
-
 _by_optimizer = WeakValueDictionary[int, OptimizerHooks]()
-
-
-@cache
-def _hook_all_optimizers() -> None:
-    """Register a global step hook.
-
-    It is never removed, since another thread's step may be iterating over the hooks.
-    """
-    register_optimizer_step_post_hook(_after_any_step)
-
-
-def _after_any_step(optimizer: Any, *_: object) -> None:
-    if torch.compiler.is_compiling() or id(optimizer) in _by_optimizer:
-        return
-    for reference in _by_optimizer.valuerefs():
-        if hooks := reference():
-            hooks.note_any_step(optimizer)

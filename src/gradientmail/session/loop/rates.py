@@ -61,10 +61,11 @@ def scale_rates(
     factor: Callable[[], float],
     undo: ExitStack,
     power: Callable[[], float] | None = None,
-) -> None:
+) -> Callable[[], None]:
     """Let each step of ``optimizer`` apply the present ``factor``, until ``undo`` closes.
 
     The momentum is raised to the present ``power``, which by default is the factor's square.
+    Returns a function that puts the script's values back, for a hook that runs before these do.
     """
     optimizer = innermost(optimizer)  # the wrappers call no hooks
     power = power or (lambda: max(factor(), 1.0) ** 2)
@@ -75,6 +76,7 @@ def scale_rates(
         undo.callback(optimizer.register_step_pre_hook(scaling.before_step).remove)
         saving = optimizer.register_state_dict_post_hook(scaling.with_own_values, prepend=True)
         undo.callback(saving.remove)
+    return scaling.restore
 
 
 def _ignore(*arguments: object) -> None:

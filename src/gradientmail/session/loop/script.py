@@ -7,16 +7,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gradientmail.backend.torch.optimizers import trained_by
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local
 from gradientmail.events import Callback, LoopCaution
 from gradientmail.exchange.jobs import Settings
 from gradientmail.session.loop.ema import MovingAverage, statistics_of
-from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, StepListener, trained_by
+from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, StepListener
 from gradientmail.session.loop.rates import kind_of
 from gradientmail.session.loop.schedulers import Schedulers
 from gradientmail.session.loop.settings import lasting_settings, model_settings, schedule_settings
-from gradientmail.session.loop.unknown_average import UnknownAverage
 
 STILL_AT_RATE_0 = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 """These optimizers leave the weights alone if their learning rate is 0. Others may not."""
@@ -33,7 +33,6 @@ class Script:
         scheduler: object,
         ema: object,
         ema_decay: float | None,
-        follow_copies: bool,
         listener: StepListener,
         emit: Callback,
     ) -> None:
@@ -50,7 +49,6 @@ class Script:
         self.optimizer_kind = kind_of(_listed(optimizer))
         self.schedulers = Schedulers(_listed(scheduler))
         self.ema = None if ema is None else MovingAverage(model, ema, ema_decay, emit)
-        self._seeks_average = ema is None and follow_copies
         self.is_released = False
         self._model = model
         self._emit = emit
@@ -85,14 +83,10 @@ class Script:
         return settings | (lasting_settings(self.hooks.optimizers) if has_optimizers else {})
 
     @contextmanager
-    def joining(self, *, has_length: bool) -> Generator[None]:
-        """Wrap the loading of the run's weights. Only a loop that ``has_length`` takes ``ema=``."""
-        unknown = UnknownAverage(self._model) if self._seeks_average and has_length else None
+    def joining(self) -> Generator[None]:
+        """Wrap the loading of the run's weights."""
         with nullcontext() if self.ema is None else self.ema.following_join():
             yield
-        if unknown is not None:
-            unknown.note_joined()
-        self.hooks.look_for(unknown)
         self.hooks.begin_iteration()
 
     def drop_gradients(self) -> None:
@@ -123,7 +117,6 @@ class Script:
     def release(self) -> None:
         """Release all but the optimizers, so that the script can free its model."""
         self.is_released = True
-        self.hooks.forget_average()
         self._model = nn.Module()
         self._trained_modules.clear()
         self._kept.clear()
