@@ -19,14 +19,12 @@ class WithCopy(torch.optim.SGD):
         super().__init__(parameters, lr=RATE)
         self.kind = kind
         self.count = 0
-        copies = [weight.detach().clone() for weight in self.param_groups[0]["params"]]
-        self.copies = (lambda: copies) if kind == "hidden" else copies
+        self.copies = [weight.detach().clone() for weight in self.param_groups[0]["params"]]
 
     @torch.no_grad()
     def step(self):
         self.count += 1
-        copies = self.copies() if self.kind == "hidden" else self.copies
-        for weight, copy in zip(self.param_groups[0]["params"], copies, strict=True):
+        for weight, copy in zip(self.param_groups[0]["params"], self.copies, strict=True):
             if self.kind == "lookahead":
                 weight.sub_(RATE * weight.grad)
                 if self.count % 3 == 0:
@@ -89,13 +87,11 @@ def test_a_copy_follows_another_nodes_progress(kind, mailbox):
     assert (model.bias - moved).min() > -0.1
 
 
-def test_a_hidden_copy_raises_in_the_first_steps_unless_that_is_turned_off(mailbox):
+def test_a_copy_stays_as_it_is_if_following_is_turned_off(mailbox):
     model = linear(1)
-    optimizer = WithCopy(model.parameters(), "hidden")
-    with pytest.raises(ValueError, match="follow_copies=False"):
-        train(model, optimizer, mailbox, 20, rescue_dir=None)
-    assert optimizer.count < 4
-    train(model, optimizer, mailbox, 8, follow_copies=False)
+    optimizer = WithCopy(model.parameters(), "masters")
+    train(model, optimizer, mailbox, 1, follow_copies=False)
+    torch.testing.assert_close(optimizer.copies[0], linear(1).weight, rtol=0, atol=0.02)
 
 
 class InGroups(torch.optim.SGD):

@@ -79,7 +79,7 @@ class StepObserver:
 
     def _use(self, optimizer: Any, register: Callable[[], list[Any]]) -> None:
         with _lock:
-            hooks = _hooks.get(optimizer) or _Hooks(register())
+            hooks = _hooks[optimizer] if optimizer in _hooks else _Hooks(register())
             hooks.users += 1
             _hooks[optimizer] = hooks
         self._undo.callback(_release, weakref.ref(optimizer), hooks)

@@ -15,6 +15,10 @@ from torch.utils.data import DataLoader
 
 BATCH_SIZE = 2
 RATE = 0.05
+WARMUP = 3
+TURN = 6
+"""The global step at which a script stops stepping its warmup."""
+EPOCH_TURN = 2
 ROWS = torch.randn(200, 3, generator=torch.Generator().manual_seed(0))
 
 
@@ -43,9 +47,14 @@ class Habits:
     """The steps of a process that its ``GradScaler`` skips."""
     waits_for_update: bool = one_of(False, True)
     """Whether the scheduler is left alone in such a step."""
+    missed_calls: tuple[int, ...] = one_of((), (2,), (4,), (3, 9), (), ())
+    """The steps of a process in which it leaves the scheduler alone, since the scale has grown."""
     schedule: str = one_of(
-        "exponential", "none", "per epoch", "one cycle", "sequential", "lambda", "by hand", "both"
+        *("exponential", "none", "per epoch", "one cycle", "sequential", "lambda", "by hand"),
+        *("both", "warmup ends", "first epoch", "turns", "epoch turns"),
     )
+    drops_last: bool = one_of(False, False, False, True)
+    """Whether its loader has a short batch more, at which the script leaves the pass."""
     updates_twice: bool = one_of(False, False, False, True)
     cap: str = one_of("none", "break before", "break after", "islice", "none", "none", "none")
     """How the script leaves each pass, if its loader has five times that many ``batches``."""
@@ -82,6 +91,29 @@ class Habits:
         return self.loop != "steps"
 
     @property
+    def has_epoch_scheduler(self):
+        return self.schedule in ("per epoch", "both", "first epoch", "epoch turns")
+
+    @property
+    def has_warmup(self):
+        """Whether the script steps a warmup for a while. It then misses no call."""
+        return self.schedule in ("warmup ends", "first epoch", "turns")
+
+    @property
+    def left_out_calls(self):
+        """The steps of a process in which it does not step its schedulers."""
+        if self.has_warmup:
+            return set()
+        missed = self.missed_calls if self.updates == 1 else ()
+        return {*missed, *(self.overflows if self.waits_for_update else ())}
+
+    @property
+    def has_short_batch(self):
+        """A script that finds its last batch by the loader's length cannot drop it."""
+        is_by_length = self.steps_on_rest and not self.steps_after_pass
+        return self.drops_last and self.has_epochs and not (self.is_capped or is_by_length)
+
+    @property
     def resumes_range(self):
         """Whether a script that resumes begins its range after the checkpoint."""
         return self.resumes == "model and range"
@@ -92,7 +124,7 @@ class Habits:
 
         A per-epoch scheduler needs a fourth, to be recognized before the first epoch ends.
         """
-        steps = 4 if self.schedule in ("per epoch", "both") else 3
+        steps = 4 if self.has_epoch_scheduler else 3
         has_room = self.batches >= steps * self.accumulation
         return self.cap != "none" and self.has_epochs and has_room
 
@@ -104,7 +136,7 @@ class Habits:
     @property
     def examples(self):
         """The size of the data set."""
-        return BATCH_SIZE * self.batches * (5 if self.is_capped else 1)
+        return BATCH_SIZE * self.batches * (5 if self.is_capped else 1) + self.has_short_batch
 
     @property
     def steps_on_rest(self):
@@ -207,7 +239,9 @@ class Process:
         self.scaler = torch.amp.GradScaler("cpu", enabled=bool(habits.overflows))
         self.by_step = self._step_schedulers()
         self.by_epoch = []
-        if habits.schedule in ("per epoch", "both"):
+        if habits.schedule == "epoch turns":
+            self.by_epoch.append(schedulers.LinearLR(self.optimizer, 0.1, total_iters=EPOCH_TURN))
+        if habits.has_epoch_scheduler:
             self.by_epoch.append(schedulers.ExponentialLR(self.optimizer, 0.7))
         self.schedulers = self.by_step + self.by_epoch
         self.session = NoSession()
@@ -242,11 +276,34 @@ class Process:
                 return [schedulers.OneCycleLR(optimizer, RATE, total, cycle_momentum=False)]
             case "lambda":
                 return [schedulers.LambdaLR(optimizer, lambda step: 1 / (1 + step))]
+            case "warmup ends":
+                return [schedulers.LinearLR(optimizer, 0.1, total_iters=WARMUP)]
+            case "first epoch":
+                steps = min(WARMUP, self.habits.batches // self.habits.accumulation)
+                return [schedulers.LinearLR(optimizer, 0.1, total_iters=steps)] if steps else []
+            case "turns":
+                decay = schedulers.CosineAnnealingLR(optimizer, 2 * total, eta_min=RATE / 10)
+                return [decay, schedulers.LinearLR(optimizer, 0.1, total_iters=WARMUP)]
             case "sequential":
                 warmup = schedulers.LinearLR(optimizer, 0.1, total_iters=5)
                 decay = schedulers.CosineAnnealingLR(optimizer, total, eta_min=RATE / 10)
                 return [schedulers.SequentialLR(optimizer, [warmup, decay], [5])]
         return []
+
+    def _due_after_step(self, step):
+        match self.habits.schedule:
+            case "warmup ends" if step >= TURN:
+                return []
+            case "first epoch" if self.epoch:
+                return []
+            case "turns":
+                return [self.by_step[step < TURN]]
+        return [] if self.tries in self.habits.left_out_calls else self.by_step
+
+    def _due_after_epoch(self):
+        if self.habits.schedule == "epoch turns":
+            return [self.by_epoch[self.epoch >= EPOCH_TURN]]
+        return self.by_epoch
 
     def weights(self):
         return nn.utils.parameters_to_vector(self.model.parameters()).detach()
@@ -261,7 +318,7 @@ class Process:
         self.checkpoint = {
             "next": number + 1,
             "epochs": self.epoch + 1 if self.habits.has_epochs else 0,
-            "schedule": self.by_step[0].last_epoch // self.habits.updates if self.by_step else 0,
+            "schedule": sum(each.last_epoch for each in self.by_step) // self.habits.updates,
             "weights": self.weights(),
             "states": copy.deepcopy([each.state_dict() for each in self._stateful()]),
             "session": self.session.state_dict() if has_state else None,
@@ -318,7 +375,7 @@ class Process:
             self._look(loader, "no_grad first", "eval first", "peek")
             self._train_on(loader)
             self._look(loader, "afterwards")
-            for scheduler in self.by_epoch:
+            for scheduler in self._due_after_epoch():
                 scheduler.step()
             self.save(number)
             if self._stops(self.epoch + 1, habits.epochs):
@@ -331,6 +388,8 @@ class Process:
         batches = itertools.islice(loader, cap if habits.cap == "islice" else None)
         for count, numbers in enumerate(batches, 1):
             if habits.cap == "break before" and count - 1 == cap:
+                break
+            if len(numbers) < BATCH_SIZE:
                 break
             self._backward(numbers)
             counter = self.own_batches if habits.has_global_counter else count
@@ -366,7 +425,7 @@ class Process:
             for _ in range(habits.accumulation // per_step):
                 self._backward(next(batches))
             if done % per_step == 0:
-                self._step()
+                self._step(done // per_step - 1)
                 stops = self._stops(done, total)
                 if self.tries % 3 == 0 or done == total:
                     self.save(number)
@@ -408,7 +467,8 @@ class Process:
         rows = ROWS[numbers]
         self.scaler.scale((self.model(rows) - rows[:, :1].sin()).square().mean()).backward()
 
-    def _step(self):
+    def _step(self, number=None):
+        """A loop over steps knows the step's ``number`` without asking the session."""
         habits = self.habits
         step = self.session.global_step
         skips = self.skips, self.last_skips, self.tries
@@ -429,9 +489,8 @@ class Process:
             with self.optimizer.register_step_pre_hook(note):  # it runs after the session's
                 self.scaler.step(self.optimizer)
             self.scaler.update()
-            if not (overflows and habits.waits_for_update):
-                for scheduler in self.by_step:
-                    scheduler.step()
+            for scheduler in self._due_after_step(step if number is None else number):
+                scheduler.step()
         self.optimizer.zero_grad()
         is_idle = self.has_ended_run if overflows else not self.updates[-1].rate
         if not is_idle:

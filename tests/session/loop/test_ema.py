@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from tests.session.loop.scripts import ROWS, Script, one_epoch, run_at
+from tests.session.loop.scripts import ROWS, Script, one_epoch, run_at, together
 from tests.session.ranks.launch import on_ranks
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -107,3 +107,45 @@ def test_a_sharded_average_follows_the_run_after_an_evaluation(tmp_path):
     run_at(30, 48, store=tmp_path)
     left = on_ranks(2, rank_evaluates_between_steps, tmp_path)
     assert left == pytest.approx([0.95**48] * 2, rel=1e-3)
+
+
+def with_teacher():
+    """The teacher is a part of the model, and mirrors only its first layer."""
+    script = Script()
+    student = torch.nn.Linear(4, 6)
+    teacher = torch.nn.Linear(4, 6).requires_grad_(False)
+    teacher.weight.fill_(MARK)
+    script.model = torch.nn.Sequential(student, torch.nn.Linear(6, 1))
+    script.model[1].teacher = teacher
+    script.optimizer = torch.optim.SGD(script.model.parameters(), 0.001)
+    return script
+
+
+def teach(script, session, meet=lambda: None, stop=None):
+    """Return the share of its initial value that the teacher has kept."""
+    student, teacher = script.model[0], script.model[1].teacher
+    loader = session.shard(script.loader)
+    for _ in session.epochs(8):
+        meet()
+        for rows in loader:
+            script.step(rows)
+            teacher.weight.lerp_(student.weight.detach(), 0.03)
+            if session.global_step == stop:
+                return None
+    return teacher.weight.mean().item() / MARK
+
+
+def test_a_teacher_in_the_model_gets_the_steps_of_all_nodes():
+    options = {"ema": lambda script: script.model[1].teacher, "ema_decay": 0.97}
+    first, second = together(teach, with_teacher(), with_teacher(), **options)
+    assert first == second
+    assert 0.97**106 < first < 0.97**86
+
+
+def test_a_late_node_takes_a_teacher_in_the_model_from_the_run():
+    store = gm.MemoryMailbox()
+    for stop in (40, None):
+        script = with_teacher()
+        with script.session(store, ema=script.model[1].teacher, ema_decay=0.97) as session:
+            left = teach(script, session, stop=stop)
+    assert left == pytest.approx(0.97**96, rel=1e-3)

@@ -309,7 +309,9 @@ def test_a_node_that_leaves_its_epochs_early_cannot_join_another():
     store = gm.MemoryMailbox()
     first, second = Script(batch_size=2), Script(batch_size=2)
     first.scheduler, second.scheduler = linear(first, 48), linear(second, 48)
-    with first.session(store, scheduler=first.scheduler, learner_id="a") as session:
+    with first.session(
+        store, scheduler=first.scheduler, learner_id="a", lease_every=0.2
+    ) as session:
         loader = session.shard(first.loader)
         next(iter(session.epochs(6)))
         with (

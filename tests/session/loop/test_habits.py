@@ -4,6 +4,7 @@
 compares the learning rate at each global step, the examples trained on, and the saved models.
 """
 
+import math
 import threading
 import time
 from collections import Counter
@@ -13,7 +14,7 @@ from dataclasses import replace
 import pytest
 import torch
 from hypothesis import given, settings
-from tests.session.loop.habits import Habits, Handover, Process, all_habits
+from tests.session.loop.habits import EPOCH_TURN, Habits, Handover, Process, all_habits
 
 import gradientmail as gm
 from gradientmail.session.session import worker_of
@@ -50,6 +51,7 @@ def run_on(store, process, name, nodes=1):
         manual_lr=process.habits.schedule == "by hand",
         algorithm=algorithm,
         learner_id=name,
+        restart=True,
         callbacks=[process.events.append],
         poll_interval=0.01,
     )
@@ -74,18 +76,18 @@ def trained(process):
 def unevenness(habits, processes):
     """How much more often one example was trained on than another."""
     counts = Counter(number for each in processes for batch in each.examples for number in batch)
-    visits = [counts[number] for number in range(habits.examples)]
+    visits = [counts[number] for number in range(habits.examples - habits.has_short_batch)]
     return max(visits) - min(visits)
 
 
 # What holds for each node
 
 
-def check_node(habits, process):
+def check_node(habits, process, unseen):
     everything = list(range(habits.examples))
     assert all(seen == everything for seen in process.evaluations), "an evaluation is partial"
     check_cautions(habits, process)
-    check_rates(habits, process)
+    check_rates(habits, process, unseen)
 
 
 def check_cautions(habits, process):
@@ -99,18 +101,28 @@ def check_cautions(habits, process):
     assert all(map(expected.get, subjects)), f"a correct port is warned: {subjects}"
 
 
-def check_rates(habits, process):
-    """Each update has the rate that the plain script has at its global step, and in its epoch."""
-    plain = Process(replace(habits, overflows=(), stop="never")).run()
+def check_rates(habits, process, unseen):
+    """Each update has the rate that the plain script has at its global step, and in its epoch.
+
+    Schedulers that take turns may do so late, by the steps in a row that were ``unseen`` by it.
+    """
+    plain = Process(replace(habits, overflows=(), missed_calls=(), stop="never")).run()
     planned = {(update.step, update.repeat): update for update in plain.updates}
     restored = process.restored or {"schedule": 0, "epochs": 0}
-    decay = process.by_epoch[0].gamma if process.by_epoch else 1
+
+    def epoch_factor(epoch):
+        if habits.schedule != "epoch turns":
+            return 0.7**epoch if habits.has_epoch_scheduler else 1
+        return (0.1 + 0.9 * min(epoch / EPOCH_TURN, 1)) * 0.7 ** max(epoch - EPOCH_TURN, 0)
 
     def rates_at(step, update):
         """A checkpoint that is ahead of the run waits for it, or goes back."""
         for theirs in (planned[step, update.repeat], planned[max(step, ahead), update.repeat]):
-            yield theirs.rate * decay ** (max(update.epoch, restored["epochs"]) - theirs.epoch)
+            epoch = max(update.epoch, restored["epochs"])
+            for late in range(late_epochs + 1):
+                yield theirs.rate * epoch_factor(max(epoch - late, 0)) / epoch_factor(theirs.epoch)
 
+    late_epochs = math.ceil(unseen / habits.epoch_steps) if habits.schedule == "epoch turns" else 0
     ahead = min(restored["schedule"], habits.steps - 1)
     updates = [update for update in trained(process) if is_step_known(habits, process, update)]
     steps = [update.step for update in updates if not update.repeat]
@@ -119,7 +131,9 @@ def check_rates(habits, process):
     assert before_end == sorted(set(before_end)), f"the global step does not grow: {steps}"
     for update in updates:
         # A scheduler may be left alone in a skipped step, on this node or on the one before it.
-        held = len(habits.overflows) * (1 + process.is_late) if habits.waits_for_update else 0
+        held = len(habits.left_out_calls) * (1 + process.is_late)
+        if habits.schedule == "turns" or habits.missed_calls:
+            held += unseen
         # A pass that is left right after a skipped step seems not to have used its last batch.
         hidden = update.last_skips if habits.is_capped else 0
         if update.step + hidden < habits.steps:
@@ -146,10 +160,10 @@ def is_step_known(habits, process, update):
 # What holds for the run
 
 
-def check_run(habits, store, processes, *, fewer, more):
+def check_run(habits, store, processes, *, fewer, more, unseen=0):
     """All nodes together make the plain script's steps, or this many ``fewer`` or ``more``."""
     for process in processes:
-        check_node(habits, process)
+        check_node(habits, process, unseen)
     if habits.stop == "never":
         excess = sum(each.steps for each in processes) - Process(habits).run().steps
         assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
@@ -220,14 +234,12 @@ def can_resume(habits, checkpoint):
         return False
     if not habits.is_capped or checkpoint["epochs"] >= 3:
         return True
-    restores_two_epochs = checkpoint["epochs"] == 2 and habits.schedule in ("per epoch", "both")
+    restores_two_epochs = checkpoint["epochs"] == 2 and habits.has_epoch_scheduler
     return not (habits.resumes_range or restores_two_epochs)
 
 
 def check_in_turn(habits):
     """One node leaves, and another continues the run, perhaps from its checkpoint."""
-    if habits.steps == 1 and not habits.has_epochs:  # nothing is left for the second node
-        return
 
     def leave(process):
         may_leave = not habits.crashes or process.session.rounds_seen >= 0
@@ -236,8 +248,6 @@ def check_in_turn(habits):
 
     store = gm.MemoryMailbox()
     first = run_on(store, Process(habits, before_batch=leave), "a")
-    if habits.steps_on_rest and first.skips and first.tries - first.skips < 2:
-        return  # the first node has seen too few steps to tell whole ones from short ones
     second = Process(habits, is_late=True)
     if habits.resumes != "no" and can_resume(habits, first.checkpoint):
         second.load(first.checkpoint)
@@ -295,8 +305,6 @@ def run_together(habits, store, *, is_late):
 
 def check_together(habits, *, is_late=False):
     """Several nodes share the steps and the data, and end with one model."""
-    if habits.steps == 1 and not habits.has_epochs:  # its only step number is the idle last one
-        return
     store = gm.MemoryMailbox()
     habits = replace(habits, cap="none")  # nodes that share a run refuse it
     processes = run_together(habits, store, is_late=is_late)
@@ -306,7 +314,7 @@ def check_together(habits, *, is_late=False):
     # Nodes make only whole steps of an epoch's batches. Of step numbers, the last is idle.
     has_rest = habits.batches % habits.accumulation > 0
     fewer = habits.epochs * has_rest if habits.has_epochs else 1
-    check_run(habits, store, processes, fewer=fewer, more=more)
+    check_run(habits, store, processes, fewer=fewer, more=more, unseen=lag)
     for process in processes:  # one may end the run before the others have seen its last steps
         if habits.accumulation == 1 or habits.steps > 2 * habits.nodes:  # else it is never learned
             check_last_step(habits, process, fewer=fewer + lag)

@@ -55,7 +55,9 @@ def test_another_optimizer_counts_if_it_trains_the_model(is_replaced):
                     script.step(rows)
             if is_replaced:
                 script.optimizer = torch.optim.Adam(script.model.parameters())
-    assert (steps_in(script.events), session.progress) == (18, 1)
+    # The new optimizer is hooked once the weights have shown its steps, which takes two of them.
+    assert steps_in(script.events) == 18 - 2 * is_replaced
+    assert (session.global_step, session.progress) == (18, 1)
     assert script.cautions() == ["optimizer"] * is_replaced
 
 

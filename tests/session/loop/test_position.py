@@ -2,12 +2,13 @@
 
 import itertools
 import math
+import shutil
 from collections import Counter
 
 import pytest
 import torch
 from tests.session.loop.scripts import ROWS, Script, commit, run_at, together, values
-from torch.optim.lr_scheduler import ExponentialLR
+from torch.optim.lr_scheduler import ExponentialLR, StepLR
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
@@ -185,60 +186,79 @@ HABITS = [
 def test_a_node_with_a_lone_nodes_habit_cannot_join_another(train, remedy):
     store = gm.MemoryMailbox()
     first, second = Script(), Script()
-    with first.session(store, learner_id="a") as session:
+    with first.session(store, learner_id="a", lease_every=0.2) as session:
         next(session.steps(48, samples=8, every=()))
         with pytest.raises(RuntimeError, match=remedy), second.session(store) as other:
             train(second, other)
     assert len(second.rates) <= 3
 
 
-@pytest.mark.parametrize(("train", "remedy"), HABITS)
-def test_after_a_restart_only_a_habit_that_spoils_the_rate_is_refused(train, remedy):
+@pytest.mark.parametrize("train", [own_counter, unknown_scheduler, unstated_numbers])
+def test_a_lone_node_with_a_habit_may_restart(train):
     script = Script()
     session = script.session(run_at(30, 48))
-    if train is unstated_numbers:
-        train(script, session)
-        assert (len(script.rates), script.cautions()) == (18, ["every"])
-    else:
-        with pytest.raises(RuntimeError, match=remedy), session:
-            train(script, session)
+    train(script, session)
+    assert (len(script.rates), len(script.cautions()), session.progress) == (18, 1, 1)
 
 
-def test_a_node_that_began_alone_raises_before_it_skips_a_number():
+def test_a_nodes_own_killed_process_is_no_other_node(tmp_path):
+    """Its lease has another name, and looks as if it had just been renewed."""
+    run_at(30, 48, store=tmp_path / "run")
+    with Script().session(tmp_path / "run", learner_id="killed") as session:
+        next(session.steps(48, samples=8, every=()))
+        shutil.copytree(tmp_path / "run", tmp_path / "after the kill")
+    script = Script()
+    session = script.session(tmp_path / "after the kill", lease_every=0.2, lease_timeout=1)
+    live = []
+    for _ in session.steps(48, samples=8):
+        script.step()
+        live.append(worker_of(session).run_state.live)
+    assert (len(script.rates), script.cautions(), session.progress) == (18, ["every"], 1)
+    assert live[0] == 1  # it has waited to see whether the other is alive
+
+
+def test_the_arrival_of_another_node_never_fails_the_first():
     store = gm.MemoryMailbox()
     first, second = Script(), Script()
     run = gm.DiLoCo(2, 1, flush_on_close=True)
     numbers = []
-
-    def train(session):
+    with (
+        second.session(store, algorithm=run, learner_id="b") as other,
+        first.session(store, algorithm=run) as session,
+    ):
         for step in session.steps(10**6):
             numbers.append(step)
             first.step()
             if step == 0:
                 next(others := other.steps(10**6, every=()))
-            if worker_of(session).run_state.live > 1:
-                second.step()
-                next(others)
-
-    with (
-        second.session(store, algorithm=run, learner_id="b") as other,
-        pytest.raises(RuntimeError, match="every="),
-        first.session(store, algorithm=run) as session,
-    ):
-        train(session)
-    assert numbers == list(range(len(numbers)))
+            second.step()
+            next(others)
+            if step > len(numbers) + 4:
+                break
+    assert first.cautions() == ["every"]
 
 
-@pytest.mark.parametrize("manual_lr", [False, True])
-def test_steps_of_different_sizes_are_reported_if_the_rate_may_follow_them(manual_lr):
-    script = Script(batch_size=2)
-    session = script.session(gm.MemoryMailbox(), manual_lr=manual_lr)
-    loader = session.shard(script.loader)
-    for _ in session.epochs(2):
-        for index, rows in enumerate(loader):
-            if index % 3:
-                script.step(rows)
-    assert script.cautions() == ["uneven steps"] * manual_lr
+def test_a_late_habit_ends_only_the_newcomer_which_keeps_its_steps():
+    """The session was not given a scheduler that first lowers the rate after 20 of its calls."""
+    store = gm.MemoryMailbox()
+    scripts = Script(), Script()
+
+    def node(script, session, meet):
+        scheduler = StepLR(script.optimizer, 20)
+        try:
+            for _ in session.steps(100, samples=8, every=()):
+                meet()
+                script.step()
+                scheduler.step()
+        except RuntimeError as error:
+            return str(error)
+        return session.progress
+
+    results = together(node, *scripts, store=store, lease_every=0.2)
+    results.remove(1)
+    assert "came first finish the run" in results[0]
+    assert min(len(script.rates) for script in scripts) == 21
+    assert sum(len(script.rates) for script in scripts) <= 101
 
 
 @pytest.mark.parametrize("batches", [24, 22])
@@ -255,18 +275,14 @@ def test_a_script_that_steps_on_each_epochs_first_batch_has_the_plain_global_ste
     assert all(script.rates)
 
 
-def test_the_scheduler_of_an_unknown_optimizer_is_refused_after_a_restart():
+def test_the_scheduler_of_an_unknown_optimizer_is_reported():
     script = Script()
     session = script.session(run_at(30, 48))
     with_decay(script)
-
-    def train():
-        for _ in session.steps(48, samples=8, every=()):
-            script.step()
-            script.scheduler.step()
-
-    with pytest.raises(RuntimeError, match="scheduler="), session:
-        train()
+    for _ in session.steps(48, samples=8, every=()):
+        script.step()
+        script.scheduler.step()
+    assert script.cautions() == ["optimizer", "scheduler"]
 
 
 @pytest.mark.parametrize("reads_again", [False, True])

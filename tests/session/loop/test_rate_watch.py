@@ -14,7 +14,7 @@ def test_a_step_of_two_updates_may_be_repeated_at_the_end_of_a_schedule(is_by_ha
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), 0.1)
     scheduler = OneCycleLR(optimizer, 0.1, 20)
     warned = []
-    watch = RateWatch(Schedulers([scheduler]), warned.append)
+    watch = RateWatch(Schedulers([scheduler]), lambda habit, _: warned.append(habit))
     for repeat in range(3):
         move_to(scheduler, 17, scheduler.step)
         watch.before_step(optimizer, is_idle=False)

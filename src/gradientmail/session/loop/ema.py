@@ -21,6 +21,11 @@ from gradientmail.events.reporting import logger
 WATCHED_STEPS = 128
 """The script's own updates are observed for at most this many steps, as that waits for the GPU."""
 
+_MISMATCH = (
+    "ema must hold the parameters of the model or of exactly one module in it, or the trainable "
+    "ones, in the same order. The shapes of its {} tensors do not fit that"
+)
+
 
 class MovingAverage:
     """Advances the script's EMA of the weights over the steps that other nodes make.
@@ -37,7 +42,6 @@ class MovingAverage:
                 "ema must be the averaged copy of the model, a list of its parameters, or a "
                 f"function that returns such a list, not a {type(average).__name__}"
             )
-        self._model = model
         modules = [module for module in (model, average) if isinstance(module, nn.Module)]
         self._reshard = resharding(nn.ModuleList(modules))
         """After an evaluation, FSDP2 still shows whole tensors. All ranks must call this."""
@@ -53,15 +57,21 @@ class MovingAverage:
         self._owed = 0.0
         """The other nodes' steps that are not applied yet."""
         self._reshard()
-        self._pairs()
+        averaged = _tensors_of(self._current())
+        own = set(map(id, model.parameters()))
+        self.is_in_model = not own.isdisjoint(map(id, averaged))
+        """Whether it is a frozen part of the model, and so is also copied between the nodes."""
+        self._averaged_part = _original_of(averaged, model)
+        """The model, or the module in it whose parameters the average mirrors."""
 
     @contextmanager
     def following_join(self) -> Generator[None]:
-        """If the EMA equals the model, keep the two equal while the run's weights are loaded."""
+        """If the EMA equals the model, keep the two equal, unless the run has an EMA of its own."""
         self._reshard()
         is_copy = all(torch.equal(old, new.to(old)) for old, new in self._pairs())
+        before = sample_of([old for old, _ in self._pairs()])
         yield
-        if is_copy:
+        if is_copy and torch.equal(before, sample_of([old for old, _ in self._pairs()])):
             for old, new in self._pairs():
                 old.copy_(new)
 
@@ -139,29 +149,51 @@ class MovingAverage:
                 old.lerp_(new.to(old), 1 - self._decay**self._owed)
             self._owed = 0.0
 
+    def _current(self) -> Any:
+        """The average as a module, or as its tensors."""
+        average: Any = self._average
+        return average() if callable(average) and not isinstance(average, nn.Module) else average
+
     def _pairs(self) -> list[tuple[Tensor, Tensor]]:
         """Pair each EMA tensor that training changes with the model's corresponding tensor."""
-        average: Any = self._average
-        if callable(average) and not isinstance(average, nn.Module):
-            average = average()
-        averaged = list(average.parameters() if isinstance(average, nn.Module) else average)
-        weights = list(self._model.parameters())
-        if len(averaged) != len(weights):
-            weights = [weight for weight in weights if weight.requires_grad]
-        if _shapes(averaged) != _shapes(weights):
-            raise ValueError(
-                "ema must hold the model's parameters, or its trainable ones, in the same order. "
-                f"The shapes of its {len(averaged)} tensors match neither"
-            )
+        average = self._current()
+        averaged = _tensors_of(average)
+        weights = _mirrored(averaged, self._averaged_part)
+        if weights is None:
+            raise ValueError(_MISMATCH.format(len(averaged)))
         pairs: list[tuple[Tensor, Tensor]] = [
             pair for pair in zip(averaged, weights, strict=True) if pair[1].requires_grad
         ]
         if isinstance(average, nn.Module):
             old_buffers = statistics_of(average)
-            new_buffers = statistics_of(self._model)
+            new_buffers = statistics_of(self._averaged_part)
             if _shapes(old_buffers) == _shapes(new_buffers):
                 pairs += zip(old_buffers, new_buffers, strict=True)
         return [(old.detach(), new.detach()) for old, new in pairs]
+
+
+def _tensors_of(average: Any) -> list[Tensor]:
+    return list(average.parameters() if isinstance(average, nn.Module) else average)
+
+
+def _mirrored(averaged: list[Tensor], module: nn.Module) -> list[Tensor] | None:
+    """Return the module's parameters or its trainable ones, whichever have the average's shapes."""
+    weights: list[Tensor] = list(module.parameters())
+    if len(averaged) != len(weights):
+        weights = [weight for weight in weights if weight.requires_grad]
+    return weights if _shapes(averaged) == _shapes(weights) else None
+
+
+def _original_of(averaged: list[Tensor], model: nn.Module) -> nn.Module:
+    """Return the model or its one trained module that the average mirrors, such as a student."""
+    found: dict[tuple[int, ...], nn.Module] = {}
+    for module in model.modules():
+        weights = _mirrored(averaged, module) or []
+        if any(weight.requires_grad for weight in weights):
+            found[tuple(map(id, weights))] = module  # the innermost has no teacher's statistics
+    if len(found) != 1:
+        raise ValueError(_MISMATCH.format(len(averaged)))
+    return found.popitem()[1]
 
 
 def _shapes(tensors: Iterable[object]) -> list[object]:

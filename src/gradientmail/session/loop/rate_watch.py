@@ -18,7 +18,8 @@ class RateWatch:
     It compares the rate of each optimizer's first parameter group from one step to the next.
     """
 
-    def __init__(self, schedulers: Schedulers, warn: Callable[[LoopCaution], None]) -> None:
+    def __init__(self, schedulers: Schedulers, warn: Callable[[LoopCaution, bool], None]) -> None:
+        """``warn`` also gets whether the rate has changed within an epoch."""
         self._schedulers = schedulers
         self._warn = warn
         self._last: dict[int, tuple[object, list[int]]] = {}
@@ -45,11 +46,11 @@ class RateWatch:
         if rate == last_rate or is_idle:
             return
         if key not in self._schedulers.steered and _has_scheduler(optimizer):
-            self._warn(cautions.UNKNOWN_SCHEDULER)
+            self._warn(cautions.UNKNOWN_SCHEDULER, is_within_pass)
         elif is_within_pass and positions == last_positions:
             self._changed_by_hand.add(key)
             if was_changed:  # once may be a plateau
-                self._warn(cautions.OWN_COUNTER)
+                self._warn(cautions.OWN_COUNTER, is_within_pass)
 
     def after_step(self, optimizer: Any) -> None:
         """Note the rate again, since the optimizer may adapt it, or update twice in a step."""

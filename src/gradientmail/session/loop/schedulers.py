@@ -1,8 +1,8 @@
 """Places learning-rate schedulers where one machine would have them, for trainers and loops.
 
 A trainer has stated its schedule's length, so ``RunSchedule`` places it by the run's progress. A
-loop keeps stepping its ``Schedulers``, and the *pace* of one is how far an optimizer step moves it.
-Its position is ``offset + pace · steps`` or, if its pace is 0, ``offset + epochs``.
+loop keeps stepping its ``Schedulers``. For each step or epoch that it skips, they repeat what the
+script has done in the last one.
 """
 
 import copy
@@ -12,13 +12,14 @@ import operator
 import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
+from gradientmail.exchange.records import LoopState
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop.rates import innermost
 
@@ -108,8 +109,51 @@ class _Saved(NamedTuple):
     groups: list[tuple[dict[str, Any], dict[str, Any]]]
 
 
+@dataclass
+class Course:
+    """A scheduler's position, if the script goes on as in its last step and its last epoch.
+
+    The position is ``offset + shift + pace · steps + epoch_pace · epochs``. When the script changes
+    a pace, the first two change with it, so that the position stays continuous.
+    """
+
+    pace: int = 0
+    epoch_pace: int = 1
+    """Until an epoch has ended, a scheduler that no step moves is taken to be one for epochs."""
+    offset: int = 0
+    shift: float = 0.0
+    """The part of the offset that stems from steps, and so depends on a node's batch size."""
+    undecided_since: int | None = None
+    """The steps that were made when the script departed from its pace, until its next step."""
+
+    def at(self, steps: int, epochs: int) -> int:
+        """Return the position after this many steps and epochs."""
+        return self.offset + round(self.shift) + self.pace * steps + self.epoch_pace * epochs
+
+    def note_step(self, move: int, steps: int, epochs: int) -> None:
+        """Follow the script, which has made this ``move`` in the last of these ``steps``.
+
+        One departure may be a missed call, or the end of a warmup. Only the next step shows which,
+        so the steps that are skipped until then get the move of that one.
+        """
+        if self.undecided_since is not None:
+            self.pace = max(move, 0)
+            self.shift += move - self.pace * (self.undecided_since + 1)
+            self.undecided_since = None
+        elif move != self.pace:
+            self.shift += self.pace * (steps - 1) + move
+            self.pace = 0
+            self.undecided_since = steps
+            self.change_epoch_pace(0, epochs)
+
+    def change_epoch_pace(self, pace: int, since: int) -> None:
+        """Let each epoch after the first ``since`` have this ``pace``."""
+        self.offset += (self.epoch_pace - pace) * since
+        self.epoch_pace = pace
+
+
 class Schedulers:
-    """The schedulers that were passed to ``Session``, with the pace and the offset of each.
+    """The schedulers that were passed to ``Session``, with the ``Course`` of each.
 
     Its truth value is False if none of them counts steps, which ``ReduceLROnPlateau`` does not.
     """
@@ -130,9 +174,14 @@ class Schedulers:
         ]
         self.steered = {id(innermost(scheduler.optimizer)) for scheduler in found}
         """The ``id`` of each optimizer that has one of the schedulers."""
-        self.paces = (0,) * len(self._counting)
-        self.offsets = self.paces
+        self._courses = [Course() for _ in self._counting]
+        self._order = list(range(len(self._counting)))
+        """Their indices, in the order of their turns. Most change the rate that another has set."""
         self.knows_paces = not self._counting
+        self._knows_epoch_paces = False
+        self._job_steps = 0.0
+        self._has_other_steps = False
+        """Whether the size of a step has changed since the last one."""
         self.follows = False
         """Whether they are placed. Until the node skips, they stay where the script has them."""
         self._before = self.positions()
@@ -155,33 +204,111 @@ class Schedulers:
         """Whether the script has moved a scheduler since ``take_moves`` or the last placing."""
         return self.positions() != self._before
 
-    def adopt(self, paces: Sequence[int], offsets: Sequence[int]) -> None:
-        """Take over what another node has found, if it has as many schedulers."""
-        if len(paces) == len(offsets) == len(self._counting):
-            self.paces = tuple(paces)
-            self.offsets = tuple(offsets)
-            self.knows_paces = self.follows = True
+    def adopt(self, state: LoopState) -> None:
+        """Continue the courses of another node, if it has as many schedulers."""
+        count = len(self._counting)
+        if not len(state.paces) == len(state.offsets) == count:
+            return
+        self._courses = [
+            Course(pace, int(not pace), offset)
+            for pace, offset in zip(state.paces, state.offsets, strict=True)
+        ]
+        for course, shift in zip(self._courses, state.shifts, strict=False):
+            course.shift = shift
+        for course, pace in zip(self._courses, state.epoch_paces, strict=False):
+            course.epoch_pace = pace
+        if sorted(state.order) == sorted(self._order):
+            self._order = list(state.order)
+        self._job_steps = state.iterations / state.accumulation
+        self._knows_epoch_paces = bool(state.epoch_paces)
+        self.knows_paces = self.follows = True
 
-    def learn(self, moves: tuple[int, ...], *, is_whole: bool, is_sure: bool) -> bool:
-        """Take a step's ``moves`` as the paces. Return False if they contradict earlier ones.
+    def needs_epoch_before(self, states: Sequence[LoopState]) -> bool:
+        """Whether a late node with the run's ``states`` cannot tell what an epoch's end does."""
+        is_open = (len(each.paces) > 1 and not each.epoch_paces for each in states[-1:])
+        return self.has_foreign or (any(is_open) and 0 in states[-1].paces)
 
-        A step ``is_whole`` if it has the usual iterations. Unless the node ``is_sure`` of its
-        paces, the newest step counts.
+    def described_in(self, state: LoopState) -> LoopState:
+        """Return ``state`` with the courses, for ``adopt``."""
+        courses = self._courses
+        if not self.knows_paces:
+            return state
+        return replace(
+            state,
+            paces=tuple(course.pace for course in courses),
+            offsets=tuple(course.offset for course in courses),
+            shifts=tuple(round(course.shift) for course in courses),
+            epoch_paces=tuple(course.epoch_pace for course in courses if self._knows_epoch_paces),
+            order=tuple(self._order),
+        )
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the script's last step has departed from a pace."""
+        return any(course.undecided_since is not None for course in self._courses)
+
+    def expects(self, moves: tuple[int, ...] | None) -> bool:
+        """Whether a step with these ``moves`` changes no course."""
+        return moves == tuple(course.pace for course in self._courses) and not self.is_undecided
+
+    def set_job_steps(self, steps: float) -> None:
+        """Convert the courses to a job of this many steps, as for another batch size."""
+        if self._job_steps not in (0, steps):
+            self._has_other_steps = True
+            for course in self._courses:
+                course.shift *= steps / self._job_steps
+        self._job_steps = steps
+
+    def note_step(self, moves: tuple[int, ...], steps: int, epochs: int, *, is_sure: bool) -> None:
+        """Follow the ``moves`` of an ordinary step, the last of these ``steps``.
+
+        Unless the node ``is_sure`` of the size of a step, another pace corrects the earlier one.
         """
-        if not is_whole:
-            if not self.knows_paces:  # the script may have moved them in skipped steps too
-                self.paces = tuple(min(move, 1) for move in moves)
-            return True
-        if is_sure and self.knows_paces and list(map(bool, moves)) != list(map(bool, self.paces)):
-            return False
-        self.paces = moves
+        is_sure &= not self._has_other_steps
+        for index, (course, move) in enumerate(zip(self._courses, moves, strict=True)):
+            if not self.knows_paces and (move or not course.pace):
+                self._assume(course, move)
+            elif course.pace and move > 0 and not is_sure:
+                course.pace = move
+            else:
+                if move and not course.pace:
+                    self._begin_turn(index)
+                course.note_step(move, steps, epochs)
         self.knows_paces = True
-        return True
+        self._has_other_steps = False
+
+    def note_odd_step(self, moves: tuple[int, ...]) -> None:
+        """Note the ``moves`` of a step of unusual size, if nothing better is known."""
+        for course, move in zip(self._courses, moves, strict=True):
+            if not self.knows_paces:  # the script may have moved it in skipped steps too
+                self._assume(course, min(move, 1))
+
+    def _assume(self, course: Course, pace: int) -> None:
+        """Take it that the script has had this ``pace`` since the job's start."""
+        course.pace = max(pace, 0)
+        if pace or not self._knows_epoch_paces:
+            course.epoch_pace = int(not pace)
+
+    def note_epochs(self, moves: tuple[int, ...], first: int, stop: int) -> None:
+        """Follow the ``moves`` that the script has made between its passes in two epochs."""
+        for index, (course, move) in enumerate(zip(self._courses, moves, strict=True)):
+            if course.pace or course.undecided_since is not None:
+                continue  # the move belongs to a step after the pass
+            is_by_number = move == stop - first  # ``step`` may get the epoch's number
+            pace = max(move, 0) if self.knows_paces and not is_by_number else int(move > 0)
+            if pace and not course.epoch_pace:
+                self._begin_turn(index)
+            course.change_epoch_pace(pace, first)
+        self._knows_epoch_paces = True
+
+    def _begin_turn(self, index: int) -> None:
+        self._order.remove(index)
+        self._order.append(index)
 
     def measure_offsets(self, steps: int, epochs: int) -> None:
         """Note that the schedulers are where they belong after this many steps and epochs."""
-        moves = (pace * steps if pace else epochs for pace in self.paces)
-        self.offsets = tuple(map(operator.sub, self.positions(), moves))
+        for course, position in zip(self._courses, self.positions(), strict=True):
+            course.offset += position - course.at(steps, epochs)
 
     def begin_to_follow(self) -> None:
         """From now on, place the schedulers in each step."""
@@ -210,10 +337,10 @@ class Schedulers:
         keeps room for one more step, since it raises beyond its end.
         """
         targets = []
-        for scheduler, pace, offset in zip(self._counting, self.paces, self.offsets, strict=False):
-            target = offset + (pace * steps if pace else epochs)
+        for scheduler, course in zip(self._counting, self._courses, strict=True):
+            target = course.at(steps, epochs)
             if isinstance(scheduler, OneCycleLR):
-                target = min(target, scheduler.total_steps - max(pace, 1))
+                target = min(target, scheduler.total_steps - max(course.pace, 1))
             targets.append(max(target, 0))
         if self.positions() == targets:
             self._before = targets
@@ -221,17 +348,18 @@ class Schedulers:
         saved = self._saved
         if saved and any(map(operator.gt, self.positions(), map(max, targets, saved.positions))):
             self._restore(saved)
-        for scheduler, target in zip(self._counting, targets, strict=True):
-            if position_of(scheduler) != target:
-                move_to(scheduler, target, scheduler.step)
+        for index in self._order:
+            scheduler = self._counting[index]
+            if position_of(scheduler) != targets[index]:
+                move_to(scheduler, targets[index], scheduler.step)
         self._before = self.positions()
         return self._before != targets
 
     def place_at_end(self, steps: int) -> None:
         """Move the schedulers that count steps on to the job's end, for a last checkpoint."""
-        for scheduler, pace, offset in zip(self._counting, self.paces, self.offsets, strict=False):
-            target = min(offset + pace * steps, getattr(scheduler, "total_steps", math.inf))
-            if pace and position_of(scheduler) < target:
+        for scheduler, course in zip(self._counting, self._courses, strict=True):
+            target = min(course.at(steps, 0), getattr(scheduler, "total_steps", math.inf))
+            if course.pace and position_of(scheduler) < target:
                 move_to(scheduler, int(target), scheduler.step)
 
     def _save(self) -> None:
@@ -261,6 +389,8 @@ class Schedulers:
         """Drop the schedulers, and with them their optimizers."""
         for held in (self.all, self._plateaus, self._counting, self._positions):
             held.clear()
+        self._courses.clear()
+        self._order.clear()
         self._saved = None
 
 

@@ -86,6 +86,10 @@ class BatchReader[T]:
         """The batches that were taken from ``_batches``."""
         self._uncounted = 0
         self._spares: Generator[T] | None = None
+        self._full_size = _batch_size_of(loader)
+        self._has_had_full_batch = False
+        self.is_batch_short = False
+        """Whether the last batch was an epoch's last one, with fewer examples than the others."""
 
     def describe(self, *, is_lasting: bool = True) -> LoopData:
         """Return the loader's sizes."""
@@ -121,6 +125,7 @@ class BatchReader[T]:
 
     def draw(self, *, is_idle: bool) -> T:
         """Return the node's next batch or, for an idle step, one that uses up no data."""
+        self.is_batch_short = False
         if not is_idle:
             if self._spares is not None:
                 self._close_spares()
@@ -199,8 +204,17 @@ class BatchReader[T]:
         if batch is not _END:
             self._drawn += 1
             self._uncounted += 1
+            self._note_size(samples_or_one(batch))
             note_batch(self._loop.lifecycle.worker, batch, loader_shard)
         return batch
+
+    def _note_size(self, samples: int) -> None:
+        """A batch's first axis need not count its examples, so its size must fit the loader's."""
+        full = self._full_size
+        self._has_had_full_batch |= samples == full
+        if samples < full:
+            is_rest = 1 < samples == _examples_in(self.loader) % full
+            self.is_batch_short = self._has_had_full_batch or is_rest
 
     def _unsharded(self) -> Generator[T]:
         """Yield the loader's own batches. One that keeps its position gets it back afterwards."""
@@ -221,6 +235,14 @@ class BatchReader[T]:
         if self._spares is not None:
             self._spares.close()
             self._spares = None
+
+
+def _batch_size_of(loader: Any) -> int:
+    """The examples in a full batch; 0 if the loader does not say."""
+    if isinstance(loader, Sequence):
+        return samples_or_one(loader[0])
+    batch_sampler = getattr(indexed_loader(loader) or loader, "batch_sampler", None)
+    return getattr(batch_sampler, "batch_size", None) or 0
 
 
 def _examples_in(loader: Any) -> int:

@@ -6,13 +6,37 @@ short one is no accumulation: ``if index % 4 == 0`` makes its first step after o
 """
 
 import math
-from collections import Counter
+from collections import Counter, deque
 from dataclasses import replace
 
 from gradientmail.session.loop.timeline import Rest, Timeline
 
+RECENT_STEPS = 64
 MOST_UNUSUAL = 16
-"""No ``GradScaler`` lengthens more gaps than this, and more than a quarter of all."""
+"""No ``GradScaler`` lengthens more of the recent gaps than this."""
+
+
+class StepCount:
+    """Counts the job's optimizer steps where the timeline cannot, as they have no one size.
+
+    It counts the node's own steps. Skipped iterations count as steps of the recent size.
+    """
+
+    def __init__(self, position: int, steps: float, gap: float) -> None:
+        """The job has had these ``steps`` at this ``position``, of ``gap`` iterations each."""
+        self._position = position
+        self._steps = steps
+        self._gaps = deque([gap], MOST_UNUSUAL)
+
+    def before(self, position: int) -> float:
+        """Return the steps at ``position``, at which one of this node's steps begins or ends."""
+        return self._steps + (position - self._position) * len(self._gaps) / sum(self._gaps)
+
+    def add(self, position: int, gap: int) -> None:
+        """Count a step of ``gap`` iterations, which ends at ``position``."""
+        self._steps = self.before(position - gap) + 1
+        self._position = position
+        self._gaps.append(max(gap, 1))
 
 
 class StepPattern:
@@ -35,7 +59,9 @@ class StepPattern:
         self._gaps = Counter[int]()
         self._measured: int | None = None
         """What the open iterations count as in ``_gaps``, if not as ``gap``."""
-        self._unusual = 0
+        self._unusual = deque[bool](maxlen=RECENT_STEPS)
+        self.varies = False
+        """Whether the script's steps have no one size."""
         self._carried_at = 0
         """The accumulation under which a step seemed to have batches of two epochs."""
 
@@ -43,11 +69,6 @@ class StepPattern:
     def is_known(self) -> bool:
         """Whether the accumulation is more than a guess."""
         return self.is_stated or self._smallest > 0
-
-    @property
-    def varies(self) -> bool:
-        """Whether the script's steps have no one size."""
-        return self._unusual > max(MOST_UNUSUAL, self.steps / 4)
 
     def fitted(self, timeline: Timeline, position: int, *, has_epochs: bool) -> Timeline:
         """Return the timeline that agrees with a step at ``position``. It may be called again."""
@@ -105,7 +126,9 @@ class StepPattern:
 
     def end_step(self, accumulation: int) -> None:
         """Note that the open iterations have made a step."""
-        self._unusual += self.open > accumulation
+        is_short = 0 < (self._measured or 0) < accumulation
+        self._unusual.append(is_short or self.open > accumulation)
+        self.varies |= self._unusual[-1] and sum(self._unusual) > MOST_UNUSUAL
         if measured := self.gap if self._measured is None else self._measured:
             self._gaps[measured] += 1
         self.steps += 1

@@ -39,7 +39,7 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
         clock = loop.start_clock(data)
         shift_seeds(clock.run_state)
     if intervals is None and not clock.is_over:
-        clock.habits.note(cautions.UNSTATED_NUMBERS)
+        clock.note_habit(cautions.UNSTATED_NUMBERS)
     loop.note_begun()
     clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
     clock.refresh()

@@ -37,6 +37,7 @@ class TrainingPass:
         self.iterations = 0
         self.steps = 0
         self._is_in_iteration = False
+        self._has_dropped = False
         self._length_reads = reader.length_reads
         self._ends_by_data = not (is_lasting or reader.options.name) and clock.is_from_start
         reader.begin_pass(
@@ -47,7 +48,7 @@ class TrainingPass:
     def has_trained(self) -> bool:
         """Whether the script has made an optimizer step, or has tried to."""
         script = self._loop.script
-        if self.steps or (self._is_in_iteration and script.hooks.stepped):
+        if self.steps or self._has_dropped or (self._is_in_iteration and script.hooks.stepped):
             return True
         accumulates = self.batches < (self.reader.accumulation or 0)
         return self.is_complete and (accumulates or script.schedulers.have_moved())
@@ -134,6 +135,22 @@ class TrainingPass:
         clock.begin_iteration(is_missed=self.is_missed)
         self._is_in_iteration = True
         return batch
+
+    @property
+    def may_drop_batch(self) -> bool:
+        """Whether the script holds an epoch's last, short batch, and has made no step on it."""
+        is_short = self._is_in_iteration and self.reader.is_batch_short
+        return is_short and not self._loop.script.hooks.stepped
+
+    def drop_batch(self) -> None:
+        """Count that batch as done. Leaving the pass at it is ``drop_last``, written by hand."""
+        has_stepped = self.clock.end_iteration(is_overdue=True)  # if it was counted before
+        if not has_stepped:
+            self.clock.drop_batch()
+        self._is_in_iteration = False
+        self._has_dropped = True
+        self.iterations += 1
+        self.steps += has_stepped
 
     def end_iteration(self) -> None:
         """Count the iteration. After a step, skip what the other nodes have done meanwhile."""

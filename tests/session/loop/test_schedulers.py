@@ -1,0 +1,196 @@
+"""Schedulers follow the script: on any node, the rates are those of one machine."""
+
+import itertools
+
+import pytest
+import torch
+from tests.session.loop.scripts import ROWS, Script, commit, together, values
+from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR, LinearLR, MultiStepLR
+from torch.optim.swa_utils import SWALR
+from torch.utils.data import DataLoader
+
+import gradientmail as gm
+from gradientmail.session.loop.schedulers import Course
+
+pytestmark = pytest.mark.filterwarnings("ignore:Detected call of")
+
+EPOCHS = 8
+AS_THEY_ARE = gm.DiLoCo(4, 1, flush_on_close=True)
+"""Under these options, the run scales no rate."""
+
+
+def swa(optimizer):
+    """PyTorch's recipe. Returns the schedulers, and those that are due after a step or epoch."""
+    decay, average = CosineAnnealingLR(optimizer, EPOCHS), SWALR(optimizer, 0.001, anneal_epochs=3)
+    return [average, decay], lambda *_: [], lambda epoch: [average if epoch > 2 else decay]
+
+
+def warmup_that_ends(optimizer):
+    warmup = LinearLR(optimizer, 0.1, total_iters=20)
+    return [warmup], lambda _, step: [warmup] * (step <= 20), lambda _: []
+
+
+def warmup_for_one_epoch(optimizer):
+    """As in torchvision's detection."""
+    decay, warmup = MultiStepLR(optimizer, [3, 6]), LinearLR(optimizer, 0.001, total_iters=11)
+    return [decay, warmup], lambda epoch, _: [warmup] * (epoch == 0), lambda _: [decay]
+
+
+def taking_turns(optimizer):
+    decay = CosineAnnealingLR(optimizer, 80, eta_min=0.002)
+    warmup = LinearLR(optimizer, 0.1, total_iters=16)
+    return [decay, warmup], lambda _, step: [warmup if step <= 16 else decay], lambda _: []
+
+
+def missed_call(optimizer):
+    """As when the scale of a ``GradScaler`` has grown."""
+    decay = CosineAnnealingLR(optimizer, 96)
+    return [decay], lambda _, step: [decay] * (step != 20), lambda _: []
+
+
+HABITS = [swa, warmup_that_ends, warmup_for_one_epoch, taking_turns, missed_call]
+
+
+class Job(Script):
+    """Eight epochs of twelve steps, which record their rates by epoch and global step."""
+
+    def __init__(self, habit, **options):
+        super().__init__(**options)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.01)
+        self.schedulers, self.after_step, self.after_epoch = habit(self.optimizer)
+        self.used = {}
+
+    def train(self, session=None, meet=lambda: None, stop=None):
+        loader = session.shard(self.loader) if session else self.loader
+        for epoch in session.epochs(EPOCHS) if session else range(EPOCHS):
+            meet()
+            for rows in loader:
+                self.step(rows)
+                step = session.global_step if session else len(self.rates)
+                if self.rates[-1]:
+                    self.used[epoch, step] = self.rates[-1]
+                for scheduler in self.after_step(epoch, step):
+                    scheduler.step()
+                if step == stop:
+                    return self.used
+            for scheduler in self.after_epoch(epoch):
+                scheduler.step()
+        return self.used
+
+
+@pytest.mark.parametrize("handover", [7, 12, 30, 66])
+@pytest.mark.parametrize("habit", HABITS)
+@pytest.mark.pairwise
+def test_a_late_node_has_one_machines_rates(habit, handover):
+    store = gm.MemoryMailbox()
+    used = {}
+    for stop in (handover, None):
+        job = Job(habit)
+        with job.session(store, scheduler=job.schedulers, algorithm=AS_THEY_ARE) as session:
+            used |= job.train(session, stop=stop)
+    assert used == pytest.approx(Job(habit).train())
+    assert job.cautions() == []
+
+
+@pytest.mark.parametrize("habit", HABITS)
+def test_nodes_that_train_together_have_one_machines_rates(habit):
+    plain = Job(habit).train()
+    jobs = Job(habit), Job(habit)
+    # A node that skips the step of a turn, or of the missed call, makes it later or not at all.
+    shifts = range(-4, 2) if habit in (taking_turns, missed_call) else [0]
+    by_step = {step: rate for (_, step), rate in plain.items()}
+    for used in together(Job.train, *jobs, scheduler=lambda job: job.schedulers):
+        assert 30 < len(used) < 66
+        for (epoch, step), rate in used.items():
+            step = min(step, 12 * epoch + 12)
+            expected = [by_step.get(step + shift) for shift in shifts]
+            assert rate in map(pytest.approx, expected), (epoch, step)
+    assert [job.cautions() for job in jobs] == [[], []]
+
+
+@pytest.mark.parametrize(
+    ("moves", "position"),
+    [
+        ({11: 0, 21: 1}, 30 - 1),  # a missed call
+        ({11: 0, 21: 0}, 10),  # the end of a warmup
+        ({11: 5, 21: 1}, 30 + 4),
+    ],
+)
+def test_one_departure_is_not_repeated_for_the_skipped_steps(moves, position):
+    course = Course(pace=1, epoch_pace=0)
+    for step, move in moves.items():
+        course.note_step(move, step, 0)
+    assert course.at(30, 0) == position
+
+
+def test_a_late_node_with_half_the_batch_size_has_the_turn_at_its_own_step():
+    def scaled(steps):
+        def habit(optimizer):
+            warmup = LinearLR(optimizer, 0.1, total_iters=steps)
+            decay = LinearLR(optimizer, 1, 0.1, total_iters=7 * steps)
+            return [warmup, decay], lambda epoch, _: [decay if epoch else warmup], lambda _: []
+
+        return habit
+
+    store = gm.MemoryMailbox()
+    first, second = Job(scaled(12)), Job(scaled(24), batch_size=4)
+    for job, stop in ((first, 30), (second, None)):
+        with job.session(store, scheduler=job.schedulers, algorithm=AS_THEY_ARE) as session:
+            job.train(session, stop=stop)
+    plain = Job(scaled(24), batch_size=4).train()
+    assert second.rates[2:] == pytest.approx(list(plain.values())[62:])
+
+
+def uneven(script, session, meet=lambda: None):
+    """Steps of one, two and three batches, as in accumulation by tokens. Returns their numbers."""
+    loader = session.shard(script.loader)
+    steps = []
+    is_due = itertools.cycle([1, 0, 1, 0, 0, 1])
+    for _ in session.epochs(EPOCHS):
+        meet()
+        for rows in loader:
+            script.loss(rows).backward()
+            if next(is_due):
+                script.update()
+                script.scheduler.step()
+                steps.append(session.global_step)
+    return steps
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_steps_of_different_sizes_are_counted_as_they_are(nodes):
+    scripts = [Script(batch_size=2) for _ in range(nodes)]
+    for script in scripts:
+        script.optimizer = torch.optim.SGD(script.model.parameters(), 0.01)
+        script.scheduler = ExponentialLR(script.optimizer, 0.99)
+    algorithm = gm.DiLoCo(4, 2, overlap_steps=0, quorum_size=nodes, flush_on_close=True)
+    results = together(uneven, *scripts, scheduler=lambda each: each.scheduler, algorithm=algorithm)
+    slack = 0 if nodes == 1 else 10
+    for script, steps in zip(scripts, results, strict=True):
+        assert steps[-1] == pytest.approx(192, abs=slack)
+        assert script.scheduler.last_epoch == pytest.approx(192, abs=slack)
+        assert script.cautions() == []
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_break_at_the_short_batch_is_drop_last(nodes):
+    def train(script, session, meet):
+        loader = session.shard(DataLoader(ROWS[:94], 4, shuffle=True))
+        for _ in session.epochs(5):
+            meet()
+            for rows in loader:
+                if len(rows) < 4:
+                    break
+                script.step(rows)
+            saved = values(script.model)
+        return saved, session.global_step
+
+    store = gm.MemoryMailbox()
+    scripts = [Script() for _ in range(nodes)]
+    algorithm = gm.DiLoCo(4, 2, overlap_steps=0, quorum_size=nodes, flush_on_close=True)
+    for saved, step in together(train, *scripts, store=store, algorithm=algorithm):
+        assert torch.equal(saved, commit(store))
+        assert step == 5 * 23
+    steps = sum(bool(rate) for script in scripts for rate in script.rates)
+    assert 5 * 23 <= steps <= 5 * 23 + 8 * (nodes - 1)
+    assert not any(script.cautions() for script in scripts)
