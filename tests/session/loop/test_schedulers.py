@@ -102,8 +102,7 @@ def test_nodes_that_train_together_have_one_machines_rates(habit):
     for used in together(Job.train, *jobs, scheduler=lambda job: job.schedulers):
         assert 30 < len(used) < 66
         for (epoch, step), rate in used.items():
-            step = min(step, 12 * epoch + 12)
-            expected = [by_step.get(step + shift) for shift in shifts]
+            expected = [by_step.get(min(step, 12 * epoch + 12) + shift) for shift in shifts]
             assert rate in map(pytest.approx, expected), (epoch, step)
     assert [job.cautions() for job in jobs] == [[], []]
 
