@@ -56,7 +56,9 @@ def train(model, optimizer, mailbox, steps, *, is_given=True, spoiled=None, **op
 @pytest.fixture
 def mailbox():
     """A run that begins far from the weights of ``linear(1)``."""
-    gm.Session(linear(0), mailbox := gm.MemoryMailbox(), algorithm=WAITING, **QUICK).close()
+    mailbox = gm.MemoryMailbox()
+    with gm.Session(linear(0), mailbox, algorithm=WAITING, **QUICK) as session:
+        session.step(samples=8)  # a run without a commit would be created anew
     return mailbox
 
 

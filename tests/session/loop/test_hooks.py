@@ -124,8 +124,9 @@ def test_an_existing_run_decides_on_the_buffers(buffers):
     first.model.register_buffer("other", torch.ones(2))
     second.model.register_buffer("other", torch.zeros(2))
     first.step()
-    first.session(store, buffers=buffers).close()
-    second.session(store).close()
+    with first.session(store, buffers=buffers, learner_id="first") as session:
+        assert session.rounds_seen == -1
+        second.session(store).close()
     assert second.model[1].running_mean.any() == second.model.other.any() == (buffers == "average")
 
 

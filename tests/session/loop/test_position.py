@@ -204,11 +204,12 @@ def test_a_lone_node_with_a_habit_may_restart(train):
 def test_a_nodes_own_killed_process_is_no_other_node(tmp_path):
     """Its lease has another name, and looks as if it had just been renewed."""
     run_at(30, 48, store=tmp_path / "run")
-    with Script().session(tmp_path / "run", learner_id="killed") as session:
+    lease = {"lease_every": 0.2, "lease_timeout": 1}
+    with Script().session(tmp_path / "run", learner_id="killed", **lease) as session:
         next(session.steps(48, samples=8, every=()))
         shutil.copytree(tmp_path / "run", tmp_path / "after the kill")
     script = Script()
-    session = script.session(tmp_path / "after the kill", lease_every=0.2, lease_timeout=1)
+    session = script.session(tmp_path / "after the kill", **lease)
     live = []
     for _ in session.steps(48, samples=8):
         script.step()
@@ -322,7 +323,7 @@ def test_a_node_that_reads_the_very_batches_of_a_live_one_is_refused():
 def test_a_node_that_gets_only_the_last_step_number_can_still_read_a_batch():
     store = run_at(48, 48)
     script = Script()
-    with script.session(store) as session:
+    with script.session(store, restart=True) as session:
         numbers = session.steps(48, samples=8, every=())
         batches = session.batches(script.loader)
         for _ in numbers:

@@ -5,7 +5,13 @@ import itertools
 import pytest
 import torch
 from tests.session.loop.scripts import ROWS, Script, commit, together, values
-from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR, LinearLR, MultiStepLR
+from torch.optim.lr_scheduler import (
+    CosineAnnealingLR,
+    ExponentialLR,
+    LinearLR,
+    MultiStepLR,
+    ReduceLROnPlateau,
+)
 from torch.optim.swa_utils import SWALR
 from torch.utils.data import DataLoader
 
@@ -138,6 +144,25 @@ def test_a_late_node_with_half_the_batch_size_has_the_turn_at_its_own_step():
             job.train(session, stop=stop)
     plain = Job(scaled(24), batch_size=4).train()
     assert second.rates[2:] == pytest.approx(list(plain.values())[62:])
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_a_late_node_starts_with_the_rate_to_which_a_plateau_has_led(has_checkpoint):
+    store = gm.MemoryMailbox()
+    first, second = Script(), Script()
+    for script, stop in ((first, 40), (second, 41)):
+        plateau = ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0)
+        if has_checkpoint:
+            script.optimizer.load_state_dict(first.optimizer.state_dict())
+        with script.session(store, scheduler=plateau, algorithm=AS_THEY_ARE) as session:
+            for step in session.steps(96, every=()):
+                script.step()
+                if step % 12 == 11:
+                    plateau.step(1.0)
+                if step == stop:
+                    break
+    assert first.rates[-1] == first.rates[0] / 4
+    assert second.rates == pytest.approx(first.rates[-1:])
 
 
 def uneven(script, session, meet=lambda: None):

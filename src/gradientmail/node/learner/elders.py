@@ -2,6 +2,7 @@
 
 import time
 
+from gradientmail.events.reporting import logger
 from gradientmail.node.learner.shared_state import SharedState
 
 CHECK_SECONDS = 0.05
@@ -25,6 +26,7 @@ class Elders:
     def await_one(self) -> bool:
         """Return True once one of them shows a sign of life, or False once all are gone."""
         shared_state = self._shared_state
+        logger.info("this node waits to see whether those that came before it are still alive")
         while not shared_state.will_stop():
             beats = shared_state.beats
             present = self._beats.keys() & beats.keys()

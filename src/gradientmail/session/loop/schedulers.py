@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
+from gradientmail.events.reporting import logger
 from gradientmail.exchange.records import LoopState
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop.rates import innermost
@@ -152,6 +153,61 @@ class Course:
         self.epoch_pace = pace
 
 
+class Plateaus:
+    """The script's ``ReduceLROnPlateau`` schedulers, whose decisions no other node can repeat.
+
+    A late node takes the result instead: the rate of the first one's first parameter group.
+    """
+
+    def __init__(self, schedulers: list[Any]) -> None:
+        self._schedulers = schedulers
+        self._highest = self._reported = self._rate()
+        self._run_rate = 0.0
+        """The run's rate, until this node has caught up with it."""
+
+    def _rate(self) -> float:
+        return rate_of(self._schedulers[0].optimizer) if self._schedulers else 0.0
+
+    def has_lowered_again(self) -> bool:
+        """Whether the rate has fallen since the last call of ``lowered_rate``."""
+        rate = self._rate()
+        self._highest = max(self._highest, rate)
+        return rate < min(self._reported, self._highest)
+
+    def lowered_rate(self) -> float:
+        """Return the rate if it is below its peak, and otherwise 0."""
+        rate = self._rate()
+        self._highest = max(self._highest, rate)
+        is_lowered = rate < self._highest
+        self._reported = rate if is_lowered else math.inf
+        return rate if is_lowered else 0.0
+
+    def adopt(self, rate: float) -> None:
+        """Note another node's ``lowered_rate``."""
+        if rate > 0:
+            self._run_rate = rate
+            self._highest = math.inf
+
+    def catch_up(self) -> None:
+        """Lower the rates to the run's, once the other schedulers are placed."""
+        if not self._run_rate:
+            return
+        own = self._rate()
+        factor = self._run_rate / own if own > self._run_rate else 1.0
+        self._run_rate = 0.0
+        for scheduler in self._schedulers[:1] if factor < 1 else ():
+            for group, least in zip(
+                scheduler.optimizer.param_groups, scheduler.min_lrs, strict=False
+            ):
+                group["lr"] *= min(max(factor, least / (float(group["lr"]) or 1)), 1)
+            logger.info("ReduceLROnPlateau has lowered the run's learning rate to %g", self._rate())
+
+    def ignore_next_metric(self) -> None:
+        """Keep an epoch without training from counting as a plateau."""
+        for scheduler in self._schedulers:
+            scheduler.cooldown_counter = max(scheduler.cooldown_counter, 1)
+
+
 class Schedulers:
     """The schedulers that were passed to ``Session``, with the ``Course`` of each.
 
@@ -162,9 +218,10 @@ class Schedulers:
         """Raise ``TypeError`` for an object that is no scheduler."""
         found = [_unwrapped(scheduler) for scheduler in given]
         self.all = found
-        self._plateaus = [each for each in found if isinstance(each, ReduceLROnPlateau)]
+        plateaus = [each for each in found if isinstance(each, ReduceLROnPlateau)]
+        self.plateaus = Plateaus(plateaus)
         self._counting = [each for each in found if position_of(each) is not None]
-        self.has_foreign = len(self._plateaus) + len(self._counting) < len(found)
+        self.has_foreign = len(plateaus) + len(self._counting) < len(found)
         """Whether one cannot be placed, so that only the script can set its rate."""
         self._positions = [
             partial(getattr, each, "last_epoch")
@@ -219,6 +276,7 @@ class Schedulers:
             course.epoch_pace = pace
         if sorted(state.order) == sorted(self._order):
             self._order = list(state.order)
+        self.plateaus.adopt(state.plateau_rate)
         self._job_steps = state.iterations / state.accumulation
         self._knows_epoch_paces = bool(state.epoch_paces)
         self.knows_paces = self.follows = True
@@ -240,6 +298,7 @@ class Schedulers:
             shifts=tuple(round(course.shift) for course in courses),
             epoch_paces=tuple(course.epoch_pace for course in courses if self._knows_epoch_paces),
             order=tuple(self._order),
+            plateau_rate=self.plateaus.lowered_rate(),
         )
 
     @property
@@ -248,7 +307,9 @@ class Schedulers:
         return any(course.undecided_since is not None for course in self._courses)
 
     def expects(self, moves: tuple[int, ...] | None) -> bool:
-        """Whether a step with these ``moves`` changes no course."""
+        """Whether a step with these ``moves`` changes nothing that ``described_in`` reports."""
+        if self.plateaus.has_lowered_again():
+            return False
         return moves == tuple(course.pace for course in self._courses) and not self.is_undecided
 
     def set_job_steps(self, steps: float) -> None:
@@ -325,6 +386,7 @@ class Schedulers:
         if not is_sure and self._saved is None:
             self._save()
         is_ahead = self._place(steps, epochs)
+        self.plateaus.catch_up()
         if is_sure and (is_ahead or may_repeat):
             self._save()
         elif is_sure:
@@ -380,17 +442,11 @@ class Schedulers:
                 else:
                     group[name] = value
 
-    def ignore_next_metric(self) -> None:
-        """Keep an epoch without training from counting as a plateau."""
-        for scheduler in self._plateaus:
-            scheduler.cooldown_counter = max(scheduler.cooldown_counter, 1)
-
     def clear(self) -> None:
         """Drop the schedulers, and with them their optimizers."""
-        for held in (self.all, self._plateaus, self._counting, self._positions):
+        for held in (self.all, self._counting, self._positions, self._courses, self._order):
             held.clear()
-        self._courses.clear()
-        self._order.clear()
+        self.plateaus = Plateaus([])
         self._saved = None
 
 

@@ -131,7 +131,7 @@ class TrainingPass:
             self.is_missed = self.is_shortened = True
             clock.skip_to(clock.end)
         if self.is_missed:
-            self._loop.script.schedulers.ignore_next_metric()
+            self._loop.script.schedulers.plateaus.ignore_next_metric()
         clock.begin_iteration(is_missed=self.is_missed)
         self._is_in_iteration = True
         return batch
