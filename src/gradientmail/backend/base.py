@@ -198,10 +198,6 @@ class Parameters(ABC):
             if checksum.dtype
         }
 
-    def sample(self, name: str) -> Any:
-        """Some elements of a parameter as a NumPy array, or None. It needs no other rank."""
-        return self.read_state([name]).get(name)
-
 
 class Backend(ABC):
     """The tensor operations that rounds need, implemented in one framework on host memory.

@@ -16,7 +16,6 @@ from gradientmail.backend.torch.model import TorchParameters
 from gradientmail.backend.torch.names import Place, aliases, modules, places
 from gradientmail.backend.torch.optimizers import Optimizers, is_finite
 from gradientmail.backend.torch.refusals import can_exchange, check_memory, storage_of
-from gradientmail.backend.torch.samples import elements_of
 from gradientmail.backend.torch.shards import local, whole_shape
 from gradientmail.backend.torch.state import (
     checksum_of,
@@ -211,10 +210,6 @@ class ModuleParameters(TorchParameters):
                 write(found[name], values, next(self._model.parameters()).device)
             elif name.startswith(OUTSIDE):
                 self._optimizers.loaded[int(name.removeprefix(OUTSIDE))] = values
-
-    @override
-    def sample(self, name: str) -> Any:
-        return elements_of(self._whole(name)).numpy()
 
     # Changes of the model
 

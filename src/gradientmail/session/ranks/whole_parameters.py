@@ -141,10 +141,6 @@ class WholeParameters(Parameters):
         for part in (small, *({name: state[name]} for name in state if name not in small)):
             self._order(Part.call, "write_state", part)
 
-    def sample(self, name: str) -> Any:
-        """Some elements of the leader's part."""
-        return self._part.own.sample(name)
-
     def emit(self, event: Event) -> None:
         """Call the callbacks on the training thread of every rank."""
         self._order(Part.emit, event)
