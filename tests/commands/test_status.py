@@ -75,7 +75,7 @@ def test_a_healthy_run_has_these_keys_and_values(seen, cli):
     assert [status.pop("is_cut_short"), status.pop("deals_data")] == [False, False]
     times = {"created_at", "committed_at", "joined_at"}
     assert status.pop("stopped_early") is False
-    assert status.pop("ends_by_count") == ""
+    assert (status.pop("ends_by_count"), status.pop("lacks_state")) == ("", False)
     assert (status.pop("unit"), status.pop("job")["settings"]) == ("samples", {})
     assert status.pop("speedup") is None
     assert [status.pop(x) for x in ("phase", "ignores_stop")] == ["training", False]
@@ -243,7 +243,8 @@ def test_the_verdict_comes_first_and_details_only_on_request(cli):
     evaluate({60: 2.5})
     lines = cli("status run").out.splitlines()
     assert lines[0] == "run: the run is training, and nothing is wrong"
-    starts = ["70% of", "round 69", "eval_loss 2.5", "training loss", "", "node ", "a ", "b "]
+    starts = ["70% of", "round 69", "the job ends by its count", "eval_loss 2.5", "training loss"]
+    starts += ["", "node ", "a ", "b "]
     assert [line[: len(start)] for line, start in zip(lines[1:], starts, strict=True)] == starts
     verbose = cli("status run -v").out
     assert all(x in verbose for x in ("options:", "rounds/h", "kept rounds", "steps merged"))

@@ -57,6 +57,7 @@ def problems_of(status: Status, now: float) -> list[Problem]:
     """The problems of a run at the time ``now``; none for a healthy run."""
     of_any_run = [
         *_damage(status),
+        *_old_buffers(status),
         *_failures(status),
         *(Problem(text, is_notice=True) for text in conditions_of(status.speedup)),
     ]
@@ -101,6 +102,15 @@ def _missed(text: str, node: LearnerStatus, status: Status) -> Problem:
     if not any(other.is_alive for other in status.learners):
         return Problem(advice)
     return Problem(f"{advice}. To go on without it", command=_removal(node))
+
+
+def _old_buffers(status: Status) -> Iterator[Problem]:
+    if status.lacks_state:
+        text = "The mailbox has refused the model's changed buffers, so the run has older ones. "
+        if status.is_finished:
+            yield Problem(text + "Take the model from the file that a node has saved")
+        else:
+            yield Problem(text + "Check that it has free space")
 
 
 def _damage(status: Status) -> Iterator[Problem]:

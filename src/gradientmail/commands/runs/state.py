@@ -94,6 +94,8 @@ class Status:
     """The state that the run keeps for its lowest held-out loss."""
     ends_by_count: str = ""
     """Why the job ends by its count of samples, if it does, and not with its last example."""
+    lacks_state: bool = False
+    """Whether the mailbox has refused the newest values of the model's changing buffers."""
     is_cut_short: bool = False
     """Whether a node has ended the run for good."""
     deals_data: bool = False
@@ -178,6 +180,7 @@ async def read_status(
         evaluations=tuple(newest_values(evaluations)),
         best=await best_of(exchange, run, records[-1] if records else None, stored),
         ends_by_count="" if overview.count_reason is None else overview.count_reason.sentence(),
+        lacks_state=any(record.lacks_state for record in records[-1:]),
         is_cut_short=layout.END in overview.leases and overview.progress != 1,
         stopped_early=layout.early_stop_key(newest + 1) in overview.leases,
         deals_data=bool(await exchange.keys(layout.CATALOG)),
