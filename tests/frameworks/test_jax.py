@@ -370,14 +370,11 @@ def test_a_split_module_has_the_same_names_and_ties_count_once():
 
 
 @pytest.mark.parametrize("trained", [nnx.LoRAParam, "lora", nnx.PathContains("lora")])
-def test_a_filter_leaves_the_base_local_and_compares_it(trained):
+def test_a_filter_leaves_the_base_untrained_and_a_small_one_comes_from_the_run(trained):
     first = Net(0)
     second = Net(1)
-    gm.Session(gm.Tree(first, trained=trained), "run").close()
-    with (
-        pytest.raises(gm.RunConfigMismatch, match=r"frozen\.out\.kernel"),
-        gm.Session(gm.Tree(second, trained=trained), "run") as session,
-    ):
-        session.step(samples=1)
-    gm.Session(gm.Tree(second, trained=trained), "run", changes=["frozen"]).close()
+    for model in (first, second):
+        with gm.Session(gm.Tree(model, trained=trained), "run") as session:
+            session.step(samples=1)
     assert same(leaves(first.out.lora), leaves(second.out.lora))
+    assert (first.out.kernel[...] == second.out.kernel[...]).all()

@@ -66,16 +66,15 @@ def test_a_loop_trains_and_a_copy_gets_the_statistics():
     assert other.test_on_batch(X, Y) < 1
 
 
-def test_frozen_layers_are_compared():
-    def step(seed):
+def test_frozen_layers_come_from_the_run():
+    def frozen_kernel(seed):
         model = new_model(seed)
         model.layers[0].trainable = model.layers[1].trainable = False
         with gm.Session(model, "run") as session:
             session.step(samples=1)
+        return model.layers[1].get_weights()[0].tolist()
 
-    step(0)
-    with pytest.raises(gm.RunConfigMismatch, match=r"frozen\.layers\.1\.Dense\.kernel"):
-        step(1)
+    assert frozen_kernel(0) == frozen_kernel(1)
 
 
 @pytest.mark.skipif(keras.backend.backend() != "jax", reason="only JAX keeps host copies")

@@ -322,7 +322,7 @@ def test_a_second_node_reads_the_examples_that_the_first_has_not(kind):
 
 
 def test_a_node_that_does_not_shard_its_data_cannot_join_another():
-    with gm.Session(new_model(), "run", algorithm=QUICK, learner_id="first"):
+    with gm.Session(new_model(), "run", algorithm=QUICK, learner_id="first", lease_every=0.2):
         with pytest.raises(RuntimeError, match=r"callback\.shard"):
             fit(new_model(1), GradientMailCallback("run"))
         assert fit(new_model(1), GradientMailCallback("run", deal=False))["loss"]
@@ -358,12 +358,13 @@ def test_a_sharded_data_set_keeps_its_epoch_hooks():
     assert sharded.ends >= 3 <= plain.ends
 
 
-def test_a_restart_cannot_begin_the_optimizers_schedule_again():
+def test_a_lone_restart_is_warned_that_it_begins_the_optimizers_schedule_again(caplog):
     def scheduled():
         return new_model(optimizer=SGD(keras.optimizers.schedules.PolynomialDecay(0.01, 80, 0.0)))
 
     first = scheduled()
     stop = LambdaCallback(on_epoch_end=lambda *_: setattr(first, "stop_training", True))
     fit_sharded(first, X, Y, epochs=2, others=[stop])
-    with pytest.raises(RuntimeError, match="learning_rate="):
-        fit_sharded(scheduled(), X, Y, epochs=2)
+    caplog.clear()
+    fit_sharded(scheduled(), X, Y, epochs=2)
+    assert caplog.text.count("learning_rate=") == 1

@@ -81,3 +81,30 @@ def test_the_last_epoch_is_repeated_for_steps_that_were_lost():
 def test_a_fit_that_is_shorter_than_the_run_fails_the_process():
     fit(total_samples=3 * len(X), epochs=2)
     assert exit_status.of_run(run_id_in("run")) == 3
+
+
+def test_a_backup_that_is_behind_the_run_goes_on_in_the_runs_epoch():
+    def backup():
+        return keras.callbacks.BackupAndRestore("backup", delete_checkpoint=False)
+
+    fit(backup(), stop_after(BATCHES), epochs=4)
+    fit(stop_after(2 * BATCHES), epochs=4)
+    assert fit(backup(), epochs=4).epoch == [3]
+    assert is_finished("run")
+
+
+def test_class_weights_and_steps_per_epoch_keep_their_meaning():
+    model = new_model()
+    before = model.trainable_weights[-1].numpy().copy()
+    options = {"epochs": 2, "steps_per_epoch": 3, "class_weight": {0: 0.0}}
+    fit(data=(X, np.zeros(len(X))), model=model, **options)
+    assert model.optimizer.iterations.numpy() == 6
+    assert np.array_equal(model.trainable_weights[-1].numpy(), before)
+
+
+def test_a_data_set_of_tensorflow_is_sharded_too():
+    tf = pytest.importorskip("tensorflow")
+    batches = tf.data.Dataset.from_tensor_slices((X, Y)).batch(len(X) // BATCHES)
+    fit(stop_after(BATCHES + 5), data=(batches,), epochs=3)
+    assert fit(data=(batches,), epochs=3).epoch == [1, 2]
+    assert is_finished("run")

@@ -39,6 +39,7 @@ from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, fo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.job.checks import warn_if_short
+from gradientmail.session.job.job_worker import has_elder
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.settings import declared_by, settings_of
 from gradientmail.session.lateness import after_looking
@@ -160,6 +161,9 @@ class GradientMailCallback(keras.callbacks.Callback):
 
     """
 
+    run_epochs: KerasEpochs | None = None
+    """Set while ``fit`` trains on the result of ``shard``."""
+
     def __init__(
         self,
         mailbox: Mailbox | str | Path,
@@ -190,8 +194,6 @@ class GradientMailCallback(keras.callbacks.Callback):
         self._state: Mapping[str, Any] = {}
         self._fit = _Fit()
         self._epoch = _Epoch()
-        self.run_epochs: KerasEpochs | None = None
-        """Set while ``fit`` trains on the result of ``shard``."""
         follow_runs()
 
     def shard(
@@ -324,7 +326,7 @@ class GradientMailCallback(keras.callbacks.Callback):
         return job.step * fit.accumulation + fit.batches, job.last_step * fit.accumulation
 
     def _check_habits(self, session: planned_session.PlannedSession) -> None:
-        """Warn a lone node of what would spoil a shared run. Raise on one that comes later."""
+        """Warn a lone node of what would spoil a shared run. Raise on one that joins another."""
         worker = session.job.worker
         optimizer = self._optimizer()
         has_schedule = optimizer and not isinstance(optimizer.learning_rate, keras.Variable)
@@ -332,10 +334,9 @@ class GradientMailCallback(keras.callbacks.Callback):
             UNSHARDED: self._deal and self._data is None,
             OWN_SCHEDULE: has_schedule and session.progress is not None,
         }
-        begins_again = worker.run_state.rounds_seen >= 0 and self._has_new_optimizer()
         for habit, is_found in habits.items():
             if is_found and not worker.run_state.is_finished:
-                if worker.run_state.live > 1 or (habit is OWN_SCHEDULE and begins_again):
+                if not worker.run_state.keeps_seeds and has_elder(worker):  # else it made the run
                     raise refusal(habit)
                 worker.emit(habit)
 

@@ -109,9 +109,13 @@ class ShardedData(keras.utils.PyDataset):
         name = self._deal if isinstance(self._deal, str) else ""
         return {name: replace(of_examples(_ArrayBatches(self._arrays, 1)), name=name)}
 
-    def examples_in_batch(self) -> int:
-        """Return the batch size: that of the arrays, or else that of the first batch."""
-        return self.batch_size or int(keras.tree.flatten(next(iter(self._data)))[0].shape[0])
+    def examples_in_batch(self) -> int | None:
+        """Return the batch size of the arrays, or else that of the first batch, if it shows one."""
+        if self.batch_size is not None:
+            return self.batch_size
+        first, *_ = keras.tree.flatten(next(iter(self._data), None))
+        shape = getattr(first, "shape", ())
+        return int(shape[0]) if len(shape) else None
 
     @property
     def num_batches(self) -> int | None:

@@ -68,12 +68,13 @@ class KerasEpochs(keras.callbacks.Callback):
         self._adapter = PyDatasetAdapter(self._batches, arguments["class_weight"])
 
         callbacks = keras.tree.flatten(arguments["callbacks"])
-        defaults = [keras.callbacks.History]  # which Keras would add
+        defaults = [keras.callbacks.History()]  # Keras would add them, with the loop's own epochs
         if arguments["verbose"] != 0:
-            defaults.append(keras.callbacks.ProgbarLogger)
-        for kind in defaults:
-            if not any(isinstance(callback, kind) for callback in callbacks):
-                callbacks.append(kind())
+            defaults.append(keras.callbacks.ProgbarLogger())
+        for default in defaults:
+            default.async_safe = True  # Keras's own do not make ``fit`` wait for each loss either
+            if not any(isinstance(callback, type(default)) for callback in callbacks):
+                callbacks.append(default)
         self._begin_hooks = [(callback, callback.on_epoch_begin) for callback in callbacks]
         for callback in callbacks:
             mute(callback, "on_epoch_begin", undo)
