@@ -2,9 +2,13 @@
 
 Each example changes one weight of its own in every tensor, and so in every fragment. ``check``
 runs real processes under a seeded plan of strikes, and asserts what a run guarantees.
+
+A driver trains the model on its ``Data`` as a node. One that has a model of its own returns its
+arrays.
 """
 
 import asyncio
+import errno
 import json
 import logging
 import signal
@@ -12,14 +16,15 @@ import time
 from contextlib import ExitStack, redirect_stdout
 from io import StringIO
 from pathlib import Path
-from random import Random
+from random import Random, shuffle
+from random import seed as seed_global
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from safetensors.numpy import load_file, save_file
 from tests.forked import PATIENCE, Forked
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 import gradientmail as gm
 from gradientmail.commands import main
@@ -30,52 +35,130 @@ TENSORS = 4
 STEP_SECONDS = 0.03
 LEASE_SECONDS = 3.0
 KINDS = ("kill", "kill", "restart", "restart", "terminate", "outage", "outage", "pause", "slow")
+BUFFER = 50_000
+"""The elements of the buffer, which make it the only object that a full store refuses."""
+LARGE = 100_000
 
 
 class Model(torch.nn.Module):
-    """It notes each example in a file, which survives a kill."""
+    """It notes each example in a file, which survives a kill.
 
-    def __init__(self, log=None):
+    Its buffer, if it has one, counts the examples that its first tensor held at the last step.
+    """
+
+    def __init__(self, log=None, *, has_buffer=False):
         super().__init__()
         self.tensors = torch.nn.ParameterList(torch.zeros(EXAMPLES) for _ in range(TENSORS))
+        self.register_buffer("seen", torch.zeros(BUFFER) if has_buffer else None)
         self._log = log
 
-    def forward(self, examples):
+    def note(self, examples):
         time.sleep(STEP_SECONDS)
         with self._log.open("a") as file:
             print(*examples.tolist(), file=file)
+
+    def forward(self, examples):
+        self.note(examples)
+        if self.seen is not None:
+            self.seen.fill_(self.tensors[0].count_nonzero())
         return -sum(tensor[examples].sum() for tensor in self.tensors)
 
 
 def held(arrays):
     """The examples that every tensor holds."""
-    return set(np.flatnonzero((np.abs(np.stack([*arrays.values()])) > 1e-9).all(axis=0)).tolist())
+    tensors = [array for array in arrays.values() if array.size != BUFFER]
+    return set(np.flatnonzero((np.abs(np.stack(tensors)) > 1e-9).all(axis=0)).tolist())
+
+
+def seen(arrays):
+    """The value of the buffer; None if there is none."""
+    return next((array[0] for array in arrays.values() if array.size == BUFFER), None)
 
 
 def arrays_of(model):
     return {name: tensor.numpy() for name, tensor in model.state_dict().items()}
 
 
+class Stream(IterableDataset):
+    """Shuffles within a buffer, by the global generator."""
+
+    def __init__(self, wrap=int):
+        self._wrap = wrap
+
+    def __len__(self):
+        return EXAMPLES
+
+    def __iter__(self):
+        for start in range(0, EXAMPLES, 100):
+            buffer = list(range(EXAMPLES)[start : start + 100])
+            shuffle(buffer)
+            yield from map(self._wrap, buffer)
+
+
+class Buckets:
+    """Sorts the examples of every 20 batches by length, so its order depends on the batch size."""
+
+    def __init__(self, batch_size):
+        self._size = 20 * batch_size
+
+    def __len__(self):
+        return EXAMPLES
+
+    def __iter__(self):
+        for bucket in torch.randperm(EXAMPLES).split(self._size):
+            yield from sorted(bucket.tolist(), key=lambda example: example % 7)
+
+
+class Data(NamedTuple):
+    order: str
+    """``shuffled``, ``stream`` or ``buckets``."""
+    batch_size: int
+
+    def loader(self):
+        if self.order == "stream":
+            return DataLoader(Stream(), self.batch_size)
+        if self.order == "buckets":
+            return DataLoader(range(EXAMPLES), self.batch_size, sampler=Buckets(self.batch_size))
+        return DataLoader(range(EXAMPLES), self.batch_size, shuffle=True)
+
+
+class Job(NamedTuple):
+    order: str = "shuffled"
+    has_buffer: bool = False
+
+    def __str__(self):
+        return self.order + " with a buffer" * self.has_buffer
+
+
+PLAIN = Job()
+STREAM = Job("stream")
+BUCKETS = Job("buckets")
+BUFFERED = Job(has_buffer=True)
+
+
 class Struck(WrappedMailbox):
-    """Is down or slow while a file of that name exists."""
+    """Is down, slow or nearly full while a file of that name exists."""
 
     def __init__(self, folder, name):
         super().__init__(gm.FilesystemMailbox(folder / "run"))
         self._down = [folder / "all.outage", folder / f"{name}.outage"]
         self._slow = [folder / "all.slow", folder / f"{name}.slow"]
+        self._full = folder / "all.full"
 
     async def around(self, call, act):
         if any(map(Path.exists, self._slow)):
             await asyncio.sleep(0.15)
         if any(map(Path.exists, self._down)):
             raise gm.MailboxUnavailable("the host is down")
+        if call.sent > LARGE and self._full.exists():
+            raise OSError(errno.ENOSPC, "No space left on device")
         return await act()
 
 
-def epochs(model, mailbox, batch_size, options):
+def epochs(model, mailbox, data, options):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     with gm.Session(model, mailbox, optimizer=optimizer, **options) as session:
-        loader = session.shard(DataLoader(range(EXAMPLES), batch_size, shuffle=True))
+        loader = session.shard(data.loader())
         for _ in session.epochs(1):
             for examples in loader:
                 model(examples).backward()
@@ -83,23 +166,37 @@ def epochs(model, mailbox, batch_size, options):
                 optimizer.zero_grad()
 
 
-def batches(model, mailbox, batch_size, options):
+def steps(model, mailbox, data, options):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with gm.Session(model, mailbox, optimizer=optimizer, **options) as session:
+        numbers = session.steps(EXAMPLES // 2 + 1, every=(), samples=2)  # the last may be idle
+        loader = session.batches(data._replace(batch_size=2).loader())
+        for _ in numbers:
+            model(next(loader, torch.zeros(0, dtype=torch.long))).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def batches(model, mailbox, data, options):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     algorithm = gm.DiLoCo.auto(total_samples=EXAMPLES)
     with gm.Session(model, mailbox, algorithm=algorithm, **options) as session:
-        for examples in session.batches(DataLoader(range(EXAMPLES), batch_size, shuffle=True)):
+        for examples in session.batches(data.loader()):
             model(examples).backward()
             optimizer.step()
             optimizer.zero_grad()
             session.step(samples=len(examples))
 
 
-def _node(driver, folder, name, life, batch_size):
+def _node(driver, job, folder, name, life, batch_size):
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
-    model = Model(folder / f"{life}.read")
+    seed_global(0)
+    torch.manual_seed(0)
+    model = Model(folder / f"{life}.read", has_buffer=job.has_buffer)
     options = {"learner_id": name, "lease_timeout": LEASE_SECONDS, "rescue_dir": folder / life}
-    driver(model, Struck(folder, name), batch_size, options | {"restart": True})
-    save_file(arrays_of(model), folder / f"{life}.safetensors")
+    data = Data(job.order, batch_size)
+    arrays = driver(model, Struck(folder, name), data, options | {"restart": True})
+    save_file(arrays or arrays_of(model), folder / f"{life}.safetensors")
 
 
 class Strike(NamedTuple):
@@ -111,7 +208,7 @@ class Strike(NamedTuple):
     seconds: float
 
 
-def plan_of(seed):
+def plan_of(seed, job=PLAIN):
     """Return the nodes' batch sizes by their names, and the strikes."""
     random = Random(seed)
     nodes = {name: random.choice((2, 2, 3)) for name in "abc"[: random.choice((1, 2, 2, 3, 3))]}
@@ -122,12 +219,16 @@ def plan_of(seed):
         targets = [*nodes, "all"] if kind in ("outage", "slow") else [*nodes]
         seconds = random.choice((0.5, 2.0, 5.0, 12.0))
         strikes.append(Strike(after, random.random() / 4, kind, random.choice(targets), seconds))
+    if job.has_buffer and random.random() < 0.5:
+        seconds = random.choice((2.0, PATIENCE))
+        strikes.append(Strike(random.random(), 0.0, "full", "all", seconds))
     return nodes, sorted(strikes)
 
 
 class Fleet:
-    def __init__(self, driver, folder, sizes, stack):
+    def __init__(self, driver, job, folder, sizes, stack):
         self._driver = driver
+        self._job = job
         self._sizes = sizes
         self._stack = stack
         self.folder = folder
@@ -137,9 +238,10 @@ class Fleet:
         """The processes that got a signal to end."""
         self._undo = []
 
-    def start(self, name):
+    def start(self, name, like=None):
         life = f"{name}{len(self.lives)}"
-        node = Forked(_node, self._driver, self.folder, name, life, self._sizes.get(name, 2))
+        batch_size = self._sizes[like or name]
+        node = Forked(_node, self._driver, self._job, self.folder, name, life, batch_size)
         self.lives[life] = self.nodes[name] = self._stack.enter_context(node)
         return node
 
@@ -165,7 +267,7 @@ class Fleet:
         time.sleep(strike.delay)
         ends_at = time.monotonic() + strike.seconds
         node = self.nodes.get(strike.node)
-        if strike.kind in ("outage", "slow"):
+        if strike.kind in ("outage", "slow", "full"):
             file = self.folder / f"{strike.node}.{strike.kind}"
             file.touch()
             self._undo.append((ends_at, lambda: file.unlink(missing_ok=True)))
@@ -179,11 +281,14 @@ class Fleet:
                 node.wait()
                 self.start(strike.node)
 
-    def in_run(self):
-        model = Model()
-        if (self.folder / "run" / "manifest.json").exists():
-            gm.align(model, self.folder / "run")
-        return held(arrays_of(model))
+    def exported(self):
+        """The run's arrays; those of a new model if there is no run."""
+        if not (self.folder / "run" / "manifest.json").exists():
+            return arrays_of(Model())
+        path = self.folder / "export.safetensors"
+        path.unlink(missing_ok=True)
+        assert command(path, "export", str(self.folder / "run"))[0] == 0
+        return load_file(path)
 
 
 def command(run, *arguments):
@@ -197,17 +302,28 @@ def is_finished(run):
     return status is not None and status["phase"] == "finished"
 
 
-def check(driver, folder, seed, plan=None):
+def check(driver, folder, seed, plan=None, job=PLAIN):
     """Run the plan of this seed. Return the share of the examples that were repeated."""
-    sizes, strikes = plan or plan_of(seed)
+    sizes, strikes = plan or plan_of(seed, job)
     print(f"seed {seed}: {sizes}", *strikes, sep="\n")
 
     def is_whole(examples):
-        """A limit on the samples also counts those that a node has read of the next epoch."""
-        return len(examples) >= (0.95 if driver is batches and strikes else 1) * EXAMPLES
+        """After a strike, a stream or a job that ends by count reads on into the next epoch."""
+        share = 1
+        if strikes and job.order == "stream":
+            share = 0.75
+        elif strikes and driver in (batches, steps):
+            share = 0.95
+        return len(examples) >= share * EXAMPLES
+
+    def check_result(arrays, exported):
+        assert is_whole(held(arrays))
+        assert is_whole(held(exported))
+        assert seen(arrays) == seen(exported)
+        assert not job.has_buffer or seen(exported) > 0.75 * EXAMPLES
 
     with ExitStack() as stack:
-        fleet = Fleet(driver, folder, sizes, stack)
+        fleet = Fleet(driver, job, folder, sizes, stack)
         for name in sizes:
             fleet.start(name)
         for strike in strikes:
@@ -215,16 +331,19 @@ def check(driver, folder, seed, plan=None):
         fleet.wait()
         fleet.recover(float("inf"))
 
-        in_run = fleet.in_run()
+        exported = fleet.exported()
+        in_run = held(exported)
         assert not is_finished(folder / "run") or is_whole(in_run)
-        has_long_outage = sum(one.seconds for one in strikes if one.kind == "outage") > 2
+        outages = (one.seconds for one in strikes if one.kind in ("outage", "full"))
+        has_long_outage = sum(outages) > 2
         for life, node in fleet.lives.items():
-            if node in fleet.struck:
+            is_refused = "RunConfigMismatch" in node.stderr and not fleet.read(life)
+            may_refuse = job.order == "buckets" and len(set(sizes.values())) > 1
+            if node in fleet.struck or (is_refused and may_refuse):
                 continue
             assert node.poll() == 0 or has_long_outage, f"the healthy node {life} has failed"
             if node.poll() == 0:
-                assert is_whole(in_run)
-                assert is_whole(held(load_file(folder / f"{life}.safetensors")))
+                check_result(load_file(folder / f"{life}.safetensors"), exported)
             elif fleet.read(life):
                 assert "TrainingIncomplete" in node.stderr
                 files = (folder / life).glob("*.safetensors")
@@ -232,9 +351,13 @@ def check(driver, folder, seed, plan=None):
                 assert len(set(fleet.read(life)) - kept) <= 0.05 * EXAMPLES
 
         if not is_finished(folder / "run"):  # another node completes the job
-            assert fleet.start("z").wait() == 0
+            like = next((life[0] for life in fleet.lives if fleet.read(life)), "a")
+            assert fleet.start("z", like).wait() == 0
             assert is_finished(folder / "run")
-            assert is_whole(fleet.in_run())
+            check_result(load_file(folder / f"{[*fleet.lives][-1]}.safetensors"), fleet.exported())
         status, report = command(folder / "run", "verify")
-        assert status == 0, report
+        assert status == 0 or (job.has_buffer and has_long_outage), report
+        assert command(folder / "run", "status", "--wait")[0] == status
+        if status == 0 and job.has_buffer:
+            assert seen(fleet.exported()) > 0.75 * EXAMPLES, "verify has passed old buffers"
         return len(fleet.read()) / EXAMPLES - 1

@@ -11,9 +11,29 @@ def pytest_generate_tests(metafunc):
         metafunc.parametrize("seed", range(count) if count else [11, *full_size(1, 3, 4, 12)])
 
 
-@pytest.mark.parametrize("driver", [oracle.epochs, *full_size(oracle.batches)])
+@pytest.mark.parametrize("driver", [oracle.epochs, *full_size(oracle.batches, oracle.steps)])
 def test_a_run_is_finished_only_with_every_example(driver, seed, tmp_path):
     oracle.check(driver, tmp_path, seed)
+
+
+@pytest.mark.parametrize(
+    "job", [oracle.BUFFERED, *full_size(oracle.STREAM, oracle.BUCKETS)], ids=str
+)
+def test_so_it_is_with_buffers_and_other_orders_of_data(job, seed, tmp_path):
+    oracle.check(oracle.epochs, tmp_path, seed, job=job)
+
+
+@pytest.mark.parametrize("job", [oracle.STREAM, oracle.BUCKETS], ids=str)
+@pytest.mark.parametrize("driver", [oracle.epochs, *full_size(oracle.batches)])
+def test_unequal_batch_sizes_leave_out_no_example(driver, job, tmp_path):
+    oracle.check(driver, tmp_path, 0, plan=({"a": 2, "b": 3}, []), job=job)
+
+
+@pytest.mark.full_size
+@pytest.mark.parametrize("seconds", [2.0, 1000.0])
+def test_a_store_that_refuses_the_buffers_gives_no_old_ones(seconds, tmp_path):
+    plan = {"a": 2, "b": 2}, [oracle.Strike(0.3, 0.0, "full", "all", seconds)]
+    oracle.check(oracle.epochs, tmp_path, 0, plan=plan, job=oracle.BUFFERED)
 
 
 @pytest.mark.parametrize("driver", [oracle.batches, *full_size(oracle.epochs)])
