@@ -405,14 +405,14 @@ def test_nodes_that_read_one_stream_in_two_orders_are_told_and_dealt_ones_are_no
 
 def test_the_seeds_of_gpus_still_differ(monkeypatch):
     seeds = []
-    node(store := gm.MemoryMailbox()).close()  # the run's creator keeps its seeds
+    life(store := gm.MemoryMailbox(), [torch.ones(1)], 2, False)  # the creator keeps its seeds
     with node(store) as session, monkeypatch.context() as patch:
         patch.setattr(torch.cuda, "is_initialized", lambda: True)
         patch.setattr(torch.cuda, "manual_seed", seeds.append)
         for own in (5, 6):
             patch.setattr(torch.cuda, "initial_seed", lambda own=own: own)
             next(session.batches([1]))
-    assert seeds == [session.seed + 5, session.seed + 6]
+    assert seeds == [session.seed + session.samples_seen + own for own in (5, 6)]
 
 
 def rank_reads(folder, kind, steps):

@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import threading
 from collections import Counter
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -70,7 +71,7 @@ class Buffered(Sized):
             yield from part
 
 
-def job(store, loader, *, stop=None, epochs=2, deal=True, is_new=False, **options):
+def job(store, loader, *, stop=None, epochs=2, deal=True, is_new=False, meet=None, **options):
     """Return the rows that a loop over epochs reads, until it fails after ``stop`` steps."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
@@ -86,6 +87,8 @@ def job(store, loader, *, stop=None, epochs=2, deal=True, is_new=False, **option
             for batch in session.shard(loader(), deal=deal) if is_new else lasting:
                 if len(batches) == stop:
                     raise ZeroDivisionError
+                if meet and not batches:
+                    meet(timeout=60)
                 model[0].bias.sum().backward()
                 optimizer.step()
                 batches.append((batch["row"] if isinstance(batch, dict) else batch).tolist())
@@ -159,13 +162,12 @@ def test_a_lone_node_finishes_the_job_with_another_deal(options):
 def test_a_node_that_adds_named_data_finishes_the_job_beside_the_others():
     store = gm.MemoryMailbox()
     job(store, lambda: DataLoader(ROWS, 4), stop=2)
-    job(store, lambda: DataLoader(other(ROWS), 4), stop=1, deal="mine", learner_id="b")
+    meet = threading.Barrier(2).wait
     first, second = set(), set()
+    named = {"deal": "mine", "learner_id": "b", "meet": meet}
     together(
-        lambda: first.update(job(store, lambda: DataLoader(ROWS, 4))),
-        lambda: second.update(
-            job(store, lambda: DataLoader(other(ROWS), 4), deal="mine", learner_id="b")
-        ),
+        lambda: first.update(job(store, lambda: DataLoader(ROWS, 4), meet=meet)),
+        lambda: second.update(job(store, lambda: DataLoader(other(ROWS), 4), **named)),
     )
     assert (first, second) == (set(ROWS), set(other(ROWS)))
 
