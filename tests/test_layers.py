@@ -136,6 +136,7 @@ def test_the_environment_is_read_only_for_credentials() -> None:
         "exchange/node_ids.py: environ",  # Slurm's ids, which name a node
         "mailbox/cloud/azure.py: environ",
         "mailbox/redacting.py: environ",
+        "session/lateness.py: environ",  # the rank, before there is a process group
     }
 
 

@@ -87,8 +87,8 @@ def test_nothing_is_left_of_any_kind_of_object(cli):
 def test_nothing_is_left_of_a_node_that_resumed_and_trained_nothing(name, cli, monkeypatch):
     monkeypatch.setattr("secrets.randbits", lambda _: SEED)
     model = {"w": np.zeros(3, np.float32)}
-    gm.Session(model, "run", learner_id="creator").close()
-    with gm.Session(model, "run", learner_id="first") as session:
+    creator = gm.Session({"w": np.zeros(3, np.float32)}, "run", learner_id="creator")
+    with creator, gm.Session(model, "run", learner_id="first") as session:
         state = session.state_dict()
     with gm.Session(model, "run", learner_id=name) as session:
         session.load_state_dict(state)

@@ -93,13 +93,15 @@ def test_an_error_is_recorded_without_its_text(error, cause, tmp_path):
 
 def test_a_clean_exit_is_recorded_with_its_reason(tmp_path):
     short = gm.DiLoCo(2, 1, overlap_steps=0, total_samples=4)
-    node(tmp_path, "a", short).close()
+    with node(tmp_path, "a", short) as session:
+        session.step(samples=1)
+        session.step(samples=1)
     with node(tmp_path, "b", short, stop_on=[signal.SIGTERM]):
         signal.raise_signal(signal.SIGTERM)
     with node(tmp_path, "c", short) as session:
         while not session.stopping:
             session.step(samples=1)
-    with suppress(KeyError), node(tmp_path, "c", short):  # it only loads the finished run's result
+    with suppress(KeyError), node(tmp_path, "c", short, restart=True):  # it only loads the result
         raise KeyError
     assert recorded(tmp_path) == {
         "a": ("stopped", "its script"),
@@ -190,6 +192,7 @@ def test_a_node_that_has_left_is_not_blamed_for_an_earlier_failure(tmp_path):
 def test_a_replaced_process_does_not_blame_its_successor(tmp_path):
     def train_until_replaced():
         with node(tmp_path, "a") as old:
+            old.state_dict()  # or the run would be a failed attempt, which the successor replaces
             newer.append(node(tmp_path, "a"))
             until(lambda: old.step(samples=1))
 
@@ -244,7 +247,7 @@ def hang_up(folder, how):
     ("how", "status", "printed", "reason"),
     [
         ("unlisted", -signal.SIGHUP, "", "failed"),
-        ("stop_on", 0, "alive", "failed"),
+        ("stop_on", 128 + signal.SIGHUP, "alive", "failed"),
         ("nohup", 0, "alive", "stopped"),
         ("own handler", 0, "handled alive", "stopped"),
         ("later handler", 0, "handled alive", "stopped"),

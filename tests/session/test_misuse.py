@@ -180,8 +180,7 @@ def test_no_run_begins_with_parameters_that_are_not_finite(value: float) -> None
     with no_threads_left(), pytest.raises(ValueError, match=r"0\.(weight|bias)"):
         gm.Session(sick, learner_id="sick", **options)
     assert asyncio.run(box.get("manifest.json")) is None
-    gm.Session(net(), learner_id="sick", **options).close()
-    with gm.Session(sick, **options):
+    with gm.Session(net(), learner_id="creator", **options), gm.Session(sick, **options):
         assert all(bool(parameter.isfinite().all()) for parameter in sick.parameters())
 
 

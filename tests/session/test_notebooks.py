@@ -158,8 +158,7 @@ def test_another_model_under_the_same_id_replaces_the_old_session_at_once() -> N
 def test_a_session_that_could_not_join_is_forgotten() -> None:
     box = gm.MemoryMailbox()
     model = net()
-    session(box, net()).close()
-    with pytest.raises(gm.RunConfigMismatch):
+    with session(box, net(), learner_id="creator"), pytest.raises(gm.RunConfigMismatch):
         session(box, model, algorithm=gm.DiLoCo(8, 2))
     assert gm.align(model, mailbox=box) == -1
 

@@ -334,10 +334,14 @@ class MainWorker(Worker):
 
     def save(self) -> dict[str, Any]:
         """The state for ``Session.state_dict``."""
-        if self.shared_state.rounds_seen < 0 and not self._has_saved:
-            self._has_saved = True  # so that the run is not taken for a failed attempt
-            wait([self._mark(CHECKPOINTED)], ABANDON_SECONDS)
-        return self._undisturbed(self._node.checkpoint.save)
+
+        def read() -> dict[str, Any]:
+            if self.shared_state.rounds_seen < 0 and not self._has_saved:
+                self._has_saved = True  # so that the run is not taken for a failed attempt
+                wait([self._mark(CHECKPOINTED)], ABANDON_SECONDS)
+            return self._node.checkpoint.save()
+
+        return self._undisturbed(read)
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state, taking into account the commits made since it was saved."""

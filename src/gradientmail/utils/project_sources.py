@@ -11,11 +11,6 @@ from typing import NamedTuple
 
 ROOT_MARKERS = ("pyproject.toml", "setup.py", ".git")
 _PACKAGE_FOLDERS = frozenset({"site-packages", "dist-packages"})
-_NOT_OWN = (
-    Path(sysconfig.get_path("stdlib")),
-    Path(sysconfig.get_path("scripts")),
-    Path(__file__).parents[1],
-)
 
 
 class Source(NamedTuple):
@@ -68,7 +63,13 @@ def _file_of(module: object) -> str:
 def _is_installed(file: str) -> bool:
     if any(folder in file for folder in _PACKAGE_FOLDERS):
         return True
-    return any(map(Path(file).is_relative_to, _NOT_OWN))
+    return any(map(Path(file).is_relative_to, _installed_folders()))
+
+
+@cache
+def _installed_folders() -> tuple[str | Path, ...]:
+    """Return the standard library, the folder of commands, and this package, wherever that is."""
+    return sysconfig.get_path("stdlib"), sysconfig.get_path("scripts"), Path(__file__).parents[1]
 
 
 def _is_root(folder: Path) -> bool:

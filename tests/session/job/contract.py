@@ -158,9 +158,10 @@ class JobContract:
 
     def test_a_finished_run_gives_the_same_job_its_model(self):
         first = self.started()
-        again = self.started("again")
-        larger = self.started("larger", batch_size=8)
-        scaled = self.started("scaled", batch_size=8, rate=0.02)
+        restart = {"node_options": {"restart": True}}
+        again = self.started("again", **restart)
+        larger = self.started("larger", batch_size=8, **restart)
+        scaled = self.started("scaled", batch_size=8, rate=0.02, **restart)
         for script in (again, larger, scaled):
             assert np.array_equal(script.weights, first.weights), script.name
             assert script.stop_reasons() == ["finished"], script.name

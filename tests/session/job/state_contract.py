@@ -48,7 +48,9 @@ class StateContract:
 
             if name == "second":  # trainers set up global state, so they begin in turn
                 assert stepped["first"].wait(90)
-            self.fit(model, {"learner_id": name, "poll_interval": 0.01}, after_step)
+            self.fit(
+                model, {"learner_id": name, "poll_interval": 0.01, "restart": True}, after_step
+            )
 
         together(lambda: node(first, "first"), lambda: node(second, "second"))
         node(replacement, "replacement")
