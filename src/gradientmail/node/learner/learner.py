@@ -57,6 +57,8 @@ class RunState(NamedTuple):
     """Whether the script's random generators are left alone, as on the node that made the run."""
     scale: float = 1.0
     """What one of this node's samples counts as. It is below 1 if a job has several data sets."""
+    is_newcomer: bool = False
+    """Whether a node that came before this one holds a lease. The run's creator has none such."""
 
     @property
     def stopping(self) -> bool:
@@ -301,6 +303,7 @@ class Learner:
             momentum_power=self.snapshots.rate_factor.momentum_power,
             keeps_seeds=self._keeps_seeds,
             scale=shared_state.length.ledger.scale,
+            is_newcomer=not self._keeps_seeds and bool(self.elders.present()),
         )
 
     def steps_to_count(self) -> float:
