@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import lru_cache
 
 import pytest
 import torch
@@ -68,6 +69,12 @@ def committed(store):
     return process.weights()
 
 
+@lru_cache(4)
+def plain_run(habits):
+    """The script without a session."""
+    return Process(habits).run()
+
+
 def trained(process):
     """The updates that were not idle."""
     return [update for update in process.updates if update.rate]
@@ -106,7 +113,7 @@ def check_rates(habits, process, unseen):
 
     Schedulers that take turns may do so late, by the steps in a row that were ``unseen`` by it.
     """
-    plain = Process(replace(habits, overflows=(), missed_calls=(), stop="never")).run()
+    plain = plain_run(replace(habits, overflows=(), missed_calls=(), stop="never"))
     planned = {(update.step, update.repeat): update for update in plain.updates}
     restored = process.restored or {"schedule": 0, "epochs": 0}
 
@@ -165,7 +172,7 @@ def check_run(habits, store, processes, *, fewer, more, unseen=0):
     for process in processes:
         check_node(habits, process, unseen)
     if habits.stop == "never":
-        excess = sum(each.steps for each in processes) - Process(habits).run().steps
+        excess = sum(each.steps for each in processes) - plain_run(habits).steps
         assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
     for process in processes:
         is_open = habits.may_leave_run_open and process.session.progress < 1
@@ -199,7 +206,7 @@ def check_last_step(habits, process, *, fewer=0):
 
 def check_alone(habits):
     """One node does exactly what the plain script does."""
-    plain = Process(habits).run()
+    plain = plain_run(habits)
     store = gm.MemoryMailbox()
     node = run_on(store, Process(habits), "a")
     # If a script leaves a pass after a batch without a step, that batch looks unused.

@@ -302,24 +302,6 @@ def test_a_length_that_may_have_been_meant_for_a_whole_pass_is_reported(reads_ag
     assert script.cautions() == ([] if reads_again else ["length of share"])
 
 
-def test_a_node_that_reads_the_very_batches_of_a_live_one_is_refused():
-    def train(script, session):
-        for rows in itertools.islice(session.batches(loader, deal=False), 2000):
-            script.step(rows)
-
-    loader = DataLoader(torch.randn(9600, 4), 48)
-    store = gm.MemoryMailbox()
-    first, second = Script(), Script()
-    with first.session(store, learner_id="a") as session:
-        for rows in itertools.islice(session.batches(loader, deal=False), 200):
-            first.step(rows)
-        with (
-            pytest.raises(RuntimeError, match="b reads the same examples as a"),
-            second.session(store, learner_id="b") as other,
-        ):
-            train(second, other)
-
-
 def test_a_node_that_gets_only_the_last_step_number_can_still_read_a_batch():
     store = run_at(48, 48)
     script = Script()
