@@ -270,7 +270,8 @@ def check_in_turn(habits):
         more += 2 * habits.epoch_steps
         if first.epochs == [0, 1] and habits.epochs == 2 and not habits.crashes:
             fewer += habits.epoch_steps  # with the cap still unknown, its ``break`` looks like one
-    check_run(habits, store, [first, second], fewer=fewer, more=more)
+    unseen = first.skips + second.skips  # a step that a scaler skips shows no turn
+    check_run(habits, store, [first, second], fewer=fewer, more=more, unseen=unseen)
     check_last_step(habits, second)
     gaps = [habits.crashes, habits.is_capped, first.skips, second.skips, not habits.has_epochs]
     most = 1 + sum(map(bool, gaps)) * (1 + habits.shuffles)
@@ -292,7 +293,9 @@ def run_together(habits, store, *, is_late):
         is_due = not is_late or process.is_late or has_reached_handover(process)
         if is_due and process not in have_met:
             may_start.set()
-            wait_until(lambda: worker_of(process.session).run_state.live == habits.nodes)
+            worker = worker_of(process.session)
+            # In a job of one step number, the session may have closed before the first batch.
+            wait_until(lambda: worker.run_state.live == habits.nodes or worker.run_state.stopping)
             have_met.add(process)
             wait_until(lambda: len(have_met) == habits.nodes)
 
@@ -321,7 +324,7 @@ def check_together(habits, *, is_late=False):
     # Nodes make only whole steps of an epoch's batches. Of step numbers, the last is idle.
     has_rest = habits.batches % habits.accumulation > 0
     fewer = habits.epochs * has_rest if habits.has_epochs else 1
-    check_run(habits, store, processes, fewer=fewer, more=more, unseen=lag)
+    check_run(habits, store, processes, fewer=fewer, more=more, unseen=more)
     for process in processes:  # one may end the run before the others have seen its last steps
         if habits.accumulation == 1 or habits.steps > 2 * habits.nodes:  # else it is never learned
             check_last_step(habits, process, fewer=fewer + lag)
