@@ -97,6 +97,7 @@ def test_a_session_without_options_takes_those_of_the_run(tmp_path: Path) -> Non
     algorithm = gm.DiLoCo(6, 2, in_flight=1, outer_lr=0.5, momentum_warmup=0, sync_warmup=0)
     with gm.Session(net(), tmp_path, algorithm=algorithm, callbacks=(), **QUICK) as first:
         assert first.algorithm == algorithm
+        first.state_dict()  # otherwise a run without a commit is created anew
     with gm.Session(net(), tmp_path, callbacks=(), **QUICK) as second:
         assert second.algorithm == algorithm
     with pytest.raises(gm.RunConfigMismatch, match=r"outer_lr: 0\.7 here, 0\.5 in the run"):
@@ -387,7 +388,8 @@ def test_a_corrupt_commit_is_named_in_a_plain_error_not_an_exception_group(how: 
 @pytest.mark.parametrize("how", ["flipped", "cut", "gone"])
 def test_corrupt_initial_parameters_are_named(how: str) -> None:
     box = MemoryMailbox()
-    session(box).close()
+    with session(box) as first:
+        first.state_dict()  # otherwise a run without a commit is created anew
     key = asyncio.run(box.list("blobs/init/"))[1]
     with no_threads_left(), pytest.raises(gm.PayloadCorrupt, match=key):
         session(Spoiled(box, key, how), net(1))
@@ -586,6 +588,7 @@ def test_a_second_session_with_the_same_id_replaces_the_first() -> None:
     box = MemoryMailbox()
     model = net()
     first = session(box, model)
+    train_until(first, model, 0)
     # It renews nothing meanwhile: for a moment there would be two beats of one learner.
     with session(box, net(1), lease_every=60.0, lease_timeout=120.0):
         with pytest.raises(gm.LearnerReplaced, match="'a'"):
