@@ -116,7 +116,9 @@ class Admission:
         has_length = algorithm.total_samples is not None
         if has_length not in self._own:
             job = self.job_of(self._statement, algorithm)
-            code = {module: (source.digest,) for module, source in self._sources.items()}
+            code: dict[str, tuple[str, ...]] = {
+                module: (source.digest,) for module, source in self._sources.items()
+            }
             self._own[has_length] = replace(job, frozen=self._frozen, code=code)
         return Revision(job=self._own[has_length], learner=self._learner)
 

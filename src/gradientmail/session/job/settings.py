@@ -42,13 +42,10 @@ def settings_of(
     """
     found: Settings = {}
     for name, value in values.items():
-        texts = flattened(f"{topic}.{name}", value)
-        if name not in declared or name in may_differ:
-            texts = {}
-        elif declared[name]:
-            texts = {key: text for key, text in texts.items() if _HARMLESS.fullmatch(text)}
-        elif not _are_fractions(value):
-            texts = {}
+        is_compared = name in declared and name not in may_differ
+        is_compared = is_compared and (declared[name] or _are_fractions(value))
+        leaves = flattened(f"{topic}.{name}", value if is_compared else None)
+        texts = {key: text for key, text in leaves.items() if _HARMLESS.fullmatch(text)}
         if not texts and isinstance(value, Real):
             texts = flattened(f"{OTHER}{topic}.{name}", value)
         found |= texts
