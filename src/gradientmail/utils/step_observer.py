@@ -41,14 +41,15 @@ class StepObserver:
     """
 
     def __init__(self, *, before: Listener | None = None, after: Listener | None = None) -> None:
-        self._listeners = [each and weakref.WeakMethod(each) for each in (before, after)]
+        self._before = weakref.WeakMethod(before) if before else None
+        self._after = weakref.WeakMethod(after) if after else None
         self.has_all = False
         """Whether it has asked for the steps of all optimizers."""
         self._undo = ExitStack()
-        reference = weakref.ref(self)
+        reference: weakref.ref[StepObserver] = weakref.ref(self)
         _observers.append(reference)
         self._undo.callback(_observers.remove, reference)
-        self._finalizer = weakref.finalize(self, self._undo.close)
+        self._finalizer: Any = weakref.finalize(self, self._undo.close)
         self._finalizer.atexit = False  # a session may close in a later exit hook
 
     def hook(self, optimizer: Any) -> None:
@@ -84,6 +85,13 @@ class StepObserver:
             _hooks[optimizer] = hooks
         self._undo.callback(_release, weakref.ref(optimizer), hooks)
 
+    def tell(self, optimizer: Any, *, is_before: bool) -> None:
+        """Pass a step on to the listener for that moment, if there is one."""
+        method = self._before if is_before else self._after
+        listener = None if method is None else method()
+        if listener is not None:
+            listener(optimizer)
+
     def remove(self) -> None:
         """Stop listening, and remove the hooks that no other observer has asked for."""
         self._finalizer()
@@ -100,20 +108,18 @@ def _release(reference: weakref.ref[Any], hooks: _Hooks) -> None:
             del _hooks[optimizer]
 
 
-def _tell(moment: int, optimizer: Any) -> None:
+def _tell_all(optimizer: Any, *, is_before: bool) -> None:
     for reference in _observers.copy():
-        observer = reference()
-        method = observer and observer._listeners[moment]  # noqa: SLF001
-        if listener := method and method():
-            listener(optimizer)
+        if (observer := reference()) is not None:
+            observer.tell(optimizer, is_before=is_before)
 
 
 def _before_step(optimizer: Any, *_: object) -> None:
-    _tell(0, optimizer)
+    _tell_all(optimizer, is_before=True)
 
 
 def _after_step(optimizer: Any, *_: object) -> None:
-    _tell(1, optimizer)
+    _tell_all(optimizer, is_before=False)
 
 
 @cache
@@ -127,11 +133,13 @@ def _is_for_global_hook(optimizer: Any) -> bool:
     return not sys.modules["torch"].compiler.is_compiling() and optimizer not in _hooks
 
 
-def _before_any_step(optimizer: Any, *_: object) -> None:
+def _before_any_step(optimizer: Any, *_arguments: object) -> None:
     if _is_for_global_hook(optimizer):
-        _uncompiled()[0](optimizer)
+        before, _ = _uncompiled()
+        before(optimizer)
 
 
-def _after_any_step(optimizer: Any, *_: object) -> None:
+def _after_any_step(optimizer: Any, *_arguments: object) -> None:
     if _is_for_global_hook(optimizer):
-        _uncompiled()[1](optimizer)
+        _, after = _uncompiled()
+        after(optimizer)
