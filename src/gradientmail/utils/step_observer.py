@@ -49,8 +49,7 @@ class StepObserver:
         reference: weakref.ref[StepObserver] = weakref.ref(self)
         _observers.append(reference)
         self._undo.callback(_observers.remove, reference)
-        self._finalizer: Any = weakref.finalize(self, self._undo.close)
-        self._finalizer.atexit = False  # a session may close in a later exit hook
+        weakref.finalize(self, self._undo.close)
 
     def hook(self, optimizer: Any) -> None:
         """Observe one optimizer. Raises ``AttributeError`` if it supports no step hooks."""
@@ -94,7 +93,7 @@ class StepObserver:
 
     def remove(self) -> None:
         """Stop listening, and remove the hooks that no other observer has asked for."""
-        self._finalizer()
+        self._undo.close()
 
 
 def _release(reference: weakref.ref[Any], hooks: _Hooks) -> None:
