@@ -23,10 +23,10 @@ def options(total=None, every=4):
     return gm.DiLoCo(every, 1, overlap_steps=0, flush_on_close=True, total_samples=total)
 
 
-def node(algorithm=None, *, name="a", value=0.0, run="run"):
+def node(algorithm=None, *, name="a", value=0.0, run="run", **more):
     w = np.full(8, value, np.float32)
     events = Events()
-    own = QUICK | {"learner_id": name, "callbacks": [events]}
+    own = QUICK | {"learner_id": name, "callbacks": [events]} | more
     return gm.Session({"w": w}, run, algorithm=algorithm, **own), w, events
 
 
@@ -104,7 +104,7 @@ def test_a_replacement_goes_on_to_the_end_and_a_later_node_changes_nothing():
     second, final, _ = node(name="b")
     with second:
         assert train(second, final, 4) == [(0.7, False), (0.8, False), (0.9, False), (1, True)]
-    third, w, events = node(name="c")
+    third, w, events = node(name="c", restart=True)
     with third:
         assert (third.progress, third.stopping) == (1, True)
         train(third, w, 5)
@@ -123,7 +123,7 @@ def ranks_train():
         while not first.stopping:
             first.step(samples=1, loss=len(seen))
             seen.append(first.progress)
-    with gm.Session(net(), store, **own) as second:
+    with gm.Session(net(), store, restart=True, **own) as second:
         assert second.stopping
         second.load_state_dict(state)
     return first.seed, second.seed, seen
