@@ -65,7 +65,7 @@ def test_nothing_is_left_of_any_kind_of_object(cli):
         *(
             layout.job_key("a" * 16, 1),
             layout.start_key(0),
-            layout.sample_key("a" * 32),
+            f"{layout.STARTS}samples/{'a' * 32}.json",
             layout.seed_key(SEED, "a"),
         ),
         *(layout.catalog_key(0), layout.cursor_key("a" * 32, 3, "past"), "gates/0000000002.json"),

@@ -74,7 +74,7 @@ class SameBatches(Event):
     other: str
     advice: str = ""
     is_certain: bool = False
-    """Whether the examples and their order are equal. Beside a live node, that is an error."""
+    """Whether the examples and their order are equal."""
 
     def __str__(self) -> str:
         advice = self.advice or (

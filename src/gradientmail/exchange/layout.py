@@ -292,11 +292,6 @@ def catalog_key(slot: int) -> str:
     return f"{CATALOG}{slot:04d}.json"
 
 
-def sample_key(place: str) -> str:
-    """The key of a stream's batch at the ``place`` that this digest names."""
-    return f"{STARTS}samples/{place}.json"
-
-
 def cursor_prefix(name: str, kind: str = "chain") -> str:
     """The prefix of the ``"chain"`` of the data set ``name``, or of its ``"past"`` records."""
     return f"{CURSORS}{name}/{kind}/"
