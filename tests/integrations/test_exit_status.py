@@ -63,6 +63,22 @@ def test_a_trainer_with_smaller_batches_fails_at_its_own_limit():
     assert status() == 3
 
 
+def test_a_plan_that_is_shorter_only_by_rounding_finishes_the_job():
+    def train(batch_size, *others):
+        callback = lightning.GradientMailCallback(RUN, **PLANNED, resume=False)
+        trainer = L.Trainer(callbacks=[callback, *others], max_epochs=1, **QUIET)
+        trainer.fit(Module(), DataLoader(rows(40), batch_size))
+
+    def note(trainer, *_):
+        is_whole.append(trainer.callbacks[0].session.job.is_whole_job)
+
+    is_whole = []
+    train(3, LambdaCallback(on_train_batch_end=preempt))  # 14 steps count as 42 examples
+    train(2, LambdaCallback(on_train_batch_start=note))
+    assert set(is_whole) == {True}
+    assert status() == 0
+
+
 def test_lightnings_time_limit_fails_but_its_early_stopping_does_not():
     fit(max_time=timedelta(milliseconds=1))
     assert status() == 3

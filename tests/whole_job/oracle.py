@@ -309,12 +309,10 @@ def check(driver, folder, seed, plan=None, job=PLAIN):
 
     def is_whole(examples):
         """After a strike, a stream or a job that ends by count reads on into the next epoch."""
-        share = 1
-        if strikes and job.order == "stream":
-            share = 0.75
-        elif strikes and driver in (batches, steps):
-            share = 0.95
-        return len(examples) >= share * EXAMPLES
+        if strikes and job.order == "stream":  # each lost example is made up for by a repeat
+            repeats = len(fleet.read()) - len(set(fleet.read()))
+            return len(examples) >= max(EXAMPLES - repeats, EXAMPLES / 2)
+        return len(examples) >= (0.95 if strikes and driver in (batches, steps) else 1) * EXAMPLES
 
     def check_result(arrays, exported):
         assert is_whole(held(arrays))

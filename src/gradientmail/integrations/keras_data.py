@@ -114,7 +114,7 @@ class ShardedData(keras.utils.PyDataset):
         if self.batch_size is not None:
             return self.batch_size
         first, *_ = keras.tree.flatten(next(iter(self._data), None))
-        shape = getattr(first, "shape", ())
+        shape: Sequence[int] = getattr(first, "shape", ())
         return int(shape[0]) if len(shape) else None
 
     @property

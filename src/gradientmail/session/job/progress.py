@@ -87,7 +87,9 @@ class JobProgress:
         plan = self.plan
         if not (plan.sets_length and self.count == plan.count and self.has_end(plan.steps)):
             return False
-        return self.scale is None or plan.samples * self.scale >= self.total_samples
+        # The creator's last step of each epoch counts as a full one, and may be the larger.
+        rounding = plan.epochs * self.stored_unit.step_samples if self.stored_unit else 0
+        return self.scale is None or (plan.samples + rounding) * self.scale >= self.total_samples
 
     @property
     def has_left_out_steps(self) -> bool:
