@@ -157,6 +157,7 @@ def test_an_own_train_step_needs_the_batch_size(steps):
 
 def test_the_manuals_fit_ends_with_the_run_and_a_latecomer_leaves_it_alone(steps):
     (snippet,) = snippets("docs/frameworks.md")["Keras"]
+    snippet = snippet.replace("    mailbox,", "    mailbox, restart=True,")
     for seed in (0, 1):
         model = new_model(seed)
         exec(snippet, {"model": model, "mailbox": "run", "x": X, "y": Y})

@@ -97,7 +97,8 @@ def test_the_optimizers_average_follows_the_run_and_survives_a_nan():
     before = []
     (start := linear_model("sgd")).set_weights([np.full((4, 1), 5.0), np.zeros(1)])
     algorithm = gm.DiLoCo.auto(**WAITING)
-    gm.Session(start, RUN, algorithm=algorithm).close()
+    with gm.Session(start, RUN, algorithm=algorithm) as session:
+        session.step(samples=1)  # a run without a commit would be created anew
     observer = LambdaCallback(on_train_batch_begin=spoil)
     callback = GradientMailCallback(RUN, poll_interval=0.01)
     kernel, _ = fit(linear_model(averaging()), callback, observer, epochs=1)
@@ -116,7 +117,7 @@ def test_a_constraint_holds_for_loaded_weights():
 
 
 def planning(**options):
-    return GradientMailCallback(RUN, total_samples="trainer", **options)
+    return GradientMailCallback(RUN, total_samples="trainer", **{"restart": True} | options)
 
 
 def halving():
@@ -189,7 +190,7 @@ def test_a_finished_run_takes_a_schedule_by_epochs(initial_epoch, has_length):
         if has_length:
             return fit(model, schedule, planning(), **options)
         batches = ((X[:4], Y[:4]) for _ in range(99))
-        callbacks = [schedule, GradientMailCallback(RUN, total_samples=40)]
+        callbacks = [schedule, GradientMailCallback(RUN, total_samples=40, restart=True)]
         model.fit(batches, epochs=3, callbacks=callbacks, verbose=0, **options)
         return model.get_weights()
 
