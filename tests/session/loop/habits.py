@@ -226,6 +226,8 @@ class Process:
         self.habits = habits
         self.before_batch = before_batch
         self.is_late = is_late
+        self.has_company = False
+        """Whether another process has trained in the run, before or beside this one."""
         self.has_left = False
         self.has_ended_run = False
         self.has_ended_in_skip = False

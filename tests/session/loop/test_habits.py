@@ -11,6 +11,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import lru_cache
+from itertools import pairwise
 
 import pytest
 import torch
@@ -33,6 +34,7 @@ LONE_SYNC_EVERY = 8
 
 def run_on(store, process, name, nodes=1):
     """Run the script as a node. A round waits for all ``nodes``, so they keep one pace."""
+    process.has_company = process.is_late or nodes > 1
     pace = {
         "sync_every": SYNC_EVERY if nodes > 1 else LONE_SYNC_EVERY,
         "fragments": 1,
@@ -84,7 +86,16 @@ def unevenness(habits, processes):
     """How much more often one example was trained on than another."""
     counts = Counter(number for each in processes for batch in each.examples for number in batch)
     visits = [counts[number] for number in range(habits.examples - habits.has_short_batch)]
-    return max(visits) - min(visits)
+    dropped = habits.epochs if habits.has_short_batch and habits.shuffles else 0  # any example
+    return max(visits) - min(visits) - dropped
+
+
+def drift(habits, process):
+    """By how many steps a node may be off, if the script leaves each pass at a short batch.
+
+    That batch goes to one node, at any point of its pass, and the others hear of it later.
+    """
+    return habits.epochs if habits.has_short_batch and process.has_company else 0
 
 
 # What holds for each node
@@ -135,7 +146,9 @@ def check_rates(habits, process, unseen):
     steps = [update.step for update in updates if not update.repeat]
     # At the job's end, a node repeats its last step for those that the run lacks.
     before_end = [step for step in steps if step < habits.steps - 2]
-    assert before_end == sorted(set(before_end)), f"the global step does not grow: {steps}"
+    off = drift(habits, process)
+    grows = all(new + off > old for old, new in pairwise(before_end))
+    assert grows, f"the global step does not grow: {steps}"
     for update in updates:
         # A scheduler may be left alone in a skipped step, on this node or on the one before it.
         held = len(habits.left_out_calls) * (1 + process.is_late)
@@ -144,11 +157,12 @@ def check_rates(habits, process, unseen):
         # A pass that is left right after a skipped step seems not to have used its last batch.
         hidden = update.last_skips if habits.is_capped else 0
         if update.step + hidden < habits.steps:
-            near = range(max(update.step - held, 0), update.step + hidden + 1)
+            last = min(update.step + hidden + off, habits.steps - 1)
+            near = range(max(update.step - held - off, 0), last + 1)
             expected = [rate for step in near for rate in rates_at(step, update)]
             assert update.rate in map(pytest.approx, expected), f"rate: {update}, not {expected}"
         else:  # nodes cannot foresee the script's own limits
-            assert habits.is_capped or habits.spared_steps, f"past the end: {update}"
+            assert habits.is_capped or habits.spared_steps or off, f"past the end: {update}"
 
 
 def is_step_known(habits, process, update):
@@ -173,6 +187,8 @@ def check_run(habits, store, processes, *, fewer, more, unseen=0):
         check_node(habits, process, unseen)
     if habits.stop == "never":
         excess = sum(each.steps for each in processes) - plain_run(habits).steps
+        more += drift(habits, processes[-1])
+        fewer += drift(habits, processes[-1])
         assert -fewer <= excess <= more, f"number of steps: {excess:+}, not {-fewer} to {more}"
     for process in processes:
         is_open = habits.may_leave_run_open and process.session.progress < 1
@@ -198,7 +214,7 @@ def check_last_step(habits, process, *, fewer=0):
         fewer += habits.epochs
     if process.updates and is_step_known(habits, process, process.updates[-1]):
         excess = process.session.global_step - habits.steps
-        assert -fewer <= excess <= 0, f"last step: {excess:+}"
+        assert -fewer <= excess <= drift(habits, process), f"last step: {excess:+}"
 
 
 # The ways to run a script

@@ -31,6 +31,34 @@ def samples_or_one(batch: object) -> int:
         return 1
 
 
+class BatchSizes:
+    """Recognizes an epoch's last, short batch.
+
+    A batch's first axis need not count its examples, so the sizes must fit what the loader says.
+    """
+
+    def __init__(self, full: int, examples: int) -> None:
+        """``full`` is the loader's batch size, and 0 if it has none."""
+        self._full = full
+        self._rest = examples % full if full else 0
+        self._was_smaller = False
+        self._has_had_full = False
+        self.is_short = False
+        """Whether the last batch was the short one."""
+
+    def note(self, batch: object) -> None:
+        """Note the batch that the loader has just yielded."""
+        if not self._full:
+            return
+        samples = samples_or_one(batch)
+        is_smaller = samples < self._full
+        if samples > self._full or (is_smaller and self._was_smaller and not self._has_had_full):
+            self._full = 0
+        self._was_smaller = is_smaller
+        self._has_had_full |= samples == self._full
+        self.is_short = samples < self._full and (self._has_had_full or samples == self._rest)
+
+
 def _lengths(value: object) -> Iterator[int]:
     if shape := getattr(value, "shape", None):
         yield shape[0]

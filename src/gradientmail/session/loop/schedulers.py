@@ -237,11 +237,12 @@ class Schedulers:
         self.knows_paces = not self._counting
         self._knows_epoch_paces = False
         self._job_steps = 0.0
-        self._has_other_steps = False
-        """Whether the size of a step has changed since the last one."""
+        self._stretch = 1.0
+        """The factor by which the job's number of steps has changed since the last step."""
         self.follows = False
         """Whether they are placed. Until the node skips, they stay where the script has them."""
         self._before = self.positions()
+        self._has_replaced_moves = False
         self._saved: _Saved | None = None
 
     def __bool__(self) -> bool:
@@ -254,12 +255,13 @@ class Schedulers:
     def take_moves(self) -> tuple[int, ...]:
         """Return how far the script has moved each scheduler since the last call or placing."""
         before = self._before
+        self._has_replaced_moves = False
         self._before = self.positions()
         return tuple(map(operator.sub, self._before, before))
 
     def have_moved(self) -> bool:
-        """Whether the script has moved a scheduler since ``take_moves`` or the last placing."""
-        return self.positions() != self._before
+        """Whether the script has moved a scheduler since ``take_moves``."""
+        return self._has_replaced_moves or self.positions() != self._before
 
     def adopt(self, state: LoopState) -> None:
         """Continue the courses of another node, if it has as many schedulers."""
@@ -315,7 +317,7 @@ class Schedulers:
     def set_job_steps(self, steps: float) -> None:
         """Convert the courses to a job of this many steps, as for another batch size."""
         if self._job_steps not in (0, steps):
-            self._has_other_steps = True
+            self._stretch *= steps / self._job_steps
             for course in self._courses:
                 course.shift *= steps / self._job_steps
         self._job_steps = steps
@@ -325,18 +327,20 @@ class Schedulers:
 
         Unless the node ``is_sure`` of the size of a step, another pace corrects the earlier one.
         """
-        is_sure &= not self._has_other_steps
+        is_sure &= self._stretch == 1
         for index, (course, move) in enumerate(zip(self._courses, moves, strict=True)):
             if not self.knows_paces and (move or not course.pace):
                 self._assume(course, move)
             elif course.pace and move > 0 and not is_sure:
                 course.pace = move
             else:
+                if course.pace:  # it may stem from a gap with skipped steps in it
+                    course.pace = max(round(course.pace / max(self._stretch, 1)), 1)
                 if move and not course.pace:
                     self._begin_turn(index)
                 course.note_step(move, steps, epochs)
         self.knows_paces = True
-        self._has_other_steps = False
+        self._stretch = 1.0
 
     def note_odd_step(self, moves: tuple[int, ...]) -> None:
         """Note the ``moves`` of a step of unusual size, if nothing better is known."""
@@ -398,6 +402,7 @@ class Schedulers:
         Most schedulers cannot go back, except to the state that was saved. A ``OneCycleLR``
         keeps room for one more step, since it raises beyond its end.
         """
+        self._has_replaced_moves = self.have_moved()
         targets = []
         for scheduler, course in zip(self._counting, self._courses, strict=True):
             target = course.at(steps, epochs)

@@ -10,7 +10,7 @@ from gradientmail.session.data.parts import length_of
 from gradientmail.session.data.samplers import has_state, indexed_loader
 from gradientmail.session.data.streams import StreamShard
 from gradientmail.session.loader_readers import note_batch, open_shard
-from gradientmail.session.loop.batch_size import samples_or_one
+from gradientmail.session.loop.batch_size import BatchSizes, samples_or_one
 from gradientmail.session.loop.timeline import LoopData
 from gradientmail.session.loop.training_loop import TrainingLoop
 
@@ -86,10 +86,7 @@ class BatchReader[T]:
         """The batches that were taken from ``_batches``."""
         self._uncounted = 0
         self._spares: Generator[T] | None = None
-        self._full_size = _batch_size_of(loader)
-        self._has_had_full_batch = False
-        self.is_batch_short = False
-        """Whether the last batch was an epoch's last one, with fewer examples than the others."""
+        self.sizes = BatchSizes(_batch_size_of(loader), _examples_in(loader))
 
     def describe(self, *, is_lasting: bool = True) -> LoopData:
         """Return the loader's sizes."""
@@ -125,7 +122,6 @@ class BatchReader[T]:
 
     def draw(self, *, is_idle: bool) -> T:
         """Return the node's next batch or, for an idle step, one that uses up no data."""
-        self.is_batch_short = False
         if not is_idle:
             if self._spares is not None:
                 self._close_spares()
@@ -204,17 +200,9 @@ class BatchReader[T]:
         if batch is not _END:
             self._drawn += 1
             self._uncounted += 1
-            self._note_size(samples_or_one(batch))
+            self.sizes.note(batch)
             note_batch(self._loop.lifecycle.worker, batch, loader_shard)
         return batch
-
-    def _note_size(self, samples: int) -> None:
-        """A batch's first axis need not count its examples, so its size must fit the loader's."""
-        full = self._full_size
-        self._has_had_full_batch |= samples == full
-        if samples < full:
-            is_rest = 1 < samples == _examples_in(self.loader) % full
-            self.is_batch_short = self._has_had_full_batch or is_rest
 
     def _unsharded(self) -> Generator[T]:
         """Yield the loader's own batches. One that keeps its position gets it back afterwards."""

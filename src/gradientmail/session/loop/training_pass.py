@@ -38,6 +38,7 @@ class TrainingPass:
         self.steps = 0
         self._is_in_iteration = False
         self._has_dropped = False
+        self._ends_in_short_batch = False
         self._length_reads = reader.length_reads
         self._ends_by_data = not (is_lasting or reader.options.name) and clock.is_from_start
         reader.begin_pass(
@@ -56,7 +57,8 @@ class TrainingPass:
     @property
     def was_left_early(self) -> bool:
         """Whether the script has dropped the pass before the epoch's end."""
-        is_unread = not self.is_complete and self.iterations < self.batches
+        is_unread = not (self.is_complete or self._ends_in_short_batch)
+        is_unread &= self.iterations < self.batches
         return is_unread and self.clock.position < self.clock.end and not self.clock.is_over
 
     def set_live(self, is_live: bool) -> None:
@@ -137,20 +139,34 @@ class TrainingPass:
         return batch
 
     @property
+    def _is_batch_short(self) -> bool:
+        return self.reader.sizes.is_short and not self.clock.is_idle
+
+    @property
+    def would_drop_batch(self) -> bool:
+        """Whether the script would leave at the batch just drawn, perhaps long before the end."""
+        return bool(self.clock.timeline.dropped) and self.clock.is_shared and self.may_drop_batch
+
+    @property
     def may_drop_batch(self) -> bool:
         """Whether the script holds an epoch's last, short batch, and has made no step on it."""
-        is_short = self._is_in_iteration and self.reader.is_batch_short
+        is_short = self._is_in_iteration and self._is_batch_short
         return is_short and not self._loop.script.hooks.stepped
 
     def drop_batch(self) -> None:
-        """Count that batch as done. Leaving the pass at it is ``drop_last``, written by hand."""
+        """Count the short batch as done, although no step has used it."""
         has_stepped = self.clock.end_iteration(is_overdue=True)  # if it was counted before
         if not has_stepped:
             self.clock.drop_batch()
         self._is_in_iteration = False
-        self._has_dropped = True
-        self.iterations += 1
         self.steps += has_stepped
+
+    def end_at_short_batch(self) -> None:
+        """Complete a pass that the script has left there. That is ``drop_last``, by hand."""
+        self.drop_batch()
+        self.iterations += 1
+        self._has_dropped = True
+        self.complete()
 
     def end_iteration(self) -> None:
         """Count the iteration. After a step, skip what the other nodes have done meanwhile."""
@@ -166,12 +182,15 @@ class TrainingPass:
             # The script could not tell that its last step is a partial one, so nobody makes it.
             clock.credit(0 if clock.is_shared else clock.end - clock.position)
             clock.skip_to(clock.end)
+        elif clock.is_shared and clock.end - clock.position == clock.timeline.dropped:
+            clock.skip_to(clock.end)  # the node that gets the short batch counts it
 
     def close(self) -> bool:
         """Take back the batches that the script has not trained on. Returns ``has_trained``."""
         clock = self.clock
         untrained = 0
         if self._is_in_iteration:
+            self._ends_in_short_batch = self._is_batch_short
             has_stepped = clock.end_iteration(is_overdue=True)
             self._is_in_iteration = False
             self.iterations += has_stepped
