@@ -392,6 +392,7 @@ class Process:
             if habits.cap == "break before" and count - 1 == cap:
                 break
             if len(numbers) < BATCH_SIZE:
+                self.before_batch(self)
                 break
             self._backward(numbers)
             counter = self.own_batches if habits.has_global_counter else count

@@ -99,7 +99,7 @@ def test_at_a_finished_run_the_last_iteration_holds_the_result(kind, loop):
     script = Script()
     script.optimizer = kind(script.model.parameters())
     script.step()
-    session = script.session(store)
+    session = script.session(store, restart=True)
     held = {}
     if loop == "steps":
         for step in session.steps(48, samples=8, every=()):
@@ -123,7 +123,7 @@ def test_a_finished_job_starts_again_from_its_last_checkpoint():
     train(script, session)
     result = values(script.model)
     states = before, session.state_dict()
-    session = script.session(store, scheduler=script.scheduler)
+    session = script.session(store, scheduler=script.scheduler, restart=True)
     for state in states:
         session.load_state_dict(state)
     assert train(script, session) == {3: 48}
@@ -140,7 +140,7 @@ def test_a_finished_run_refuses_another_job_before_its_first_epoch(change):
         script.optimizer.defaults["lr"] *= 2
     rows = ROWS[:48] if change in ("epochs", "data") else ROWS
     script.loader = DataLoader(rows, 4 if change == "batch size" else 8)
-    session = script.session(store)
+    session = script.session(store, restart=True)
     loader = session.shard(script.loader)
     epochs = session.epochs(8 if change == "epochs" else 4)
     if change == "batch size":  # each node may have its own
