@@ -93,7 +93,7 @@ def test_the_last_checkpoint_of_another_run_leaves_no_step_of_this_one_out():
 def test_an_evaluation_in_training_mode_does_not_let_a_finished_run_train_on():
     store = run_at(48, 48)
     script = Script()
-    with script.session(store) as session:
+    with script.session(store, restart=True) as session:
         loader = session.shard(script.loader)
         for _ in session.epochs(4):
             assert len(list(loader)) == 12

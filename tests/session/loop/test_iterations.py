@@ -30,7 +30,7 @@ def test_a_loop_that_makes_all_its_steps_reports_the_run_as_finished():
     store = gm.MemoryMailbox()
     seen = []
     for script in Script(), Script():
-        with script.session(store, callbacks=[seen.append]) as session:
+        with script.session(store, restart=True, callbacks=[seen.append]) as session:
             for _ in session.steps(20, every=()):
                 script.step()
     reasons = [event.reason for event in seen if isinstance(event, gm.events.Closed)]

@@ -255,7 +255,7 @@ def test_a_baseline_before_a_model_leaves_eval_mode_is_an_evaluation():
 
 def finish_with(store, rows, epochs=2):
     script = Script()
-    session = script.session(store)
+    session = script.session(store, restart=True)
     loader = session.shard(DataLoader(rows, 8))
     for _ in session.epochs(epochs):
         for batch in loader:
