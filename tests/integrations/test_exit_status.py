@@ -73,7 +73,7 @@ def test_a_plan_that_is_shorter_only_by_rounding_finishes_the_job():
         is_whole.append(trainer.callbacks[0].session.job.is_whole_job)
 
     is_whole = []
-    train(3, LambdaCallback(on_train_batch_end=preempt))  # 14 steps count as 42 examples
+    train(3, LambdaCallback(on_train_epoch_start=preempt))  # 14 steps count as 42 examples
     train(2, LambdaCallback(on_train_batch_start=note))
     assert set(is_whole) == {True}
     assert status() == 0
