@@ -241,9 +241,9 @@ def test_a_new_run_chooses_its_rule_by_the_optimizer(new_optimizer, options, exp
         if has_loop:
             next(session.steps(10, samples=8, every=()))
         run = session.algorithm
+        with Script().session(store, algorithm=algorithm, learner_id="other") as other:
+            assert other.algorithm == run
     assert (run.rate_factor, run.merge, run.outer_momentum) == expected
-    with Script().session(store, algorithm=algorithm) as session:
-        assert session.algorithm == run
 
 
 @pytest.mark.parametrize(("epochs", "repeats"), [(2, False), (12, True)])
