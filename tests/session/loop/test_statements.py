@@ -217,7 +217,9 @@ def test_only_the_runs_creator_keeps_the_scripts_random_numbers():
         torch.manual_seed(1)
         with script.session(store) as session:
             next(session.steps(10, every=()))
-            return torch.rand(1).item(), random.random(), session.seed
+            drawn = torch.rand(1).item(), random.random(), session.seed
+            script.step()  # a run without a commit would be created anew
+        return drawn
 
     creator, second, third = (first_draw() for _ in range(3))
     assert creator[0] == torch.rand(1, generator=torch.Generator().manual_seed(1)).item()
