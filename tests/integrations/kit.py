@@ -76,6 +76,12 @@ def same(ours, theirs):
     )
 
 
+def create_run(model, **options):
+    """Create a run that outlasts its node, as one does whose node has saved a checkpoint."""
+    with gm.Session(model, RUN, **options) as session:
+        session.state_dict()
+
+
 def participants():
     """The contributions to all rounds."""
     paths = sorted(Path(RUN, "rounds").glob("*.json"))

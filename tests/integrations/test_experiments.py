@@ -82,7 +82,7 @@ def best_weight(train, script, folder):
 @in_both_trainers
 def test_all_nodes_and_the_export_have_one_best_model_by_the_trainers_metric(train):
     first = best_weight(train, Scored(), "first")
-    late = best_weight(train, Scored(peak=0.0), "late")  # its own data favours the final model
+    late = best_weight(train, Scored(peak=0.0, restart=True), "late")  # it favours the final model
     assert command(f"export {RUN} best.safetensors --best") == 0
     assert first.tolist() == late.tolist() == load_file("best.safetensors")["weight"].tolist()
     assert first[0] == pytest.approx(0.9, abs=0.03)

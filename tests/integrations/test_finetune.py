@@ -94,7 +94,7 @@ def test_a_whole_model_is_evaluated_and_exported_and_a_rerun_trains_nothing(exam
     assert first.count("'eval_loss'") >= 3
     assert "nothing was trained" not in first
     assert main(["export", kit.RUN, "exported", "--like", "out/template"]) == 0
-    assert example.run(*flags) == 0
+    assert example.run(*flags, "--restart") == 0
     second = capsys.readouterr().out
     assert "nothing was trained" in second
     assert second.endswith(first.rpartition("after")[2])  # the same loss

@@ -113,7 +113,7 @@ def live_through(start, trainer, seed, home, plain):
     model = lives.Weights(None)
     if trainer == "lightning":
         model = torch.nn.ModuleDict({"model": model})
-    with gm.Session(model, mailbox, callbacks=()) as session:
+    with gm.Session(model, mailbox, callbacks=(), restart=True) as session:
         assert session.progress == 1
 
     before = checkpoints(home)
@@ -201,7 +201,7 @@ def edited_history(start, trainer, seed, home, *, resume):
     assert start(life) == [0]
     weights = lives.Weights(life)
     model = torch.nn.ModuleDict({"model": weights}) if trainer == "lightning" else weights
-    with gm.Session(model, life.mailbox, callbacks=()) as session:
+    with gm.Session(model, life.mailbox, callbacks=(), restart=True) as session:
         assert session.progress == 1
     return weights.weight.mean().item(), best_loss(trainer, home / "out")
 

@@ -146,14 +146,15 @@ in_both_trainers = pytest.mark.parametrize("train", [transformers, lightning])
 
 
 def node(**options):
-    return Script(**{"total_samples": "trainer", "algorithm": EVERY_STEP} | options)
+    usual = {"total_samples": "trainer", "algorithm": EVERY_STEP, "restart": True}
+    return Script(**usual | options)
 
 
 def progress():
     """Join to look at the run. This session's own warning is kept out of the log."""
     with (
         patch.object(logging.getLogger("gradientmail"), "disabled", new=True),
-        gm.Session(Script(), RUN, callbacks=()) as session,
+        gm.Session(Script(), RUN, callbacks=(), restart=True) as session,
     ):
         return min(session.samples_seen / session.algorithm.total_samples, 1)
 
@@ -244,7 +245,7 @@ def test_a_batch_size_that_the_trainer_lowers_holds_in_a_fork_too():
     plain = transformers(Script(fits=2), **lowering)
     assert transformers(node(fits=2), **lowering).rates == plain.rates
     Path(RUN).rename("short")
-    assert main(["fork", "short", RUN, "--set", "total_samples=80"]) == 0
+    assert main(["fork", "short", RUN, "--set", "total_samples=40"]) == 0
     assert len(transformers(node(), max_steps=20).rates) == 10
 
 

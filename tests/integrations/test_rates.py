@@ -61,7 +61,7 @@ def test_only_the_trainers_own_length_is_a_shared_job(train, total, expected):
     alone = train(
         with_base(node(total_samples=total, algorithm=replace(DOUBLED, rate_factor=None)))
     )
-    with gm.Session(with_base(Script()), "runs/example") as session:
+    with gm.Session(with_base(Script()), "runs/example", restart=True) as session:
         assert session.algorithm.rate_factor == expected
     assert moved(alone) == pytest.approx(moved(train(Script())), rel=1e-3)
 
@@ -85,7 +85,7 @@ def test_a_new_model_gets_a_measured_gain_and_the_runs_momentum(train, monkeypat
     monkeypatch.setattr(hf.Trainer, "get_optimizer_cls_and_kwargs", lambda *_: (Noting, {}))
     monkeypatch.setattr("gradientmail.algorithm.recipes.base.effective_nodes", lambda _: 4)
     train(WithBetas(total_samples="trainer", algorithm=replace(EVERY_STEP, fine_tuning=False)))
-    with gm.Session(Script(), "runs/example") as session:
+    with gm.Session(Script(), "runs/example", restart=True) as session:
         assert session.algorithm.rate_factor == "measured"
     assert seen == {0.9, 0.9**4}
 
@@ -121,7 +121,7 @@ def test_learning_from_rewards_is_fine_tuning_whatever_the_weights(config, given
         "out", max_steps=1, use_cpu=True, bf16=False, report_to="none", gradient_checkpointing=False
     )
     hf.Trainer(Script(), arguments, train_dataset=table(16), callbacks=[callback]).train()
-    with gm.Session(Script(), "runs/example") as session:
+    with gm.Session(Script(), "runs/example", restart=True) as session:
         assert session.algorithm.merge == expected()
 
 

@@ -61,7 +61,7 @@ def test_buffers_are_restored_only_if_training_has_changed_them(train):
 
     train(WithBuffers(1, dies_at=12))
     train(WithBuffers(1, dies_at=12))
-    last = train(WithBuffers(8))
+    last = train(WithBuffers(8, changes=["frozen"]))
     assert (last.constant, last.seen, last.adam_steps[0]) == (8, 36, 24)
 
 
@@ -257,7 +257,7 @@ def fine_tune(base=0, alpha=8, seed=0, size=2, **config):
     model.config.update(config)
     torch.manual_seed(seed)
     model = get_peft_model(model, LoraConfig(r=2, lora_alpha=alpha, task_type="CAUSAL_LM"))
-    ours = GradientMailCallback(RUN, total_samples="trainer", algorithm=EVERY_STEP)
+    ours = GradientMailCallback(RUN, total_samples="trainer", algorithm=EVERY_STEP, restart=True)
     return kit.weights(
         test_transformers.trained(ours, model=model, per_device_train_batch_size=size).model
     )

@@ -30,6 +30,7 @@ class Node:
         self.dies_at = dies_at
         algorithm = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=total)
         self.options = {"algorithm": algorithm, "learner_id": name, "count": "samples"}
+        self.options["restart"] = True
         self.options["callbacks"] = [self.events.append, gm.events.log_events]
 
     @property
@@ -153,7 +154,7 @@ def length_and_progress():
     """Join to look at the run. This session's own warning is kept out of the log."""
     with (
         patch.object(logging.getLogger("gradientmail"), "disabled", new=True),
-        gm.Session(language_model(), RUN, callbacks=()) as session,
+        gm.Session(language_model(), RUN, callbacks=(), restart=True) as session,
     ):
         return session.algorithm.total_samples, session.progress
 

@@ -282,7 +282,7 @@ def test_a_run_that_a_time_limit_has_stopped_goes_on():
 def test_adapters_go_on_from_the_commit_and_not_from_an_older_checkpoint():
     def train(*callbacks):
         adapted = get_peft_model(kit.language_model(), LoraConfig(task_type="CAUSAL_LM"))
-        ours = GradientMailCallback(RUN, total_samples="trainer", algorithm=EVERY_STEP)
+        ours = GradientMailCallback(RUN, **node().options)
         return test_transformers.trained(ours, *callbacks, model=adapted, save_steps=2)
 
     with pytest.raises(ZeroDivisionError):

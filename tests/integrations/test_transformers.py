@@ -264,7 +264,7 @@ def test_a_short_training_with_default_options_is_not_dropped():
 
 
 def test_an_existing_run_keeps_its_options():
-    gm.Session(language_model(), RUN, **LOCKSTEP).close()
+    kit.create_run(language_model(), **LOCKSTEP)
     trained(GradientMailCallback(RUN, poll_interval=0.01))
     assert [part["steps"] for part in kit.participants()] == [4, 2]
 

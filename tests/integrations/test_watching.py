@@ -83,7 +83,7 @@ def test_a_node_without_options_counts_examples_in_a_planned_run(steps):
 
 
 def test_a_planning_node_is_warned_in_a_run_whose_unit_is_unknown(caplog):
-    gm.Session(language_model(), RUN, algorithm=Node(200).options["algorithm"]).close()
+    kit.create_run(language_model(), algorithm=Node(200).options["algorithm"])
     interrupted(transformers, planning(dies_at=1))
     assert "if other nodes count tokens" in caplog.text
 

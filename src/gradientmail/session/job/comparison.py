@@ -117,6 +117,8 @@ def _is_explained(difference: Difference, own: Job, run: Job) -> bool:
     if not difference.may_scale:
         return False
     has_size = bool(own.data or (own.steps and not own.epochs))
+    if difference.name.startswith("scheduler.") and not (own.epochs or own.steps):
+        has_size = False  # the script's length is not the job's, and its scheduler follows that
     if ours.is_integer() and theirs.is_integer() and (_has_other_data(own, run) or not has_size):
         return True  # a number of steps follows from the size of the node's own data
     is_rate = difference.short_name in RATES  # a larger batch explains no lower rate
