@@ -257,7 +257,9 @@ def fine_tune(base=0, alpha=8, seed=0, size=2, **config):
     model.config.update(config)
     torch.manual_seed(seed)
     model = get_peft_model(model, LoraConfig(r=2, lora_alpha=alpha, task_type="CAUSAL_LM"))
-    ours = GradientMailCallback(RUN, total_samples="trainer", algorithm=EVERY_STEP, restart=True)
+    ours = GradientMailCallback(
+        RUN, total_samples="trainer", algorithm=EVERY_STEP, restart=not base
+    )
     return kit.weights(
         test_transformers.trained(ours, model=model, per_device_train_batch_size=size).model
     )

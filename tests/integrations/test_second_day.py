@@ -18,7 +18,6 @@ from peft import LoraConfig, get_peft_model
 from tests.integrations import kit, test_plain_script, test_transformers
 from tests.integrations.kit import RUN
 from tests.integrations.test_plain_script import (
-    EVERY_STEP,
     EXAMPLES,
     Script,
     in_both_trainers,
@@ -42,7 +41,7 @@ class WithAdam(Script):
     rate = 0.01
 
     def __init__(self, **options):
-        super().__init__(**{"total_samples": "trainer", "algorithm": EVERY_STEP} | options)
+        super().__init__(**node(**options).options)
         self.adam_steps = []
 
     def configure_optimizers(self):

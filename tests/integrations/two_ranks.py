@@ -15,7 +15,6 @@ from tests.integrations.kit import LOCKSTEP, RUN, language_model, rows, weights
 from tests.integrations.modules import QUIET, Module
 from torch.utils.data import DataLoader
 
-import gradientmail as gm
 from gradientmail.integrations import lightning, transformers
 
 JOINING = {name: value for name, value in LOCKSTEP.items() if name != "algorithm"}
@@ -117,7 +116,7 @@ def with_snippet(heading):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     if dist.get_rank() == 0:
         run = replace(LOCKSTEP["algorithm"], total_samples=48)
-        gm.Session(model, RUN, algorithm=run, **JOINING).close()
+        kit.create_run(model, algorithm=run, **JOINING)
     dist.barrier()
     code = kit.snippet(heading).replace("Fabric()", "Fabric(accelerator='cpu', devices=2)")
     exec(code, {"model": model, "optimizer": optimizer, "loader": DataLoader(rows(16), 2)})

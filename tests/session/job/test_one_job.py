@@ -134,6 +134,7 @@ def stored(pattern="**/*"):
         ({"rate": 0.001}, r'lr is 0.001 here, and 0.01 in the run(.|\n)*changes=\["lr"\]'),
         ({"rate": 0.001, "batch_size": 4}, "lr is 0.001 here"),
         ({"rate": 0.005, "batch_size": 16}, "lr is 0.005 here"),
+        ({"rate": 0.03, "batch_size": 2, "accumulation": 4}, "lr is 0.03 here"),
         ({"optimizer": torch.optim.AdamW}, "AdamW here, and Adam in the run"),
         ({"epochs": 10}, r"epochs is 10 here, and 2 in the run(.|\n)*fork"),
         ({"schedule_epochs": 20}, "T_max is 240 here, and 24 in the run"),
@@ -195,6 +196,14 @@ def test_another_base_model_is_refused_before_the_first_upload():
     with pytest.raises(gm.RunConfigMismatch, match=r"features\.0"):
         gm.align(Net(1), "run")
     assert gm.align(Net(0), "run") == gm.align(Net(1), "run", buffers="local") >= 0
+
+
+def test_a_restart_gets_the_random_features_that_the_run_was_trained_with():
+    Job().run(4)
+    with pytest.raises(gm.RunConfigMismatch, match=r"draws them at random, pass restart=True"):
+        Job(frozen_seed=1).run()
+    (job := Job(frozen_seed=1)).run(restart=True)
+    assert job.checkpoint["model"]["features.1.weight"].equal(Net(0).features[1].weight)
 
 
 def test_a_node_that_has_stepped_is_not_refused():
@@ -268,6 +277,13 @@ def test_a_larger_batch_explains_only_fewer_steps(steps, is_refused):
     assert bool(differences(Description(steps=steps, batching=(32, 1, 1)), run)) == is_refused
 
 
+@pytest.mark.parametrize(("batch_size", "part"), [(16, "other"), (32, "settings")])
+def test_a_module_may_scale_its_own_arguments_with_the_batch_size(batch_size, part):
+    run = Description(settings={"hparams.max_lr": "0.01"}, batching=(32, 1, 1))
+    own = Description(settings={"hparams.max_lr": "0.005"}, batching=(batch_size, 1, 1))
+    assert [each.part for each in differences(own, run)] == [part]
+
+
 def test_settings_are_compared_by_their_exact_names():
     values = {"do_norm": True, "time_length": 3, "workers": 2, "timestamp": 1.8e9, "host": "a"}
     declared = dict.fromkeys(["do_norm", "time_length", "workers"], True)
@@ -305,8 +321,6 @@ def test_a_finished_run_gives_its_model_only_to_a_restart_of_its_job():
     with pytest.raises(gm.RunConfigMismatch, match="another job"):
         Job(rows=range(50, 146)).run(restart=True)
     assert stored() == before
-    with pytest.raises(gm.RunConfigMismatch, match="frozen"):
-        Job(frozen_seed=1).run(restart=True)
     assert Job().run(restart=True) == job.run(restart=True) == result
 
 

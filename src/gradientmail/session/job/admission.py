@@ -207,8 +207,14 @@ class Admission:
     ) -> tuple[list[Difference], list[Difference]]:
         """Return the differences that the script has stated, and those that refuse no node."""
         found = differences(own, run)
-        commit_log = self._poller.commit_log
-        frozen = await other_base(own, run, self._exchange, self._run.manifest, commit_log)
+        frozen = await other_base(
+            own,
+            run,
+            self._exchange,
+            self._run.manifest,
+            self._poller.commit_log,
+            is_restart=self._intent.is_restart and "frozen" not in self._intent.changes,
+        )
         found += [Difference("frozen", f"frozen.{name}", "", "") for name in frozen]
         if self._is_finished and self._is_back:
             found = [

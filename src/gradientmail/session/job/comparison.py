@@ -15,7 +15,7 @@ from gradientmail.session.data.differences import data_differences
 ROUNDING = 0.1
 """The relative difference in sample counts that rounding to different batch sizes can explain."""
 RATES = ("lr", "initial_lr", "learning_rate", "peak_lr")
-SCALED_TOPICS = ("optimizer", "scheduler", "schedule")
+SCALED_TOPICS = ("optimizer", "scheduler", "schedule", "hparams")
 SCALED_NAMES = (*RATES, "weight_decay", "adam_beta1", "adam_beta2", "ref_model_sync_steps")
 """Scripts scale these settings with the batch size, and all numbers under ``SCALED_TOPICS``."""
 ADAM_KERNELS = (
@@ -122,16 +122,20 @@ def _is_explained(difference: Difference, own: Job, run: Job) -> bool:
     if ours.is_integer() and theirs.is_integer() and (_has_other_data(own, run) or not has_size):
         return True  # a number of steps follows from the size of the node's own data
     is_rate = difference.short_name in RATES  # a larger batch explains no lower rate
-    return _is_within(ours, theirs, _factor(own, run, is_larger=ours > theirs if is_rate else None))
+    is_larger = ours > theirs if is_rate else None
+    return _is_within(ours, theirs, _factor(own, run, is_larger=is_larger, is_rate=is_rate))
 
 
-def _factor(own: Job, run: Job, *, is_larger: bool | None) -> float:
+def _factor(own: Job, run: Job, *, is_larger: bool | None, is_rate: bool = False) -> float:
     """Return how far a number that a script scales with its batching may differ.
 
     With ``is_larger``, only what makes the node's step larger than the run's counts, or what makes
     it smaller. If a batching is unknown, any difference is possible.
     """
     ratios = [ours / theirs for ours, theirs in zip(own.batching, run.batching, strict=False)]
+    if is_rate and len(ratios) > 1:  # one that follows the accumulation follows the batch size too
+        batch, accumulation, *ranks = ratios
+        ratios = [(max if is_larger else min)(batch, batch * accumulation), *ranks]
     causes = [ratio for ratio in ratios if is_larger in (None, ratio > 1)]
     return math.prod(max(ratio, 1 / ratio) for ratio in causes) if ratios else math.inf
 

@@ -6,6 +6,8 @@
 | so does most of a base that outweighs the trained part  | is refused      |
 | the run holds it: see ``session/constants.py``          | loads the run's |
 | the run does not hold it                                | is refused      |
+
+Weights that look newly initialized are no base model to a node that says it is a restart.
 """
 
 import base64
@@ -56,7 +58,8 @@ class Row(NamedTuple):
     kind: str
     """``float``, or the dtype of a tensor of codes."""
     roles: str
-    """Words: ``base`` if the frozen parameters outweigh the trained ones; ``held`` by the run."""
+    """Words: ``base`` if the frozen parameters outweigh the trained ones; ``held`` by the run;
+    ``random`` if it looks newly initialized."""
     hashes: str
     """Those of the manifest, for a run whose description has no samples."""
     sample: str
@@ -74,7 +77,7 @@ def describe_frozen(parameters: Parameters) -> Frozen:
     described: Frozen = {}
     for name in sorted(frozen)[:: len(frozen) // MOST_TENSORS + 1]:
         constant = frozen[name]
-        roles = ["base"] * is_base + ["held"] * (name in held)
+        roles = ["base"] * is_base + ["held"] * (name in held) + ["random"] * constant.is_random
         row = Row(
             shape=str(list(constant.shape)),
             kind=FLOAT if is_float(constant.dtype) else constant.dtype,
@@ -111,22 +114,34 @@ def to_hold(constants: Mapping[str, Constant], parameters: Parameters) -> set[st
 
 
 async def other_base(
-    own: Job, run: Job, exchange: Exchange, manifest: Manifest, commit_log: CommitLog
+    own: Job,
+    run: Job,
+    exchange: Exchange,
+    manifest: Manifest,
+    commit_log: CommitLog,
+    *,
+    is_restart: bool,
 ) -> list[str]:
     """Return the frozen parameters that show another base model; none if the node may join.
 
     It reads the mailbox only if the descriptions alone would refuse the node.
     """
-    if not refused(own.frozen, run.frozen):
+    if not refused(own.frozen, run.frozen, is_restart=is_restart):
         return []
     payloads = PayloadCache(exchange.mailbox, offload=inline, take=HOST.take)
     state = await download_state(manifest, commit_log, payloads)
     held = await read_constants(exchange.mailbox)
-    return refused(own.frozen, run.frozen, state.digests if state else (), held or ())
+    changed = state.digests if state else ()
+    return refused(own.frozen, run.frozen, changed, held or (), is_restart=is_restart)
 
 
 def refused(
-    ours: Frozen, theirs: Frozen, changed: Container[str] = (), held: Container[str] = ()
+    ours: Frozen,
+    theirs: Frozen,
+    changed: Container[str] = (),
+    held: Container[str] = (),
+    *,
+    is_restart: bool = False,
 ) -> list[str]:
     """Apply the module's table, given the tensors that training has ``changed`` and those ``held``.
 
@@ -138,7 +153,9 @@ def refused(
     compared = sum(counts[name] for name, verdict in verdicts.items() if verdict is not None)
     differing = [name for name, verdict in verdicts.items() if verdict]
     is_most = sum(counts[name] for name in differing) > compared / 2
-    if is_most and "base" in rows[differing[0]].roles:
+    drawn = sum(counts[name] for name in differing if "random" in rows[name].roles)
+    is_redrawn = is_restart and drawn > compared / 2
+    if is_most and "base" in rows[differing[0]].roles and not is_redrawn:
         return differing
 
     def is_lacking(name: str) -> bool:

@@ -12,6 +12,7 @@ from gradientmail.session.job.comparison import Difference, distinct
 
 MOST_SHOWN = 8
 """An error lists at most this many differences."""
+REDRAWN = "If the script draws them at random, pass restart=True to load those that the run holds."
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,7 @@ class Refusals:
             lines.append(hint)
         if "frozen" in parts:
             lines.append("Load the same frozen weights on all nodes, or create them with one seed.")
+            lines.append(as_user_writes(REDRAWN))
         if "length" not in parts and (parts == {"frozen"} or not self.is_finished):
             argument = changes_as_user_writes(dict.fromkeys(each.short_name for each in found))
             lines.append(f"To continue the run with this node's values, pass {argument}.")
