@@ -13,6 +13,7 @@ from tests.whole_job.oracle import command
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
+from gradientmail.session.lookup import run_id_in
 
 STEPS = 400
 
@@ -82,15 +83,34 @@ def resumed(run):
     train(run, over_steps, pause=0)
 
 
+def resumed_after_signal(run):
+    train(run, over_steps, preempt)
+    train(run, over_steps, pause=0)
+
+
 def failing(run):
     train(run, over_steps, preempt)
     raise ZeroDivisionError
 
 
-@pytest.mark.parametrize(("script", "status"), [(allowed, 0), (resumed, 0), (failing, 1)])
+@pytest.mark.parametrize(
+    ("script", "status"), [(allowed, 0), (resumed, 0), (resumed_after_signal, 0), (failing, 1)]
+)
 def test_what_the_script_does_besides_can_change_the_status(script, status, tmp_path):
     with Forked(script, tmp_path / "run") as node:
         assert node.wait() == status
+
+
+def stages(run, options):
+    train(run / "first", over_steps, preempt, **options)
+    train(run / "second", over_steps, pause=0)
+
+
+@pytest.mark.parametrize(("options", "status"), [({}, 143), ({"allow_unfinished": True}, 0)])
+def test_after_a_signal_no_second_stage_begins_with_half_a_first(options, status, tmp_path):
+    with Forked(stages, tmp_path, options) as node:
+        assert node.wait() == status
+    assert (run_id_in(tmp_path / "second") is not None) == (status == 0)
 
 
 def reporting(run, results):

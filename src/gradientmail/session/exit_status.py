@@ -4,8 +4,12 @@ Nothing is raised when the node leaves, so the script goes on after its loop, an
 checkpoint. A later session of the same run takes the verdict over, as the next stage of a job does.
 """
 
+import sys
+from collections.abc import Callable
 from functools import partial
 
+from gradientmail.events.reporting import inform
+from gradientmail.node.causes import SIGNAL_STATUS
 from gradientmail.session.exit_hook import ExitHook
 
 _unfinished: dict[str, tuple[int, ExitHook]] = {}
@@ -34,6 +38,18 @@ def forget_all() -> None:
     """Leave the exit status to the script."""
     for run_id in [*_unfinished]:
         forget(run_id)
+
+
+def exit_before_other_run(find_run_id: Callable[[], str | None]) -> None:
+    """After a stop signal has left a job unfinished, exit instead of joining another run.
+
+    That run would begin with half-trained weights, and would keep them after a restart. At a
+    prompt, the user decides what comes next.
+    """
+    signalled = [run_id for run_id in _unfinished if of_run(run_id) > SIGNAL_STATUS]
+    if signalled and not hasattr(sys, "ps1") and find_run_id() not in signalled:
+        inform("a signal has ended an unfinished job, so this process exits before its next one")
+        raise SystemExit(of_run(signalled[0]))
 
 
 def apply(run_id: str, error: BaseException | None) -> None:

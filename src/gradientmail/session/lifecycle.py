@@ -164,6 +164,7 @@ class Lifecycle:
         if arguments is None:
             raise SessionClosed(CLOSED)
         try:
+            exit_status.exit_before_other_run(partial(run_id_in, arguments.mailbox))
             subscribe(self, arguments.callbacks)
             worker = _worker_for(_with_driver(arguments, driver), self._group or driver.group)
             self._group = None
