@@ -121,6 +121,13 @@ def test_other_examples_and_other_labels_are_not(kind, sized):
     assert len(missed) <= sized(0, 3), missed
 
 
+def test_neighboring_folds_differ_although_most_of_their_examples_are_the_same():
+    def folds(seed):
+        return [np.delete(features(seed).numpy(), range(at, at + 40), 0) for at in (0, 40)]
+
+    assert sum(differ(folds(seed)) for seed in range(10)) >= 9
+
+
 def test_no_cell_of_a_table_can_be_traced_to_its_row():
     """Each row can exchange any cell with the other members of its group, unnoticed."""
     random = Random(0)

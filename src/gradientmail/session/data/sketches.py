@@ -17,6 +17,9 @@ No sketch belongs to one example. The first three kinds sum the differences betw
 examples, in at most half as many bits as there are values. That also cancels what neighbors have in
 common, such as a dated prompt, or the class in sorted data. The last three sum groups of at least
 ``GROUP`` examples, so the sketch stays the same if the members of a group exchange their values.
+
+In a full sample, the bits of the first three kinds take turns among its quarters. That shows data
+of which only a stretch is another, as in two folds of a cross-validation.
 """
 
 import hashlib
@@ -47,6 +50,11 @@ A few examples resemble others by chance. Their sketch is short, and so has to a
 """
 SIGMAS = 4
 """Related sketches agree by this many standard deviations more than random bits would."""
+PARTS = 4
+PART_PAIRS = 8
+"""A sample is sketched in ``PARTS`` if each gets this many pairs."""
+UNRELATED_PART = 10
+"""Rounding and augmentation do not change this many bits of one part, and none of another."""
 BUCKETS = 1024
 QUANTILES = 16
 ROUNDING = 1e-4
@@ -105,8 +113,11 @@ def unrelated_field(
 
 def _are_related(ours: str, theirs: str) -> bool:
     bits = min(len(ours), len(theirs))
-    unequal = sum(own != other for own, other in zip(ours, theirs, strict=False))
-    return unequal <= max(bits - SIGMAS * math.sqrt(bits), 0) / 2
+    unequal = [own != other for own, other in zip(ours, theirs, strict=False)]
+    by_part = [sum(unequal[part::PARTS]) for part in range(PARTS)]
+    if bits == MOST_BITS and min(by_part) == 0 and max(by_part) >= UNRELATED_PART:
+        return False
+    return sum(unequal) <= max(bits - SIGMAS * math.sqrt(bits), 0) / 2
 
 
 def _sketched(column: _Column) -> Iterator[tuple[str, str]]:
@@ -119,7 +130,7 @@ def _sketched(column: _Column) -> Iterator[tuple[str, str]]:
     size = sum(len(value) if isinstance(value, str) else 1 for row in column for value in row)
     for kind, vectors in _views(column):
         bits = min(BITS_EACH[kind] * (len(column) // 2), size // 2)
-        yield kind, _of_neighbors(vectors)[:bits]
+        yield kind, _of_parts(vectors)[:bits]
 
 
 def _views(column: _Column) -> Iterator[tuple[str, list[_Vector]]]:
@@ -198,11 +209,21 @@ def _ngrams(row: Sequence[Value], *, is_text: bool) -> _Vector:
 # Sums of vectors
 
 
-def _of_neighbors(vectors: Sequence[_Vector]) -> str:
-    """Sketch the differences within pairs of examples. No pair weighs more than a usual one."""
+def _of_parts(vectors: Sequence[_Vector]) -> str:
+    """Interleave the sketches of the parts. If one is short or constant, sketch the whole."""
+    pairs = list(enumerate(zip(vectors[::2], vectors[1::2], strict=False)))
+    size = len(pairs) // PARTS
+    if size >= PART_PAIRS:
+        parts = [_of_neighbors(pairs[part * size : (part + 1) * size]) for part in range(PARTS)]
+        if all(parts):
+            return "".join(parts[bit % PARTS][bit] for bit in range(MOST_BITS))
+    return _of_neighbors(pairs)
+
+
+def _of_neighbors(pairs: Sequence[tuple[int, tuple[_Vector, _Vector]]]) -> str:
+    """Sketch the differences within numbered pairs. No pair weighs more than a usual one."""
     import numpy as np
 
-    pairs = list(enumerate(zip(vectors[::2], vectors[1::2], strict=False)))
     if not pairs:
         return ""
     firsts = np.array([_folded(first, number) for number, (first, _) in pairs])
