@@ -61,6 +61,19 @@ def test_another_optimizer_counts_if_it_trains_the_model(is_replaced):
     assert script.cautions() == ["optimizer"] * is_replaced
 
 
+def test_another_optimizer_counts_if_it_trains_only_a_small_part():
+    script = Script()
+    with script.session(gm.MemoryMailbox()) as session:
+        loader = session.shard(script.loader)
+        for epoch in session.epochs(3):
+            if epoch == 1:
+                script.optimizer = torch.optim.Adam(script.model[2].parameters())
+            for rows in loader:
+                script.step(rows)
+    assert steps_in(script.events) == 36 - 2
+    assert script.cautions() == ["optimizer"]
+
+
 @pytest.mark.parametrize("has_commits", [False, True])
 def test_a_step_that_joins_applies_no_gradient_of_the_replaced_weights(has_commits):
     store = run_at(1, 48) if has_commits else gm.MemoryMailbox()

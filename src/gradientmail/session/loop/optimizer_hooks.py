@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from gradientmail.backend.torch.optimizers import trained_by
-from gradientmail.backend.torch.samples import samples_of
+from gradientmail.backend.torch.samples import elements_of
 from gradientmail.events import LoopCaution
 from gradientmail.events.reporting import logger
 from gradientmail.session.loop import cautions
@@ -41,12 +41,12 @@ class ReplayDetector:
         self._replays = 0
         self._samples: list[Tensor] | None = None
         self.has_changed = False
-        """Whether most weights have ever changed in an iteration without a hook."""
+        """Whether any weight has ever changed in an iteration without a hook."""
 
     def begin_iteration(self) -> None:
         """Remember the weights, if the next iteration is to be checked."""
         is_checked = self._gap > self._longest_gap and self._replays < CONVINCING
-        self._samples = samples_of(self._weights) if is_checked else None
+        self._samples = list(map(elements_of, self._weights)) if is_checked else None
 
     def note_hook(self) -> None:
         """End an iteration that has fired an optimizer's hook."""
@@ -59,10 +59,10 @@ class ReplayDetector:
         """End an iteration that has fired no hook, and return whether it has made a step."""
         self._gap += 1
         if self._samples is not None:
-            pairs = zip(self._samples, samples_of(self._weights), strict=True)
+            pairs = zip(self._samples, map(elements_of, self._weights), strict=True)
             changes = [not torch.equal(old, new) for old, new in pairs if len(old)]
             is_step = any(changes) and 2 * sum(changes) >= len(changes)
-            self.has_changed |= is_step
+            self.has_changed |= any(changes)  # another optimizer may train only a head
             if is_reported or self._gap > LONG_GAP:
                 self._replays = self._replays + 1 if is_step else 0
         return self._replays > 0
