@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 import gradientmail as gm
 from gradientmail.session.loop.schedulers import Course
+from gradientmail.session.session import worker_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:Detected call of")
 
@@ -218,3 +219,78 @@ def test_a_break_at_the_short_batch_is_drop_last(nodes):
     steps = sum(bool(rate) for script in scripts for rate in script.rates)
     assert 5 * 23 <= steps <= 5 * 23 + 8 * (nodes - 1)
     assert not any(script.cautions() for script in scripts)
+
+
+def in_every_tenth_step(optimizer):
+    decay = ExponentialLR(optimizer, 0.5)
+    return [decay], lambda _, step: [decay] * (step % 10 == 0), lambda _: []
+
+
+@pytest.mark.parametrize(
+    ("habit", "stop", "turn"),
+    [(taking_turns, 10, 17), (in_every_tenth_step, 23, 30), (swa, 30, 48)],
+)
+def test_a_node_that_starts_before_the_runs_last_turn_does_not_repeat_it(habit, stop, turn):
+    """The run has fewer steps than its newest snapshot, since the other fragments' are older."""
+    first, second = Job(habit), Job(habit)
+    states = []
+    with first.session(gm.MemoryMailbox(), scheduler=first.schedulers) as session:
+        first.train(session, meet=lambda: note_states(session, states), stop=turn + 3)
+
+    store = gm.MemoryMailbox()
+    earlier = Job(habit)
+    with earlier.session(store, scheduler=earlier.schedulers, algorithm=AS_THEY_ARE) as session:
+        earlier.train(session, meet=lambda: report_only(session, states[-1]), stop=stop)
+    with second.session(store, scheduler=second.schedulers, algorithm=AS_THEY_ARE) as session:
+        used = second.train(session)
+
+    plain = Job(habit).train()
+    later = [key for key in plain if key[1] > turn]
+    assert min(used)[1] == stop + 1
+    assert [used[key] for key in later] == pytest.approx([plain[key] for key in later])
+
+
+def note_states(session, states):
+    worker_of(session).report_loop = states.append
+
+
+def report_only(session, state):
+    worker = worker_of(session)
+    worker.report_loop = lambda _: type(worker).report_loop(worker, state)
+
+
+def test_a_newcomer_is_refused_if_the_script_steps_a_scheduler_only_now_and_then():
+    def habit(optimizer):
+        decay = ExponentialLR(optimizer, 0.5)
+        is_due = itertools.cycle([0, 0, 0, 1])
+        return [decay], lambda *_: [decay] * next(is_due), lambda _: []
+
+    def train(job, session, meet):
+        try:
+            job.train(session, meet)
+        except RuntimeError as error:
+            session.close()
+            return "StepLR" in str(error)
+        return None
+
+    jobs = Job(habit), Job(habit)
+    run = gm.DiLoCo(4, 1, flush_on_close=True)
+    results = together(train, *jobs, scheduler=lambda job: job.schedulers, algorithm=run)
+    assert set(results) == {None, True}
+    assert all("lone calls" in job.cautions() for job in jobs)
+
+
+def test_a_scheduler_may_be_stepped_at_a_stated_interval():
+    def train(job, session, meet):
+        (decay,) = job.schedulers
+        for step in session.steps(48, every=10):
+            meet()
+            job.step()
+            if job.rates[-1]:
+                assert job.rates[-1] == pytest.approx(0.01 * 0.5 ** (step // 10))
+            if step % 10 == 9:
+                decay.step()
+        return job.cautions()
+
+    jobs = Job(in_every_tenth_step), Job(in_every_tenth_step)
+    assert together(train, *jobs, scheduler=lambda job: job.schedulers) == [[], []]

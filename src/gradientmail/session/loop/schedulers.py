@@ -126,6 +126,10 @@ class Course:
     """The part of the offset that stems from steps, and so depends on a node's batch size."""
     undecided_since: int | None = None
     """The steps that were made when the script departed from its pace, until its next step."""
+    has_begun_turn: bool = False
+    """Whether the last step has moved the scheduler, and the one before has not."""
+    epoch_turns: int = 0
+    """How often the script has begun to step it after an epoch."""
 
     def at(self, steps: int, epochs: int) -> int:
         """Return the position after this many steps and epochs."""
@@ -137,6 +141,7 @@ class Course:
         One departure may be a missed call, or the end of a warmup. Only the next step shows which,
         so the steps that are skipped until then get the move of that one.
         """
+        self.has_begun_turn = move > 0 and not self.pace and self.undecided_since is None
         if self.undecided_since is not None:
             self.pace = max(move, 0)
             self.shift += move - self.pace * (self.undecided_since + 1)
@@ -234,6 +239,10 @@ class Schedulers:
         self._courses = [Course() for _ in self._counting]
         self._order = list(range(len(self._counting)))
         """Their indices, in the order of their turns. Most change the rate that another has set."""
+        self._last_turn = 0.0
+        """The step at which a course has last changed."""
+        self._run_turn = 0.0
+        """That of the adopted courses. The run may lack earlier steps, which the node repeats."""
         self.knows_paces = not self._counting
         self._knows_epoch_paces = False
         self._job_steps = 0.0
@@ -278,6 +287,7 @@ class Schedulers:
             course.epoch_pace = pace
         if sorted(state.order) == sorted(self._order):
             self._order = list(state.order)
+        self._last_turn = self._run_turn = state.last_turn
         self.plateaus.adopt(state.plateau_rate)
         self._job_steps = state.iterations / state.accumulation
         self._knows_epoch_paces = bool(state.epoch_paces)
@@ -300,6 +310,7 @@ class Schedulers:
             shifts=tuple(round(course.shift) for course in courses),
             epoch_paces=tuple(course.epoch_pace for course in courses if self._knows_epoch_paces),
             order=tuple(self._order),
+            last_turn=round(self._last_turn),
             plateau_rate=self.plateaus.lowered_rate(),
         )
 
@@ -317,16 +328,23 @@ class Schedulers:
     def set_job_steps(self, steps: float) -> None:
         """Convert the courses to a job of this many steps, as for another batch size."""
         if self._job_steps not in (0, steps):
-            self._stretch *= steps / self._job_steps
+            factor = steps / self._job_steps
+            self._stretch *= factor
+            self._last_turn *= factor
+            self._run_turn *= factor
             for course in self._courses:
-                course.shift *= steps / self._job_steps
+                course.shift *= factor
         self._job_steps = steps
 
-    def note_step(self, moves: tuple[int, ...], steps: int, epochs: int, *, is_sure: bool) -> None:
+    def note_step(self, moves: tuple[int, ...], steps: int, epochs: int, *, is_sure: bool) -> bool:
         """Follow the ``moves`` of an ordinary step, the last of these ``steps``.
 
         Unless the node ``is_sure`` of the size of a step, another pace corrects the earlier one.
+        Returns whether the step before had a lone call, which no pace can stand for.
         """
+        if self._has_adopted(steps):
+            return False
+        had_lone_call = False
         is_sure &= self._stretch == 1
         for index, (course, move) in enumerate(zip(self._courses, moves, strict=True)):
             if not self.knows_paces and (move or not course.pace):
@@ -338,9 +356,13 @@ class Schedulers:
                     course.pace = max(round(course.pace / max(self._stretch, 1)), 1)
                 if move and not course.pace:
                     self._begin_turn(index)
+                if course.undecided_since is None and move != course.pace:
+                    self._last_turn = steps
+                had_lone_call |= course.has_begun_turn and not move
                 course.note_step(move, steps, epochs)
         self.knows_paces = True
         self._stretch = 1.0
+        return had_lone_call
 
     def note_odd_step(self, moves: tuple[int, ...]) -> None:
         """Note the ``moves`` of a step of unusual size, if nothing better is known."""
@@ -354,8 +376,13 @@ class Schedulers:
         if pace or not self._knows_epoch_paces:
             course.epoch_pace = int(not pace)
 
-    def note_epochs(self, moves: tuple[int, ...], first: int, stop: int) -> None:
-        """Follow the ``moves`` that the script has made between its passes in two epochs."""
+    def note_epochs(self, moves: tuple[int, ...], first: int, stop: int, steps: int) -> None:
+        """Follow the ``moves`` that the script has made between its passes in two epochs.
+
+        The ``first`` of them ends after this many ``steps``.
+        """
+        if self._knows_epoch_paces and self._has_adopted(steps):
+            return
         for index, (course, move) in enumerate(zip(self._courses, moves, strict=True)):
             if course.pace or course.undecided_since is not None:
                 continue  # the move belongs to a step after the pass
@@ -363,8 +390,20 @@ class Schedulers:
             pace = max(move, 0) if self.knows_paces and not is_by_number else int(move > 0)
             if pace and not course.epoch_pace:
                 self._begin_turn(index)
+                course.epoch_turns += 1
+            if pace != course.epoch_pace:
+                self._last_turn = max(self._last_turn, steps)
             course.change_epoch_pace(pace, first)
         self._knows_epoch_paces = True
+
+    def _has_adopted(self, steps: int) -> bool:
+        """Whether the run's courses include what the script does after this many steps."""
+        return 0 < steps <= round(self._run_turn)
+
+    @property
+    def has_lone_epochs(self) -> bool:
+        """Whether the script steps a scheduler after some epochs, again and again."""
+        return any(course.epoch_turns > 1 for course in self._courses)
 
     def _begin_turn(self, index: int) -> None:
         self._order.remove(index)
@@ -391,7 +430,7 @@ class Schedulers:
             self._save()
         is_ahead = self._place(steps, epochs)
         self.plateaus.catch_up()
-        if is_sure and (is_ahead or may_repeat):
+        if is_sure and (is_ahead or may_repeat or self._has_adopted(steps + 1)):
             self._save()
         elif is_sure:
             self._saved = None

@@ -44,6 +44,7 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
     clock.end_iteration()  # of an earlier call, as in a notebook's cell that is run again
     clock.refresh()
     last = clock.timeline.stop - 1
+    has_missed_none = clock.position - clock.timeline.origin < min(intervals or [0])
     while clock.position <= last or clock.goes_on():
         if clock.is_over and not clock.is_ended:
             clock.skip_to(last)
@@ -67,6 +68,8 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
         if loop.has_ended_run and loop.is_released:  # by a `break` after `end_run`
             return
         clock.end_iteration(_next_required(step + 1, last, intervals or ()))
+        is_stated = step == _next_required(step, last, intervals or ())
+        clock.follows_stated_step = is_stated and has_missed_none
         if is_final:
             break
     loop.finish()
