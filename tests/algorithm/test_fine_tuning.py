@@ -7,6 +7,7 @@ import math
 import numpy as np
 import pytest
 import torch
+from tests.lasting_runs import leave_lasting_run
 from tests.node.syncer.worlds import World
 from tests.session.models import QUICK, Events
 from tests.simulator.virtual_time import run_virtual
@@ -89,8 +90,9 @@ def with_table_of_sines():
 
 def run_of(model, store=None, **options):
     algorithm = gm.DiLoCo.auto(**{"total_samples": 1000} | options)
-    with gm.Session(model, store or gm.MemoryMailbox(), algorithm=algorithm, **QUICK) as session:
-        return session.algorithm
+    session = gm.Session(model, store or gm.MemoryMailbox(), algorithm=algorithm, **QUICK)
+    leave_lasting_run(session)
+    return session.algorithm
 
 
 MODELS = {

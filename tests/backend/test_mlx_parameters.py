@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from mlx import nn, optimizers
 from mlx.utils import tree_flatten
+from tests.lasting_runs import leave_lasting_run
 
 import gradientmail as gm
 from gradientmail.backend.mlx import MlxBackend, MlxParameters
@@ -386,7 +387,9 @@ def test_statistics_that_a_parent_has_unfrozen_stay_local_unless_the_run_has_the
         "layers.0.weight",
     ]
     keys = ("weight", "bias", "running_mean", "running_var")
-    gm.Session({f"layers.0.{key}": np.full(2, 3, np.float32) for key in keys}, box).close()
+    leave_lasting_run(
+        gm.Session({f"layers.0.{key}": np.full(2, 3, np.float32) for key in keys}, box)
+    )
     heard = []
     gm.Session(model, box, callbacks=[heard.append]).close()
     assert model.layers[0].running_var.tolist() == [3, 3]

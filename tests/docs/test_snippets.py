@@ -151,7 +151,8 @@ def test_the_moving_average_of_a_node_that_joins_begins_at_the_commit(names):
     run("special-cases.md", "Moving averages", names)
     nn.init.zeros_(names["model"][0].weight)
     names["loader"] = set_up()["loader"]
-    run("special-cases.md", "Moving averages", names)  # the run is finished, so it changes nothing
+    [block] = snippets("docs/special-cases.md")["Moving averages"]
+    exec(block.replace("ema=", "restart=True, ema="), names)  # the finished run changes nothing
     assert same(names["average"], newest_commit(names))
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from tests.lasting_runs import leave_lasting_run
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
@@ -77,9 +78,7 @@ def same(ours, theirs):
 
 
 def create_run(model, **options):
-    """Create a run that outlasts its node, as one does whose node has saved a checkpoint."""
-    with gm.Session(model, RUN, **options) as session:
-        session.state_dict()
+    leave_lasting_run(gm.Session(model, RUN, **options))
 
 
 def participants():

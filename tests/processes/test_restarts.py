@@ -25,7 +25,8 @@ def example(each_step: str, settings: str = "", epochs: int = 6) -> str:
     """
     lines = lines.replace(step, f"        {each_step}\n{step}")
     lines = lines.replace("epochs(10)", f"epochs({epochs})")
-    lines = lines.replace(name, f"{name}, algorithm=run, {settings}")
+    # Each start has another ``each_step``, which is an edit.
+    lines = lines.replace(name, f"{name}, algorithm=run, restart=True, {settings}")
     return SETUP + textwrap.dedent(before) + lines
 
 

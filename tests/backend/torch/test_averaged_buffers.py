@@ -3,10 +3,12 @@
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import AsyncMock
 
 import pytest
 import torch
 from safetensors.torch import load_file
+from tests.lasting_runs import leave_lasting_run
 from torch import nn
 
 import gradientmail as gm
@@ -14,6 +16,7 @@ from gradientmail import commands
 from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy import NumpyBackend
 from gradientmail.backend.torch.module import ModuleParameters
+from gradientmail.node import joiner
 from gradientmail.verification import verify
 
 VARIANCES = torch.logspace(-5, 0.15, 32)
@@ -45,10 +48,11 @@ def test_small_variances_survive_a_low_precision(option, dtype, tmp_path, caplog
     assert WARNING not in caplog.text
 
 
-def test_a_stored_run_keeps_rounding_and_warns(tmp_path, caplog):
+def test_a_stored_run_keeps_rounding_and_warns(tmp_path, caplog, monkeypatch):
     dtypes = {"delta_dtype": "F4", "commit_dtype": "F4"}
     path = tmp_path / "manifest.json"
     join(torch.nn.BatchNorm1d(32), tmp_path, **dtypes).close()
+    monkeypatch.setattr(joiner, "may_be_failed_attempt", AsyncMock(return_value=False))
     manifest = json.loads(path.read_text())
     del manifest["algorithm"]["exact_buffers"]
     path.unlink()
@@ -88,8 +92,8 @@ def test_a_buffer_that_is_not_finite_is_not_published(caplog):
     assert "(running_var) were not finite" in caplog.text
 
 
-@pytest.mark.parametrize(("first", "later", "kept"), [(torch.inf, 2.0, 2.0), (3.0, torch.inf, 3.0)])
-def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kept):
+@pytest.mark.parametrize(("first", "later"), [(torch.inf, 2.0), (3.0, torch.inf)])
+def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later):
     def model(least):
         made = torch.nn.BatchNorm1d(2)
         made.register_buffer("least", torch.tensor(least))
@@ -99,12 +103,12 @@ def test_the_run_decides_on_a_buffer_that_is_infinite_at_times(first, later, kep
     box = gm.MemoryMailbox()
     restarted = model(later)
     aligned = model(later)
-    join(model(first), box).close()
+    leave_lasting_run(join(model(first), box))
     with join(restarted, box) as session:
         restarted.running_var += 1
         session.step(samples=1)
     gm.align(aligned, box, buffers="average")
-    assert (restarted.least, aligned.least) == (kept, kept)
+    assert (restarted.least, aligned.least) == (first, first)
     assert aligned.running_var.tolist() == [2, 2]
 
 
@@ -117,9 +121,9 @@ def test_the_run_decides_on_an_infinite_buffer_under_a_wrapper_too(first, later)
 
     box = gm.MemoryMailbox()
     wrapped = torch.optim.swa_utils.AveragedModel(model(later))
-    join(model(first), box).close()
+    leave_lasting_run(join(model(first), box))
     gm.align(wrapped, box, buffers="average")
-    assert wrapped.module.least == min(first, later)
+    assert wrapped.module.least == first
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

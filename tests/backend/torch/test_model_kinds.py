@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed.algorithms._checkpoint.checkpoint_wrapper as checkpointing
+from tests.lasting_runs import leave_lasting_run
 from tests.session.models import (
     ALGORITHM,
     QUICK,
@@ -201,8 +202,8 @@ def test_odd_parameters_are_exchanged_and_keep_their_form() -> None:
         assert gm.align(model, mailbox=box) >= 3
         assert {n: (p.data_ptr(), p.stride()) for n, p in model.named_parameters()} == forms[i]
         assert model.head.weight is model.embed.weight
-        assert torch.equal(model.frozen, frozen[i])
-    trained = [{n: p for n, p in m.named_parameters() if n != "frozen"} for m in models]
+        assert any(torch.equal(model.frozen, creators) for creators in frozen)
+    trained = [dict(model.named_parameters()) for model in models]
     assert all(torch.equal(p, trained[1][n]) for n, p in trained[0].items())
 
 
@@ -330,8 +331,8 @@ def test_a_commit_holds_the_buffers_mean_however_large_the_outer_step() -> None:
 def test_averaging_buffers_is_an_option_of_the_whole_run() -> None:
     with_buffers = gm.MemoryMailbox()
     without = gm.MemoryMailbox()
-    session(with_buffers, Normed(), buffers="average").close()
-    session(without, Normed(), buffers="local").close()
+    leave_lasting_run(session(with_buffers, Normed(), buffers="average"))
+    leave_lasting_run(session(without, Normed(), buffers="local"))
     for box, other in ((with_buffers, "local"), (without, "average")):
         session(box, Normed()).close()
         with pytest.raises(gm.SchemaMismatch, match=r"running_mean(?s:.)*Leave out buffers="):

@@ -10,6 +10,7 @@ import sys
 import numpy as np
 import pytest
 from obstore.store import MemoryStore
+from tests.lasting_runs import leave_lasting_run
 from tests.mailbox.s3.boxes import get, keys, put
 from tests.processes.fleet import Fleet, check_folder
 
@@ -68,7 +69,7 @@ def test_only_the_node_that_creates_a_run_warns_of_soft_delete(url, cloud):
     model = {"w": np.zeros(250_000, "f4")}
     for _ in range(2):
         options = {"algorithm": gm.DiLoCo(2, 1), "learner_id": "a", "callbacks": [events.append]}
-        gm.Session(model, url, **options).close()
+        leave_lasting_run(gm.Session(model, url, **options))
     (caution,) = (event for event in events if isinstance(event, gm.events.MailboxCaution))
     # 1 MB in each minute are 10.08 GB in a week. A commit stores twice that.
     assert re.findall(r"\$[\d.]+", caution.detail) == ["$0.46", "$0.23"]

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from tests.lasting_runs import leave_lasting_run
 
 import gradientmail as gm
 from gradientmail import events
@@ -81,7 +82,7 @@ def test_a_joining_node_warns_first_then_downloads_in_parallel_with_progress(mon
 
     model = {name: np.ones(1000, np.float32) for name in "abcd"}
     box = Slow()
-    gm.Session(model, box).close()
+    leave_lasting_run(gm.Session(model, box))
     monkeypatch.setattr(budget, "available_memory", lambda: 1000)
     monkeypatch.setattr(budget, "REPORTED_FROM", 0)
     monkeypatch.setattr(run_discovery, "FIRST_REPORT_SECONDS", 0.02)
