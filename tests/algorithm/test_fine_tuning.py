@@ -132,7 +132,8 @@ def test_one_argument_sets_the_kind_of_job_which_is_logged_but_not_stored(
 ):
     events = Events()
     algorithm = gm.DiLoCo.auto(total_samples=1000, fine_tuning=is_fine_tuning)
-    gm.Session(new_model(), tmp_path, algorithm=algorithm, callbacks=[events], **QUICK).close()
+    session = gm.Session(new_model(), tmp_path, algorithm=algorithm, callbacks=[events], **QUICK)
+    leave_lasting_run(session)
     merge = gm.Sum() if is_fine_tuning else gm.Spectral()
     told = gm.events.JobClassified(fine_tuning=is_fine_tuning, merge=type(merge).__name__)
     assert events.of(gm.events.JobClassified) == [told]

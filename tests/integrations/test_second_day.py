@@ -41,7 +41,7 @@ class WithAdam(Script):
     rate = 0.01
 
     def __init__(self, **options):
-        super().__init__(**node(**options).options)
+        super().__init__(**node().options | options)
         self.adam_steps = []
 
     def configure_optimizers(self):
