@@ -259,25 +259,42 @@ def report_only(session, state):
     worker.report_loop = lambda _: type(worker).report_loop(worker, state)
 
 
-def test_a_newcomer_is_refused_if_the_script_steps_a_scheduler_only_now_and_then():
-    def habit(optimizer):
-        decay = ExponentialLR(optimizer, 0.5)
-        is_due = itertools.cycle([0, 0, 0, 1])
-        return [decay], lambda *_: [decay] * next(is_due), lambda _: []
+def now_and_then(optimizer):
+    decay = ExponentialLR(optimizer, 0.5)
+    is_due = itertools.cycle([0, 0, 0, 1])
+    return [decay], lambda *_: [decay] * next(is_due), lambda _: []
 
+
+def made_in_each_epoch(optimizer):
+    """The session gets only the first."""
+    made = [ExponentialLR(optimizer, 0.9)]
+
+    def after_epoch(epoch):
+        if epoch > 1:  # so the habit shows after a node's first steps
+            optimizer.param_groups[0]["lr"] = 0.01
+            made.append(ExponentialLR(optimizer, 0.9))
+        return []
+
+    return made[:1], lambda *_: made[-1:], after_epoch
+
+
+@pytest.mark.parametrize(
+    ("habit", "advice"), [(now_and_then, "StepLR"), (made_in_each_epoch, "before the session")]
+)
+def test_a_newcomer_is_refused_if_the_session_cannot_repeat_the_scripts_calls(habit, advice):
     def train(job, session, meet):
         try:
             job.train(session, meet)
         except RuntimeError as error:
             session.close()
-            return "StepLR" in str(error)
+            return advice in str(error)
         return None
 
     jobs = Job(habit), Job(habit)
     run = gm.DiLoCo(4, 1, flush_on_close=True)
     results = together(train, *jobs, scheduler=lambda job: job.schedulers, algorithm=run)
     assert set(results) == {None, True}
-    assert all("lone calls" in job.cautions() for job in jobs)
+    assert all(job.cautions() for job in jobs)
 
 
 def test_a_scheduler_may_be_stepped_at_a_stated_interval():

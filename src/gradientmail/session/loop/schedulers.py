@@ -401,6 +401,11 @@ class Schedulers:
         return 0 < steps <= round(self._run_turn)
 
     @property
+    def have_stopped(self) -> bool:
+        """Whether the script has stepped one in each step for a while, and no longer does."""
+        return any(course.shift > 0 and not course.pace for course in self._courses)
+
+    @property
     def has_lone_epochs(self) -> bool:
         """Whether the script steps a scheduler after some epochs, again and again."""
         return any(course.epoch_turns > 1 for course in self._courses)
