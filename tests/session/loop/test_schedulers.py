@@ -7,6 +7,7 @@ import torch
 from tests.session.loop.scripts import ROWS, Script, commit, together, values
 from torch.optim.lr_scheduler import (
     CosineAnnealingLR,
+    CosineAnnealingWarmRestarts,
     ExponentialLR,
     LinearLR,
     MultiStepLR,
@@ -311,3 +312,13 @@ def test_a_scheduler_may_be_stepped_at_a_stated_interval():
 
     jobs = Job(in_every_tenth_step), Job(in_every_tenth_step)
     assert together(train, *jobs, scheduler=lambda job: job.schedulers) == [[], []]
+
+
+def test_a_scheduler_that_gets_a_fraction_of_an_epoch_from_the_run_has_no_lone_calls():
+    script = Script()
+    scheduler = CosineAnnealingWarmRestarts(script.optimizer, 2)
+    with script.session(gm.MemoryMailbox(), scheduler=scheduler, manual_lr=True) as session:
+        for step in session.steps(36, every=()):
+            scheduler.step(step / 12)
+            script.step()
+    assert script.cautions() == []
