@@ -295,10 +295,14 @@ def check_in_turn(habits):
 
 
 def run_together(habits, store, *, is_late):
-    """Run several nodes at once. If the others are late, the first begins alone."""
+    """Run several nodes at once. If the others are late, the first begins alone.
+
+    Returns None if the job has failed because the scalers have skipped all of its steps.
+    """
     may_start = threading.Event()
     has_ended = threading.Event()
     have_met = set()
+    failures = []
 
     def wait_until(condition):
         while not (condition() or has_ended.is_set()):
@@ -321,12 +325,18 @@ def run_together(habits, store, *, is_late):
             may_start.wait()
         try:
             return run_on(store, process, name, habits.nodes)
+        except gm.TrainingIncomplete as error:
+            failures.append(error)
+            return process
         finally:
             may_start.set()
             has_ended.set()
 
     with ThreadPoolExecutor(habits.nodes) as threads:
-        return list(threads.map(node, "abc"[: habits.nodes]))
+        processes = list(threads.map(node, "abc"[: habits.nodes]))
+    if failures and any(map(trained, processes)):
+        raise failures[0]
+    return None if failures else processes
 
 
 def check_together(habits, *, is_late=False):
@@ -334,6 +344,8 @@ def check_together(habits, *, is_late=False):
     store = gm.MemoryMailbox()
     habits = replace(habits, cap="none")  # nodes that share a run refuse it
     processes = run_together(habits, store, is_late=is_late)
+    if processes is None:
+        return
 
     lag = habits.nodes * (SYNC_EVERY + 1)
     more = lag + habits.nodes * len(habits.overflows)
