@@ -100,4 +100,5 @@ def test_only_the_creator_says_that_it_averages_statistics(tmp_path, caplog):
     for _ in range(2):
         with Script().session(tmp_path) as session:
             assert session.rounds_seen == -1
+            session.state_dict()  # or the second session would create the run anew
     assert len([text for text in caplog.messages if "batch norm" in text]) == 1
