@@ -32,7 +32,7 @@ class CountReason(StrEnum):
 
     def sentence(self) -> str:
         """Say that the job ends by count, and why."""
-        return f"the job ends by its count of samples, since {_COUNT_REASONS[self]}"
+        return f"the job ends by count, since {_COUNT_REASONS[self]}"
 
 
 _COUNT_REASONS = {
