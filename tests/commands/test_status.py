@@ -243,7 +243,7 @@ def test_the_verdict_comes_first_and_details_only_on_request(cli):
     evaluate({60: 2.5})
     lines = cli("status run").out.splitlines()
     assert lines[0] == "run: the run is training, and nothing is wrong"
-    starts = ["70% of", "round 69", "the job ends by its count", "eval_loss 2.5", "training loss"]
+    starts = ["70% of", "round 69", "the job ends by count", "eval_loss 2.5", "training loss"]
     starts += ["", "node ", "a ", "b "]
     assert [line[: len(start)] for line, start in zip(lines[1:], starts, strict=True)] == starts
     verbose = cli("status run -v").out

@@ -38,4 +38,4 @@ def test_the_log_and_status_give_the_reason(lengths, max_steps, reason, tmp_path
     assert is_finished(tmp_path / "run")
     expected = [] if reason is None else [reason.sentence()]
     for lines in caplog.messages, command(tmp_path / "run", "status")[1].splitlines():
-        assert [line for line in lines if "by its count" in line] == expected
+        assert [line for line in lines if "ends by count" in line] == expected
