@@ -168,7 +168,7 @@ def test_a_preempted_node_goes_on_in_the_schedule_and_then_only_saves_the_result
     assert job() == pytest.approx([0.001 * (1 - step / 12) for step in range(5, 12)])
     result = saved()
     Path("adapters.safetensors").unlink()
-    launch()
+    launch("--restart")
     assert job() == []
     assert np.array_equal(saved(), result)
 

@@ -15,6 +15,7 @@ from safetensors.numpy import load_file
 from tests.session.job.faults import STORE_FAULTS, Unreliable, leave_quickly
 
 import gradientmail as gm
+from gradientmail.session import exit_status
 
 RUN = "run"
 EXAMPLES = 62
@@ -125,6 +126,7 @@ class JobContract:
 
     def finish(self, script):
         Path(script.name).mkdir()
+        exit_status.forget_all()  # each script stands for a process of its own
         script.weights = np.concatenate([np.ravel(array) for array in self.train(script)])
         return script
 
