@@ -1,5 +1,7 @@
 """With ``callback.shard``, the epochs of ``fit`` are those of the run."""
 
+from dataclasses import replace
+
 import keras
 import numpy as np
 import pytest
@@ -108,3 +110,36 @@ def test_a_data_set_of_tensorflow_is_sharded_too():
     fit(stop_after(BATCHES + 5), data=(batches,), epochs=3)
     assert fit(data=(batches,), epochs=3).epoch == [1, 2]
     assert is_finished("run")
+
+
+def test_nodes_read_each_example_once_in_each_pass_of_a_data_set_that_shuffles():
+    class Shuffling(keras.utils.PyDataset):
+        def __init__(self):
+            super().__init__()
+            self.on_epoch_end()
+
+        def __len__(self):
+            return BATCHES
+
+        def __getitem__(self, index):
+            rows = np.split(self.order, BATCHES)[index]
+            return rows.astype("int32"), np.zeros((len(rows), 1), "float32")
+
+        def on_epoch_end(self):
+            self.order = np.arange(len(X))
+            np.random.shuffle(self.order)  # noqa: NPY002
+
+    def node(*callbacks):
+        """Each reading of an example raises a weight of its own."""
+        rows = keras.Input((), dtype="int32")
+        table = keras.layers.Embedding(len(X), 1, embeddings_initializer="zeros")
+        model = keras.Model(rows, table(rows))
+        model.compile(keras.optimizers.SGD(1.0), loss=lambda _, values: -keras.ops.sum(values))
+        algorithm = gm.DiLoCo(1, 1, overlap_steps=0, outer_lr=1.0, outer_momentum=0.0)
+        algorithm = replace(algorithm, total_samples=3 * len(X))
+        ours = GradientMailCallback("run", algorithm=algorithm, poll_interval=0.01)
+        model.fit(ours.shard(Shuffling()), callbacks=[*callbacks, ours], epochs=3, verbose=0)
+        return model.get_weights()[0]
+
+    node(stop_after(BATCHES + BATCHES // 2))
+    assert node() == pytest.approx(3, abs=0.1)

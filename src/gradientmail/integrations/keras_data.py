@@ -4,7 +4,7 @@ import itertools
 import math
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from operator import itemgetter
@@ -16,6 +16,8 @@ import numpy as np
 from gradientmail.errors import SessionClosed
 from gradientmail.exchange.catalog import DataDescription
 from gradientmail.session.data.fingerprint import of_examples
+from gradientmail.session.data.generators import RandomScope, global_generators
+from gradientmail.session.data.indexed import RedrawnBatches
 from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
 from gradientmail.session.data.parts import length_of
 from gradientmail.session.loader_readers import note_batch, open_shard
@@ -42,11 +44,23 @@ class _ArrayBatches(Sequence[Any]):
         return keras.tree.map_structure(itemgetter(self._rows[index]), self.arrays)
 
 
-class _DatasetBatches(Sequence[Any]):
-    """Lets a ``PyDataset`` be sharded by index."""
+class _DatasetBatches(RedrawnBatches):
+    """Lets a ``PyDataset`` be sharded by index, although its hooks may shuffle its examples."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
+        self._pass: int | None = -1
+        """The pass that the batches were drawn for; None if they stand for whichever comes next."""
+
+    def begin_pass(self, number: int, seed_pass: Callable[[int], None]) -> None:
+        """Call the data set's hooks, unless its batches are those of this pass already."""
+        length = len(self)
+        if self._pass not in (number, None):
+            with RandomScope(global_generators()).entered():
+                seed_pass(number)
+                self._dataset.on_epoch_end()
+                self._dataset.on_epoch_begin()
+        self._pass = number if len(self) == length else None  # another length has its own passes
 
     def __len__(self) -> int:
         return self._dataset.num_batches
@@ -127,13 +141,18 @@ class ShardedData(keras.utils.PyDataset):
 
     def on_epoch_begin(self) -> None:
         """Call the script's hook, in which its data set may draw new examples."""
-        if self._dataset is not None:
+        if self._dataset is not None and not self._is_dealt:
             self._dataset.on_epoch_begin()
 
     def on_epoch_end(self) -> None:
         """Call the script's hook."""
-        if self._dataset is not None:
+        if self._dataset is not None and not self._is_dealt:
             self._dataset.on_epoch_end()
+
+    @property
+    def _is_dealt(self) -> bool:
+        """If so, the hooks follow the passes of the shared order, and not this node's epochs."""
+        return self._shard is not None and bool(self._deal)
 
     def __getitem__(self, index: int) -> Any:
         with self._lock:
