@@ -17,7 +17,12 @@ DEPENDENCIES = {"lazy_loader", "ml_dtypes", "numpy", "zstandard"}
 THIRD_PARTY = {
     "torch": {"backend/torch/chunks.py"},
     "jax": {"backend/jax.py"},
-    "keras": {"backend/keras.py", "integrations/keras.py", "integrations/keras_data.py"},
+    "keras": {
+        "backend/keras.py",
+        "integrations/keras.py",
+        "integrations/keras_data.py",
+        "integrations/keras_epochs.py",
+    },
     "mlx": {"backend/mlx.py"},
     "numba": {"backend/compiler.py", "backend/numpy/kernels.py"},
     "boto3": {"mailbox/s3/client.py"},

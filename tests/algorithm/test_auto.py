@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from tests.lasting_runs import leave_lasting_run
 
 import gradientmail as gm
 from gradientmail.algorithm.auto import for_size
@@ -63,8 +64,9 @@ def test_joining_compares_only_the_given_options(first):
     box = gm.MemoryMailbox()
 
     def join(algorithm):
-        with gm.Session({"w": np.zeros(4, np.float32)}, box, algorithm=algorithm) as session:
-            return session.algorithm
+        session = gm.Session({"w": np.zeros(4, np.float32)}, box, algorithm=algorithm)
+        leave_lasting_run(session)
+        return session.algorithm
 
     run = join(first)
     assert join(gm.DiLoCo.auto(quorum_size=1)) == join(run) == run
@@ -95,8 +97,9 @@ def test_a_given_value_is_compared_even_if_it_is_the_default(name, of_run, defau
 
     def join(**options):
         algorithm = gm.DiLoCo.auto(**options)
-        with gm.Session({"w": np.zeros(4, np.float32)}, box, algorithm=algorithm) as session:
-            return getattr(session.algorithm, name)
+        session = gm.Session({"w": np.zeros(4, np.float32)}, box, algorithm=algorithm)
+        leave_lasting_run(session)
+        return getattr(session.algorithm, name)
 
     assert join(**{name: of_run}) == join() == of_run
     with pytest.raises(gm.RunConfigMismatch, match=name):

@@ -50,7 +50,7 @@ def test_one_line_names_the_checkpoint_and_the_argument_that_turns_resuming_off(
 def test_buffers_are_restored_only_if_training_has_changed_them(train):
     class WithBuffers(WithAdam):
         def __init__(self, constant, **options):
-            super().__init__(**options)
+            super().__init__(**options, buffers="local")
             self.register_buffer("constant", torch.tensor(constant))
             self.register_buffer(f"only_with_{constant}", torch.zeros(()))
             self.register_buffer("seen", torch.zeros(()))
@@ -61,7 +61,7 @@ def test_buffers_are_restored_only_if_training_has_changed_them(train):
 
     train(WithBuffers(1, dies_at=12))
     train(WithBuffers(1, dies_at=12))
-    last = train(WithBuffers(8, changes=["frozen"]))
+    last = train(WithBuffers(8))
     assert (last.constant, last.seen, last.adam_steps[0]) == (8, 36, 24)
 
 

@@ -200,7 +200,7 @@ class MainWorker(Worker):
                 rates.note_step()
             step(samples)
 
-        return watched_step
+        return step if self._rates is None else watched_step
 
     def _replica_check(self) -> StepCheck | None:
         """Return a check that no rank outside this node trains the same replica of the model."""

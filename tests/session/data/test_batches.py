@@ -63,7 +63,7 @@ def test_each_node_and_each_epoch_has_another_order_until_the_run_ends(kind):
     for most in (SIZE // 2, None, None):
         random.seed(0)
         np.random.seed(0)  # noqa: NPY002
-        with node(store) as session:  # its model seeds PyTorch
+        with node(store, restart=True) as session:  # its model seeds PyTorch
             read.append(epochs(session, LOADERS[kind](), most))
     assert ([len(batches) for batches in read], session.progress) == ([1, 2, 0], 1)
     orders = {*read[0], *read[1]}

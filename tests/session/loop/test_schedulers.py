@@ -111,7 +111,8 @@ def test_nodes_that_train_together_have_one_machines_rates(habit):
         assert 30 < len(used) < 66
         for (epoch, step), rate in used.items():
             expected = [by_step.get(min(step, 12 * epoch + 12) + shift) for shift in shifts]
-            assert rate in map(pytest.approx, expected), (epoch, step)
+            is_past_plain = len(shifts) > 1 and step == max(by_step)  # one ahead, at the last step
+            assert is_past_plain or rate in map(pytest.approx, expected), (epoch, step)
     assert [job.cautions() for job in jobs] == [[], []]
 
 

@@ -139,8 +139,6 @@ class Admission:
         is_late = (is_new or self._intent.has_seen_unfinished) and not self._is_back
         may_load = is_late or self._intent.is_restart
         await self._compare(self._own[total is not None], statement, may_load=may_load)
-        if "frozen" in self._intent.changes and not self._is_finished:
-            await exchange.delete([layout.CONSTANTS])  # so that the run holds this node's
         _joined.add((exchange.run_id, self._learner))
 
     async def compare_more(self, own: Job, statement: Statement, *, has_stepped: bool) -> None:
@@ -184,7 +182,9 @@ class Admission:
             if self._is_finished or (stored and self.job == stored.job):
                 break
             if stated:  # the node stores them again, and leaves no stale ones if it dies before
-                await self._exchange.delete([layout.MODEL_FILES])
+                has_other_base = any(each.part == "frozen" for each in stated)
+                constants = [layout.CONSTANTS] if has_other_base else []
+                await self._exchange.delete([layout.MODEL_FILES, *constants])
             revision = Revision(
                 job=self.job,
                 learner=self._learner,

@@ -157,6 +157,26 @@ class Course:
         self.offset += (self.epoch_pace - pace) * since
         self.epoch_pace = pace
 
+    def correct_pace(self, pace: int) -> None:
+        """Replace a pace that was a guess. Unlike a change, it holds for the past steps too."""
+        self.pace = max(pace, 0)
+
+    def correct_epoch_pace(self, pace: int) -> None:
+        """Like ``correct_pace``, for the epochs."""
+        self.epoch_pace = pace
+
+    def pass_through(self, position: int, steps: int, epochs: int) -> None:
+        """Let the course have this ``position`` after this many steps and epochs."""
+        self.offset += position - self.at(steps, epochs)
+
+    def stretch(self, factor: float) -> None:
+        """Convert the course to a job with this many times as many steps."""
+        self.shift *= factor
+
+    def note_epoch_turn(self) -> None:
+        """Note that the script has begun to step the scheduler after an epoch."""
+        self.epoch_turns += 1
+
 
 class Plateaus:
     """The script's ``ReduceLROnPlateau`` schedulers, whose decisions no other node can repeat.
@@ -281,10 +301,10 @@ class Schedulers:
             Course(pace, int(not pace), offset)
             for pace, offset in zip(state.paces, state.offsets, strict=True)
         ]
-        for course, shift in zip(self._courses, state.shifts, strict=False):
-            course.shift = shift
+        for index, shift in zip(range(count), state.shifts, strict=False):
+            self._courses[index] = replace(self._courses[index], shift=shift)
         for course, pace in zip(self._courses, state.epoch_paces, strict=False):
-            course.epoch_pace = pace
+            course.correct_epoch_pace(pace)
         if sorted(state.order) == sorted(self._order):
             self._order = list(state.order)
         self._last_turn = self._run_turn = state.last_turn
@@ -333,7 +353,7 @@ class Schedulers:
             self._last_turn *= factor
             self._run_turn *= factor
             for course in self._courses:
-                course.shift *= factor
+                course.stretch(factor)
         self._job_steps = steps
 
     def note_step(self, moves: tuple[int, ...], steps: int, epochs: int, *, is_sure: bool) -> bool:
@@ -350,10 +370,10 @@ class Schedulers:
             if not self.knows_paces and (move or not course.pace):
                 self._assume(course, move)
             elif course.pace and move > 0 and not is_sure:
-                course.pace = move
+                course.correct_pace(move)
             else:
                 if course.pace:  # it may stem from a gap with skipped steps in it
-                    course.pace = max(round(course.pace / max(self._stretch, 1)), 1)
+                    course.correct_pace(max(round(course.pace / max(self._stretch, 1)), 1))
                 if move and not course.pace:
                     self._begin_turn(index)
                 if course.undecided_since is None and move != course.pace:
@@ -372,9 +392,9 @@ class Schedulers:
 
     def _assume(self, course: Course, pace: int) -> None:
         """Take it that the script has had this ``pace`` since the job's start."""
-        course.pace = max(pace, 0)
+        course.correct_pace(pace)
         if pace or not self._knows_epoch_paces:
-            course.epoch_pace = int(not pace)
+            course.correct_epoch_pace(int(not pace))
 
     def note_epochs(self, moves: tuple[int, ...], first: int, stop: int, steps: int) -> None:
         """Follow the ``moves`` that the script has made between its passes in two epochs.
@@ -390,7 +410,7 @@ class Schedulers:
             pace = max(move, 0) if self.knows_paces and not is_by_number else int(move > 0)
             if pace and not course.epoch_pace:
                 self._begin_turn(index)
-                course.epoch_turns += 1
+                course.note_epoch_turn()
             if pace != course.epoch_pace:
                 self._last_turn = max(self._last_turn, steps)
             course.change_epoch_pace(pace, first)
@@ -417,7 +437,7 @@ class Schedulers:
     def measure_offsets(self, steps: int, epochs: int) -> None:
         """Note that the schedulers are where they belong after this many steps and epochs."""
         for course, position in zip(self._courses, self.positions(), strict=True):
-            course.offset += position - course.at(steps, epochs)
+            course.pass_through(position, steps, epochs)
 
     def begin_to_follow(self) -> None:
         """From now on, place the schedulers in each step."""

@@ -119,6 +119,10 @@ class StepPattern:
         self.open = 0
         self._is_first_of_pass = True
 
+    def note_varying(self) -> None:
+        """Note that another node has found steps with different numbers of batches."""
+        self.varies = True
+
     def drop_open(self) -> None:
         """Forget the iterations since the last step."""
         self._measured = None

@@ -69,7 +69,7 @@ def _numbers(loop: TrainingLoop, data: LoopData, intervals: Sequence[int] | None
             return
         clock.end_iteration(_next_required(step + 1, last, intervals or ()))
         is_stated = step == _next_required(step, last, intervals or ())
-        clock.follows_stated_step = is_stated and has_missed_none
+        clock.note_stated_step(is_stated=is_stated and has_missed_none)
         if is_final:
             break
     loop.finish()
