@@ -89,7 +89,7 @@ def test_two_nodes_turn_a_file_into_a_model_that_generates(save, monkeypatch):
         assert main(export[1:]) == 0
         early = generate()
         assert main(["stop", kit.RUN]) == 0
-        assert [a.wait(), b.wait()] == [0, 0]
+        assert [a.wait(), b.wait()] == [4, 4]  # the job is unfinished
 
     assert any(torch.any(tensor) for name, tensor in early.items() if "lora_B" in name)
     main(status[1:])
