@@ -215,3 +215,9 @@ def test_damaged_constants_are_an_error_whose_advice_works():
     HELD.unlink()
     assert untrained(joined(projecting(0))) == untrained(projecting(0))
     assert commands.main(["verify", "run"]) == 0
+
+
+@pytest.mark.parametrize(("roles", "names"), [("held", []), ("base held", ["teacher"])])
+def test_a_description_of_hashes_refuses_only_another_base_model(roles, names):
+    own = {"teacher": tuple(frozen.Row("[8]", frozen.FLOAT, roles, "1111", ""))}
+    assert frozen.refused(own, {"teacher": ("[8]", "aa", "bb", "2222")}) == names

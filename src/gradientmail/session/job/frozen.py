@@ -145,7 +145,8 @@ def refused(
 ) -> list[str]:
     """Apply the module's table, given the tensors that training has ``changed`` and those ``held``.
 
-    A hash is weak evidence. So a description without samples refuses only if most weights differ.
+    A hash is weak evidence. So a description without samples refuses only another base model: a
+    smaller part may be a teacher that training has changed, in a run that does not hold it.
     """
     rows = {name: Row(*row) for name, row in ours.items() if name in theirs and name not in changed}
     verdicts = {name: _differs(row, theirs[name]) for name, row in rows.items()}
@@ -160,7 +161,7 @@ def refused(
 
     def is_lacking(name: str) -> bool:
         row = _row(theirs[name])
-        return name not in held and (is_most if row is None else "held" not in row.roles)
+        return name not in held and row is not None and "held" not in row.roles
 
     return list(filter(is_lacking, differing))
 
