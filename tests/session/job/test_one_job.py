@@ -321,6 +321,8 @@ def test_a_finished_run_gives_its_model_only_to_a_restart_of_its_job():
     with pytest.raises(gm.RunConfigMismatch, match="another job"):
         Job(rows=range(50, 146)).run(restart=True)
     assert stored() == before
+    with pytest.raises(gm.RunConfigMismatch, match="frozen"):
+        Job(frozen_seed=1).run()
     assert Job().run(restart=True) == job.run(restart=True) == result
 
 
@@ -389,6 +391,9 @@ def test_no_machine_is_refused_its_own_job(seed):
     for job in draw.choices(machines, k=7):  # one that comes again loads its checkpoint
         print(seed, replace(job, checkpoint=bool(job.checkpoint)))
         job.run(2)
+    paths = sorted(Path("run", layout.JOBS).glob("*/*.json"))
+    first, *later = (json.loads(path.read_text())["job"] for path in paths)
+    assert all(job | {"variations": {}} == first | {"variations": {}} for job in later)
 
 
 def test_the_description_does_not_depend_on_the_hash_seed():
