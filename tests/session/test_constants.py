@@ -221,3 +221,15 @@ def test_damaged_constants_are_an_error_whose_advice_works():
 def test_a_description_of_hashes_refuses_only_another_base_model(roles, names):
     own = {"teacher": tuple(frozen.Row("[8]", frozen.FLOAT, roles, "1111", ""))}
     assert frozen.refused(own, {"teacher": ("[8]", "aa", "bb", "2222")}) == names
+
+
+def test_a_stated_change_gives_the_run_an_edited_constant():
+    def weighted(seed, weight):
+        model = projecting(seed)
+        model.register_buffer("class_weights", torch.tensor([1.0, weight]))
+        return model
+
+    expected = untrained(joined(weighted(0, 2.0))) | {"class_weights": [1.0, 8.0]}
+    changed = untrained(joined(weighted(0, 8.0), changes=["frozen"]))
+    assert changed == expected
+    assert untrained(joined(weighted(1, 2.0))) == expected

@@ -13,7 +13,8 @@ from gradientmail.backend.fingerprints import differing
 from gradientmail.backend.state import State, Values
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import inform, logger
-from gradientmail.events.spelling import as_user_writes
+from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
+from gradientmail.exchange import layout
 from gradientmail.node.running_node import RunningNode
 from gradientmail.node.syncer.stored_constants import read_constants, store_constants
 from gradientmail.session.job.frozen import ROUNDING, to_hold
@@ -25,8 +26,11 @@ LARGEST_FLOAT16 = 65504.0
 _LOCAL = 'buffers="local"'
 
 
-def share_constants(node: RunningNode, call: Call) -> None:
-    """Store this node's constants or load the run's. Call it before the node's first step."""
+def share_constants(node: RunningNode, call: Call, *, states_change: bool) -> None:
+    """Store this node's constants or load the run's. Call it before the node's first step.
+
+    A node that ``states_change`` replaces the run's values, except in newly drawn layers.
+    """
     if node.shared_state.keeps_state_local:
         return
     parameters = node.checkpoint.parameters
@@ -39,7 +43,17 @@ def share_constants(node: RunningNode, call: Call) -> None:
     }
     held: State | None = call(read_constants(mailbox)) if constants else None
     names = sorted(to_hold(constants, parameters))
-    if held is None and names and not node.shared_state.length.is_reached:
+    is_unfinished = not node.shared_state.length.is_reached
+    if held is not None and states_change:
+        drawn = {_layer_of(name) for name, constant in constants.items() if constant.is_random}
+        others = _differing(parameters, constants, held)
+        edited = [name for name in others if _layer_of(name) not in drawn]
+        held = {**held, **parameters.read_state(edited)}
+        if edited and is_unfinished:
+            call(mailbox.delete([layout.CONSTANTS]))
+            call(store_constants(mailbox, held))
+            inform(f"this node has changed the run's values of {shown_names(edited)}")
+    if held is None and names and is_unfinished:
         if call(store_constants(mailbox, parameters.read_state(names))):
             logger.info(
                 "the run holds this node's %s for the other nodes, unless %s",
@@ -56,8 +70,25 @@ def share_constants(node: RunningNode, call: Call) -> None:
     _tell_of_own(parameters, dict(manifest.untrained), {*model_state.names, *(held or ()), *codes})
 
 
+def _layer_of(name: str) -> str:
+    """The module that holds a tensor. A bias is too small to look random by itself."""
+    return name.rpartition(".")[0] or name
+
+
 def to_load(parameters: Parameters, constants: Mapping[str, Constant], held: State) -> State:
-    """Return the ``held`` arrays from which the model's differ by more than rounding, and log them.
+    """Return the ``held`` arrays from which the model's differ, and log them."""
+    names = _differing(parameters, constants, held)
+    if names:
+        inform(
+            f"this node loads the run's values of {shown_names(names)}, which are not trained and "
+            f"differ from its own. To keep its own, pass {as_user_writes(_LOCAL)}. To change the "
+            f"run's, pass {changes_as_user_writes(['frozen'])}"
+        )
+    return {name: held[name] for name in names}
+
+
+def _differing(parameters: Parameters, constants: Mapping[str, Constant], held: State) -> list[str]:
+    """Return the names of the ``held`` arrays from which the model's differ by more than rounding.
 
     A tensor with another shape or kind is sized for its machine, or quantized there, and stays.
     """
@@ -68,13 +99,7 @@ def to_load(parameters: Parameters, constants: Mapping[str, Constant], held: Sta
         if is_float(constants[name].dtype) == is_float(array.dtype.name)
     ]
     own = parameters.read_state(names) if names else dict[str, Values]()
-    arrays = {name: held[name] for name in names if _differs(own[name], held[name])}
-    if arrays:
-        inform(
-            f"this node loads the run's values of {shown_names(sorted(arrays))}, which are not "
-            f"trained and differ from its own. To keep its own, pass {as_user_writes(_LOCAL)}"
-        )
-    return arrays
+    return sorted(name for name in names if _differs(own[name], held[name]))
 
 
 def _differs(own: Values, held: Values) -> bool:

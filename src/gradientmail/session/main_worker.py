@@ -138,7 +138,7 @@ class MainWorker(Worker):
         )
         node = at_once(joining)
         self._node = node
-        share_constants(node, self.thread.call)
+        share_constants(node, self.thread.call, states_change="frozen" in arguments.intent.changes)
         self._watch_rates(arguments.statement)
         run = node.syncer.context.run
         if joiner.has_created:
