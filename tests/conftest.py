@@ -161,7 +161,7 @@ def patient_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def one_closer(monkeypatch: pytest.MonkeyPatch) -> None:
     """The closer keeps its role while it lives, however slow the machine is."""
-    monkeypatch.setattr("gradientmail.node.timing.waits.takeover", lambda _: 100.0)
+    monkeypatch.setattr("gradientmail.core.syncer.waits.takeover", lambda _: 100.0)
 
 
 @pytest.fixture

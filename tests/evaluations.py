@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from gradientmail.exchange.evaluations import Evaluation
+from gradientmail.features.metrics.evaluations import Evaluation
 
 
 def evaluations_in(folder, subfolder="all"):

@@ -14,8 +14,8 @@ import numpy as np
 from measure import show, wall_seconds
 
 from gradientmail import backend as backends
-from gradientmail.algorithm.spectral import flatten
 from gradientmail.backend import compiler
+from gradientmail.features.merging.spectral import flatten
 from gradientmail.utils.pool import Pool
 
 SHAPE = (2048, 4096)

@@ -25,8 +25,8 @@ from pathlib import Path
 import torch
 
 import gradientmail as gm
-from gradientmail.exchange.sealing import Payload
-from gradientmail.node.syncer.memory.scratch.mapped_files import is_mapped
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.features.scratch.mapped_files import is_mapped
 
 GIB = 2**30
 WIDTH = 1024

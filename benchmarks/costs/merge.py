@@ -21,15 +21,15 @@ from measure import show
 import gradientmail as gm
 from gradientmail import backend as backends
 from gradientmail.backend.compiler import COMPILER
-from gradientmail.exchange import layout, node_ids
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.records import Beat, SnapshotRecord
-from gradientmail.exchange.sealing import PayloadBuffer
+from gradientmail.core.exchange import layout, node_ids
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.records import Beat, SnapshotRecord
+from gradientmail.core.exchange.sealing import PayloadBuffer
+from gradientmail.core.syncer.settings import Settings
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.run import arrays_over, read_run
 from gradientmail.node.running_node import Executors
-from gradientmail.node.syncer.settings import Settings
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
 from gradientmail.utils.loop_thread import LoopThread

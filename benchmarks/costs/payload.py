@@ -16,8 +16,8 @@ from measure import Floor, median_seconds, show, wall_seconds
 
 import gradientmail as gm
 from gradientmail.backend import Backend, MlxBackend, NumpyBackend, TorchBackend
-from gradientmail.exchange import compression
-from gradientmail.exchange.payload import PayloadLayout, sha256_hex
+from gradientmail.core.exchange import compression
+from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.mailbox.filesystem.staging import flush
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.schema import TensorSpec

@@ -24,8 +24,8 @@ import numpy as np
 
 import gradientmail as gm
 from gradientmail import commands
-from gradientmail.exchange import layout
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.core.exchange import layout
+from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
 FRAGMENTS = 8

@@ -15,11 +15,11 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.syncer.settings import Settings
 from gradientmail.events import Event
-from gradientmail.exchange import layout
-from gradientmail.exchange.records import RoundRecord
-from gradientmail.node.syncer.settings import Settings
+from gradientmail.features.options.diloco import DiLoCo
 
 sys.path.append(str(Path(__file__).parents[2]))
 from tests.simulator.store import Connection, SimulatedStore

@@ -9,10 +9,10 @@ from unittest.mock import patch
 
 import numpy as np
 
-from gradientmail.algorithm import merge_rules
-from gradientmail.algorithm.spectral import flatten
 from gradientmail.backend import NumpyBackend
-from gradientmail.exchange.sealing import PayloadBuffer
+from gradientmail.core.algorithm import merge_rules
+from gradientmail.core.exchange.sealing import PayloadBuffer
+from gradientmail.features.merging.spectral import flatten
 
 ARITHMETIC = {
     "is_finite": 0.4,

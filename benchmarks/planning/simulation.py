@@ -14,17 +14,17 @@ from tests.simulator.virtual_time import VirtualClock, run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 from gradientmail import DiLoCo, GradientMailError
-from gradientmail.algorithm.auto import may_cut
 from gradientmail.commands.runs.bill import Prices
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import SEAL
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.syncer.settings import QUICK_POLL, Settings
 from gradientmail.events import Callback
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import SEAL
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.features.options.auto import may_cut
+from gradientmail.features.timing.costs import EGRESS, GB
 from gradientmail.mailbox.parts import USUAL_PART_BYTES
-from gradientmail.node.costs import EGRESS, GB
 from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, DedicatedAggregator
 from gradientmail.node.running_node import Executors
-from gradientmail.node.syncer.settings import QUICK_POLL, Settings
 from planning.alone import TASKS, data_parallel_speedup, rate, steps_alone
 from planning.host import DISK_MBIT, ROUND_TRIPS, HostLink
 from planning.scaling import SlowHost, ignore, timed_spectra

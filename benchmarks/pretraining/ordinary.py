@@ -26,8 +26,8 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
+from gradientmail.core.syncer.settings import QUICK_POLL, Settings
 from gradientmail.events import RoundCommitted
-from gradientmail.node.syncer.settings import QUICK_POLL, Settings
 from pretraining.numpy_model import Trainer, held_out_loss
 
 BATCH = 32

@@ -11,8 +11,8 @@ from statistics import median, mode
 import numpy as np
 
 import gradientmail as gm
-from gradientmail.exchange import layout
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.records import RoundRecord
 from real_networks.network import publish
 
 STEP_SECONDS = 1.0

@@ -8,7 +8,7 @@ the same factor, leaves the time of a payload as it is, and shrinks only that of
 import sys
 from collections.abc import Awaitable, Buffer, Callable
 
-from gradientmail.exchange.layout import BLOBS
+from gradientmail.core.exchange.layout import BLOBS
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.description import StoreDescription, description_of
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox

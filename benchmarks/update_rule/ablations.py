@@ -20,10 +20,10 @@ from unittest.mock import patch
 import torch
 
 import gradientmail as gm
-from gradientmail.algorithm import gain, summing
-from gradientmail.algorithm.recipes import fine_tuning, pretraining
-from gradientmail.algorithm.recipes.fine_tuning import FineTuning
-from gradientmail.algorithm.recipes.pretraining import Pretraining
+from gradientmail.features.merging import summing
+from gradientmail.features.recipes import fine_tuning, gain, pretraining
+from gradientmail.features.recipes.fine_tuning import FineTuning
+from gradientmail.features.recipes.pretraining import Pretraining
 from gradientmail.session.loop import rates
 from update_rule.cells.sharing import train_together
 from update_rule.cells.table import Cell

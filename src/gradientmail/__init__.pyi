@@ -9,14 +9,14 @@ from . import (
     training_files as training_files,
     verification as verification,
 )
-from .algorithm.diloco import DiLoCo as DiLoCo
-from .algorithm.merge_rules import (
+from .features.options.diloco import DiLoCo as DiLoCo
+from .core.algorithm.merge_rules import (
     Rda as Rda,
     Spectral as Spectral,
     Sum as Sum,
     WeightedMean as WeightedMean,
 )
-from .algorithm.partition import ByBytes as ByBytes, Strided as Strided
+from .core.algorithm.partition import ByBytes as ByBytes, Strided as Strided
 from .backend.tree import Tree as Tree
 from .errors import (
     GradientMailError as GradientMailError,

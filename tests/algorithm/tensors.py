@@ -10,10 +10,10 @@ from tests.backend.arrays import Placed, put_bytes
 from tests.backend.arrays import blank as blank_array
 from tests.recordings import GOLDEN
 
-from gradientmail.algorithm.merge import Merge
-from gradientmail.algorithm.precision import Encoded
-from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend.base import Array, Backend
+from gradientmail.core.algorithm.merge import Merge
+from gradientmail.core.algorithm.precision import Encoded
+from gradientmail.core.algorithm.tensor_deltas import Delta
 from gradientmail.utils.schema import BITS, TensorSpec
 
 

@@ -11,13 +11,13 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
-from gradientmail.algorithm.node_rates import RateFactor
-from gradientmail.algorithm.rate_factor import MEASURED, SQRT, effective_nodes
-from gradientmail.algorithm.recipes.base import Choice, Measured, Round, Signal
-from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
-from gradientmail.exchange.exchange import SEAL
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.exchange.exchange import SEAL
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.features.merging.rate_factor import MEASURED, SQRT, effective_nodes
+from gradientmail.features.recipes.base import Choice, Measured, Round, Signal
+from gradientmail.features.recipes.node_rates import RateFactor
+from gradientmail.features.recipes.resolved import read_options
 from gradientmail.verification import verify
 
 RUN = gm.DiLoCo.auto(rate_factor=MEASURED, sync_every=4, sync_warmup=0, fragments=2)

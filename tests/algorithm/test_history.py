@@ -2,8 +2,8 @@
 
 import pytest
 
-from gradientmail.algorithm.commit_storage import ThinStorage
-from gradientmail.algorithm.history import older_versions
+from gradientmail.features.history.versions import older_versions
+from gradientmail.features.incremental.storage import ThinStorage
 
 
 @pytest.mark.parametrize("unit", [1, 16])

@@ -13,11 +13,11 @@ from tests.algorithm.tensors import blank as blank_payload
 from tests.algorithm.tensors import encoded, merge_of, take
 from tests.backend.arrays import assert_near, blank, put
 
-from gradientmail.algorithm.diloco import Rda, WeightedMean
-from gradientmail.algorithm.merge import contribution_weight
-from gradientmail.algorithm.precision import delta_specs, encode_tensors
-from gradientmail.algorithm.tensor_deltas import NOISE
 from gradientmail.backend.base import Backend, Combination
+from gradientmail.core.algorithm.merge import contribution_weight
+from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
+from gradientmail.core.algorithm.precision import delta_specs, encode_tensors
+from gradientmail.core.algorithm.tensor_deltas import NOISE
 from gradientmail.utils.pool import PIECE
 from gradientmail.utils.schema import TensorSpec
 

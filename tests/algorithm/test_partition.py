@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradientmail.algorithm.diloco import ByBytes, Strided
-from gradientmail.algorithm.partition import FragmentNames, partition
+from gradientmail.core.algorithm.partition import ByBytes, FragmentNames, Strided, partition
 from gradientmail.utils.schema import TensorSpec
 
 STRATEGIES = (ByBytes(), Strided())

@@ -7,14 +7,14 @@ from hypothesis import strategies as st
 from tests.algorithm.tensors import arrays, blank, encoded, take
 from tests.backend.arrays import put
 
-from gradientmail.algorithm.precision import (
+from gradientmail.backend.base import Backend
+from gradientmail.core.algorithm.precision import (
     delta_specs,
     encode_difference,
     encode_tensors,
     outer_specs,
     update_specs,
 )
-from gradientmail.backend.base import Backend
 from gradientmail.utils.schema import TensorSpec
 
 SPECS = (

@@ -14,7 +14,7 @@ import torch
 from tests.session.models import QUICK, parameters, together
 
 import gradientmail as gm
-from gradientmail.algorithm.partition import partition
+from gradientmail.core.algorithm.partition import partition
 from gradientmail.utils.schema import TensorSpec
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")

@@ -13,16 +13,16 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
-from gradientmail.algorithm.auto import JobKind, for_size
-from gradientmail.algorithm.recipes.base import Choice, Measured, Norms, Round, Signal
-from gradientmail.algorithm.recipes.classic import Classic
-from gradientmail.algorithm.recipes.fine_tuning import FineTuning
-from gradientmail.algorithm.recipes.pretraining import Pretraining
-from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
+from gradientmail.core.exchange.exchange import SEAL
+from gradientmail.core.exchange.records import Manifest, RoundRecord
 from gradientmail.errors import ProtocolError
-from gradientmail.exchange.exchange import SEAL
-from gradientmail.exchange.records import Manifest, RoundRecord
+from gradientmail.features.options.auto import JobKind, for_size
+from gradientmail.features.recipes.base import Choice, Measured, Norms, Round, Signal
+from gradientmail.features.recipes.classic import Classic
+from gradientmail.features.recipes.fine_tuning import FineTuning
+from gradientmail.features.recipes.pretraining import Pretraining
+from gradientmail.features.recipes.resolved import read_options
 from gradientmail.node.run import read_run
 from gradientmail.verification import verify
 

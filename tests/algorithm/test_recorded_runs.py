@@ -10,19 +10,19 @@ from safetensors.torch import save
 from tests.algorithm.tensors import RecordedRun, arrays, blank, encoded, merge_of, take
 from tests.backend.arrays import BACKENDS, Placed, assert_near
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.merge import contribution_weight
-from gradientmail.algorithm.outer import FragmentState, OuterStep, Transition, apply_update
-from gradientmail.algorithm.partition import partition
-from gradientmail.algorithm.precision import (
+from gradientmail.backend import MlxBackend
+from gradientmail.backend.base import Backend
+from gradientmail.core.algorithm.merge import contribution_weight
+from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition, apply_update
+from gradientmail.core.algorithm.partition import partition
+from gradientmail.core.algorithm.precision import (
     delta_specs,
     encode_difference,
     outer_specs,
     update_specs,
 )
-from gradientmail.algorithm.schedule import Schedule
-from gradientmail.backend import MlxBackend
-from gradientmail.backend.base import Backend
+from gradientmail.core.algorithm.schedule import Schedule
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.utils.schema import TensorSpec
 
 RUNS = {name: RecordedRun(name) for name in ("f32-default", "bf16-f4-zstd")}

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from gradientmail import DiLoCo
-from gradientmail.algorithm import guard
-from gradientmail.algorithm.guard import Move
-from gradientmail.algorithm.recipes.base import Choice, History, LateSteps, Measured, Norms, Round
-from gradientmail.algorithm.resolved import read_options
 from gradientmail.backend import NumpyBackend
+from gradientmail.features.clipping import formulas as guard
+from gradientmail.features.clipping.formulas import Move
+from gradientmail.features.recipes.base import Choice, History, LateSteps, Measured, Norms, Round
+from gradientmail.features.recipes.resolved import read_options
 
 NEW = DiLoCo(momentum_warmup=60)
 MEASURED = DiLoCo.auto(rate_factor="measured")

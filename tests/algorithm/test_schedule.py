@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradientmail.algorithm.schedule import Schedule
-from gradientmail.node.timing.fixed import steps_for_polls
+from gradientmail.core.algorithm.schedule import Schedule
+from gradientmail.features.timing.fixed import steps_for_polls
 
 schedules = st.integers(1, 40).flatmap(
     lambda fragments: st.builds(Schedule, st.integers(fragments, 500), st.just(fragments))

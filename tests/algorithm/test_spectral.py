@@ -6,9 +6,9 @@ from tests.algorithm.tensors import merge_of
 from tests.simulator.vector import VectorBackend
 
 from gradientmail import DiLoCo, Rda, Spectral
-from gradientmail.algorithm.precision import Encoded
-from gradientmail.algorithm.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.backend import NumpyBackend, TorchBackend
+from gradientmail.core.algorithm.precision import Encoded
+from gradientmail.features.merging.spectral import DAMPING, GROWTH, matrix_shape
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import memory
 
@@ -52,7 +52,7 @@ def test_each_block_of_the_shorter_side_follows_the_formula(backend, count):
 
 
 def test_a_large_matrix_follows_the_formula_in_all_pieces(monkeypatch):
-    monkeypatch.setattr("gradientmail.algorithm.spectral.PIECE", 2**14)
+    monkeypatch.setattr("gradientmail.features.merging.spectral.PIECE", 2**14)
     for rows, columns in ((200, 1000), (330, 335)):
         deltas = skewed(2, rows, columns)
         blocks = np.split(merged(deltas, Rda), range(64, rows, 64))
@@ -124,7 +124,7 @@ def test_the_rule_is_stored_as_a_kind_that_older_versions_refuse():
 
 @pytest.mark.parametrize("backend", [NumpyBackend, TorchBackend])
 def test_an_embeddings_row_gets_the_mean_norm_of_the_nodes_that_moved_it(backend, monkeypatch):
-    monkeypatch.setattr("gradientmail.algorithm.sparse_rows.PIECE", 2**8)
+    monkeypatch.setattr("gradientmail.features.merging.sparse_rows.PIECE", 2**8)
     deltas = np.random.default_rng(0).normal(size=(3, 200, 6))
     deltas[0, :100] = deltas[1, 50:100] = deltas[:, 190:] = 0
     deltas[2, 0] = -deltas[1, 0]

@@ -13,10 +13,10 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 import gradientmail as gm
-from gradientmail.algorithm.summing import gain_of, momentum_for
 from gradientmail.backend.torch.backend import TorchBackend
+from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.errors import ProtocolError
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.features.merging.summing import gain_of, momentum_for
 from gradientmail.verification import verify
 
 SUM = gm.DiLoCo.auto(merge=gm.Sum(), rate_factor="sqrt", sync_every=6, sync_warmup=0, fragments=2)

@@ -102,7 +102,7 @@ def test_refusing_an_object_loads_no_framework() -> None:
     code = """
 import sys
 from gradientmail.backend import backend_for
-import gradientmail.algorithm.merge, gradientmail.algorithm.outer
+import gradientmail.core.algorithm.merge, gradientmail.core.algorithm.outer
 for model in ({}, {"w": [1.0]}, 3):
     try:
         backend_for(model)

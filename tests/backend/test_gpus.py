@@ -14,7 +14,7 @@ from tests.session.models import QUICK, Events
 import gradientmail as gm
 from gradientmail.backend import TorchBackend
 from gradientmail.events import MemoryPlanned
-from gradientmail.node.syncer.memory.scratch import budget
+from gradientmail.features.scratch import budget
 
 KINDS = ["cuda", "mps", "xpu"]
 CARRYING = gm.DiLoCo(
@@ -200,7 +200,7 @@ def test_where_pinning_is_limited_a_node_warns_once_and_trains(pinnable, caplog)
 @pytest.mark.one_case
 def test_the_estimate_of_memory_covers_pinned_memory(scratch, tmp_path, monkeypatch):
     monkeypatch.setattr(budget, "REPORTED_FROM", 0)
-    monkeypatch.setattr("gradientmail.node.syncer.memory.base.HELD_BYTES", 0)
+    monkeypatch.setattr("gradientmail.core.syncer.memory.HELD_BYTES", 0)
     monkeypatch.setattr(budget, "STAGING", 0)  # which is not pinned
     plans = {}
     for kind in ("mps", "cuda"):

@@ -7,9 +7,16 @@ from pathlib import Path
 import numpy as np
 
 import gradientmail as gm
-from gradientmail.exchange import layout
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
-from gradientmail.exchange.records import Beat, Estimates, Manifest, Participant, Ref, RoundRecord
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.records import (
+    Beat,
+    Estimates,
+    Manifest,
+    Participant,
+    Ref,
+    RoundRecord,
+)
+from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 
 STEPS = 10
 BATCH = 8

@@ -12,12 +12,12 @@ from tests.commands.test_report import MARKUP, data_of, drawn
 from tests.session.test_departures import fail
 
 import gradientmail as gm
-from gradientmail.exchange import layout
-from gradientmail.exchange.departures import Departure, write_departure
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.node_histories import histories_of, successors_of
-from gradientmail.exchange.records import Beat, Manifest
-from gradientmail.node.causes import LEFT_LOOP
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Beat, Manifest
+from gradientmail.features.departures.causes import LEFT_LOOP
+from gradientmail.features.departures.node_histories import histories_of, successors_of
+from gradientmail.features.departures.records import Departure, write_departure
 
 TOKEN = "0" * 16
 

@@ -10,7 +10,7 @@ import pytest
 from tests.commands.histories import plant
 
 import gradientmail as gm
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 
 READERS = ["status", "report", "export {} out", "stop", "verify --backend none"]
 

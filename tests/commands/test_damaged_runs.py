@@ -8,7 +8,7 @@ import pytest
 from tests.commands.histories import history, plant
 
 import gradientmail as gm
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 
 
 @pytest.mark.parametrize("line", ["status run", "report run", "export run out", "stop run"])

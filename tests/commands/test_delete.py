@@ -14,7 +14,8 @@ from tests.promises.test_recorded_programs import every_run
 
 import gradientmail as gm
 from gradientmail.commands.runs import removal
-from gradientmail.exchange import layout, liveness
+from gradientmail.core.exchange import layout
+from gradientmail.features.admission import liveness
 
 SEED = 1_482_093_377
 """A node's seed has 31 random bits."""

@@ -15,8 +15,8 @@ from tests.session.models import QUICK
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
-from gradientmail.exchange import layout
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, summarize
+from gradientmail.core.exchange import layout
+from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog, summarize
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
 MARKUP = "<img src=x onerror=labels=0>&"

@@ -13,9 +13,9 @@ from safetensors.numpy import load_file
 from tests.patterns.waiting import until
 
 import gradientmail as gm
-from gradientmail.algorithm.recipes.classic import Classic
-from gradientmail.algorithm.resolved import read_options
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.recipes.classic import Classic
+from gradientmail.features.recipes.resolved import read_options
 
 PLAIN = {"sync_every": 2, "fragments": 2, "overlap_steps": 0, "outer_lr": 1.0, "outer_momentum": 0}
 THIN = {"commit_dtype": "BF16", "full_every": 4}

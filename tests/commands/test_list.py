@@ -9,7 +9,7 @@ from tests.commands.histories import history, lease, plant
 from tests.promises.test_recorded_programs import every_run
 
 import gradientmail as gm
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 from gradientmail.mailbox.browsing import url_below
 
 

@@ -16,7 +16,7 @@ from tests.promises.test_recorded_programs import RECORDED
 
 import gradientmail as gm
 from gradientmail.commands.runs.charts import as_html
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 FLAGS = [

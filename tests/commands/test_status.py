@@ -15,9 +15,9 @@ import gradientmail as gm
 from gradientmail.commands.base import find_run
 from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
-from gradientmail.exchange import layout
-from gradientmail.exchange.catalog import Catalog, CatalogEntry, DataDescription
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.sharding.catalog import Catalog, CatalogEntry, DataDescription
 
 
 @pytest.fixture

@@ -15,9 +15,9 @@ from tests.simulator.virtual_time import run_virtual
 import gradientmail as gm
 from gradientmail.commands.base import find_run
 from gradientmail.commands.stop import TOO_NEAR, stop
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import Beat, Manifest
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Beat, Manifest
 
 
 def requests():

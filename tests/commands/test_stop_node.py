@@ -18,11 +18,11 @@ from gradientmail.commands.base import find_run
 from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
 from gradientmail.commands.stop import stop_node
-from gradientmail.exchange import layout
-from gradientmail.exchange.curves import mean_loss
-from gradientmail.exchange.evaluations import EvaluationLog
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.features.diagnostics.curves import mean_loss
+from gradientmail.features.metrics.evaluations import EvaluationLog
 
 RUNS = {
     "plain": gm.DiLoCo(8, 2),

@@ -18,7 +18,7 @@ from tests.simulator.virtual_time import run_virtual
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.verify import REMEDIES, check
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 from gradientmail.verification import INVARIANTS, Report
 
 

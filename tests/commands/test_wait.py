@@ -11,9 +11,9 @@ from tests.commands.histories import history, lease, plant
 from tests.session.models import QUICK
 
 import gradientmail as gm
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import SEAL
-from gradientmail.exchange.records import Beat
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import SEAL
+from gradientmail.core.exchange.records import Beat
 
 
 @pytest.fixture

@@ -17,12 +17,14 @@ from pathlib import Path
 from types import ModuleType
 
 import gradientmail as gm
-from gradientmail.algorithm.diloco import with_warmups
 from gradientmail.commands import COMMANDS
 from gradientmail.commands.runs.bill import Workload
 from gradientmail.commands.runs.links import choices
+from gradientmail.core.exchange import records
 from gradientmail.events.base import shown_seconds
-from gradientmail.exchange import catalog, cursors, holdings, records
+from gradientmail.features.job import holdings
+from gradientmail.features.options.diloco import with_warmups
+from gradientmail.features.sharding import catalog, cursors
 
 DOCS = Path(__file__).parents[2] / "docs"
 MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)

@@ -13,9 +13,9 @@ from tests.session.ranks.launch import until
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
+from gradientmail.core.syncer import run_discovery
 from gradientmail.events import reporting
-from gradientmail.node.diagnostics import progress
-from gradientmail.node.syncer import run_discovery
+from gradientmail.features.diagnostics import progress
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 

@@ -27,11 +27,10 @@ if __name__ == "__main__":
 
 from tests.exchange.wire import RUNS, own_bytes, random_data
 
-from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.exchange import compression, layout
-from gradientmail.exchange.payload import PayloadLayout, sha256_hex
-from gradientmail.exchange.payload_cache import _open
-from gradientmail.exchange.records import (
+from gradientmail.core.exchange import compression, layout
+from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
+from gradientmail.core.exchange.payload_cache import _open
+from gradientmail.core.exchange.records import (
     Beat,
     Claim,
     Manifest,
@@ -39,6 +38,7 @@ from gradientmail.exchange.records import (
     RoundRecord,
     SnapshotRecord,
 )
+from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.node.run import read_run
 from gradientmail.utils.schema import TensorSpec
 

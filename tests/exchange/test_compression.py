@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.exchange.wire import own_bytes, random_data, specs, take
 
+from gradientmail.core.exchange import compression
+from gradientmail.core.exchange.compression import compress, decompress, shuffle, unshuffle
+from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.errors import PayloadCorrupt
-from gradientmail.exchange import compression
-from gradientmail.exchange.compression import compress, decompress, shuffle, unshuffle
-from gradientmail.exchange.payload import PayloadLayout
 from gradientmail.utils.buffers import BufferPool
 from gradientmail.utils.schema import BITS, TensorSpec
 

@@ -7,12 +7,12 @@ from typing import override
 
 import pytest
 
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import CREATE_ATTEMPTS, Exchange
+from gradientmail.core.exchange.payload import PayloadLayout
+from gradientmail.core.exchange.records import Estimates, Manifest, Ref, RoundRecord
+from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.errors import ProtocolError
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import CREATE_ATTEMPTS, Exchange
-from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.exchange.records import Estimates, Manifest, Ref, RoundRecord
-from gradientmail.exchange.sealing import PayloadBuffer
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import payloads_in

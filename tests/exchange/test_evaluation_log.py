@@ -5,8 +5,8 @@ import asyncio
 from tests.simulator.store import Connection, SimulatedStore
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.exchange import layout
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
+from gradientmail.core.exchange import layout
+from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 
 
 def test_writers_at_once_lose_nothing_and_leave_one_summary():

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.exchange import fuzzing
 from tests.exchange.fuzzing import LAYOUT, PAYLOAD, TARGETS, mutated, peak_bytes, seeds
 
-from gradientmail.exchange.records import ROUND_LIMIT, SMALL_LIMIT
+from gradientmail.core.exchange.records import ROUND_LIMIT, SMALL_LIMIT
 
 every_target = pytest.mark.parametrize("name", TARGETS)
 ROUNDS = 400

@@ -6,9 +6,10 @@ import pytest
 from tests.exchange.wire import RUNS, recorded, take
 from tests.recordings import GOLDEN, ROOT
 
-from gradientmail.exchange import compression, layout
-from gradientmail.exchange.payload import PayloadLayout, Slot, sha256_hex
-from gradientmail.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
+from gradientmail.core.exchange import compression, layout
+from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
+from gradientmail.core.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
+from gradientmail.utils.safetensors_file import Slot
 from gradientmail.utils.schema import TensorSpec, schema_digest
 
 every_run = pytest.mark.parametrize("run", RUNS)

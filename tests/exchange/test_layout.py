@@ -9,8 +9,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.exchange.wire import RUNS, key_of, recorded
 
-from gradientmail.exchange import layout, node_ids
-from gradientmail.exchange.layout import RAW_EXT, ZSTD_EXT, BlobKey
+from gradientmail.core.exchange import layout, node_ids
+from gradientmail.core.exchange.layout import RAW_EXT, ZSTD_EXT, BlobKey
 
 SHA = "0123456789abcdef" * 4
 ids = st.text(string.ascii_lowercase + string.digits + "-", min_size=1, max_size=64)

@@ -9,9 +9,8 @@ import pytest
 from tests.simulator.store import Connection, SimulatedStore
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.errors import MailboxUnavailable
-from gradientmail.exchange import layout
-from gradientmail.exchange.lease import (
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.lease import (
     LAST_BEAT,
     LAST_SWEPT,
     MOST_LOOKS,
@@ -19,8 +18,9 @@ from gradientmail.exchange.lease import (
     Lease,
     sweep_beats,
 )
-from gradientmail.exchange.lease_book import LeaseBook, kept_seconds
-from gradientmail.exchange.records import SMALL_LIMIT, Beat
+from gradientmail.core.exchange.lease_book import LeaseBook, kept_seconds
+from gradientmail.core.exchange.records import SMALL_LIMIT, Beat
+from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.memory import MemoryMailbox
 
 

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
 import pytest
 from tests.sizes import full_size
 
-from gradientmail.exchange import layout
-from gradientmail.exchange.lease import Lease
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.lease import Lease
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 

@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
-from gradientmail.exchange.holdings import Goal, Holding, Positions
-from gradientmail.exchange.ledger import Ledger
+from gradientmail.features.job.holdings import Goal, Holding, Positions
+from gradientmail.features.job.ledger import Ledger
 
 GOAL = Goal((0, 10))
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from gradientmail.exchange import node_ids
+from gradientmail.core.exchange import node_ids
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_the_default_id_is_host_and_process(
 
 TWIN = """
 import os, random, socket
-from gradientmail.exchange.node_ids import default_learner_id
+from gradientmail.core.exchange.node_ids import default_learner_id
 random.seed(0)
 socket.gethostname = lambda: "trainer-0"
 os.getpid = lambda: 1

@@ -8,13 +8,13 @@ import pytest
 from tests.exchange.wire import take
 from tests.simulator.faults import CountingMailbox
 
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.lease import Lease
+from gradientmail.core.exchange.payload import PayloadLayout
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.records import Ref
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.lease import Lease
-from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.records import Ref
 from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox

@@ -22,9 +22,10 @@ from tests.exchange.wire import (
     take,
 )
 
+from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.errors import PayloadCorrupt
-from gradientmail.exchange.payload import PayloadLayout, Slot, sha256_hex
 from gradientmail.utils.buffers import BufferPool
+from gradientmail.utils.safetensors_file import Slot
 from gradientmail.utils.schema import TensorSpec
 
 SPECS = [

@@ -14,16 +14,16 @@ from tests.exchange.wire import take
 from tests.session.models import QUICK, Keeping, net, train_until
 
 import gradientmail as gm
-from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
+from gradientmail.core.algorithm.outer import OuterStep
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.payload import PayloadLayout
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.records import Ref
+from gradientmail.core.exchange.sealing import Payload
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.events import Event, TaskFailed
-from gradientmail.exchange import layout
-from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.records import Ref
-from gradientmail.exchange.sealing import Payload
 from gradientmail.utils.clock import inline
 from gradientmail.utils.daemon_calls import PendingCall, all_ended
 from gradientmail.utils.schema import TensorSpec

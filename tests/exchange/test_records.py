@@ -10,9 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.exchange.wire import RUNS, recorded
 
-from gradientmail.errors import ProtocolError
-from gradientmail.exchange import fields, layout
-from gradientmail.exchange.records import (
+from gradientmail.core.exchange import fields, layout
+from gradientmail.core.exchange.records import (
     MANIFEST_LIMIT,
     ROUND_LIMIT,
     SMALL_LIMIT,
@@ -24,6 +23,7 @@ from gradientmail.exchange.records import (
     SnapshotRecord,
     expect_key,
 )
+from gradientmail.errors import ProtocolError
 
 type Decode = Callable[[bytes], Claim | Beat | Manifest | SnapshotRecord | RoundRecord]
 

@@ -9,8 +9,8 @@ import safetensors
 from hypothesis import strategies as st
 from tests.recordings import GOLDEN
 
-from gradientmail.exchange import layout
-from gradientmail.exchange.payload import PayloadLayout
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.utils.schema import STATE_DTYPES, TensorSpec
 
 RUNS = sorted(path.parent.name for path in GOLDEN.glob("*/rounds"))

@@ -20,7 +20,7 @@ from tests.frameworks.kit import DTYPES, NEVER, QUICK, X, Y, same
 
 import gradientmail as gm
 from gradientmail.backend import JaxBackend
-from gradientmail.node.learner.learner import Learner
+from gradientmail.core.learner.learner import Learner
 from gradientmail.testing.backend_contract import BackendContract
 from gradientmail.testing.backend_parameters import BackendParameters
 

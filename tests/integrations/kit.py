@@ -13,7 +13,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 import gradientmail as gm
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 
 ROOT = Path(__file__).parents[2]
 RUN = "runs/example"

@@ -29,7 +29,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 from gradientmail.integrations.transformers import GradientMailCallback
 
 OPTIONS = {"total_samples": "trainer", "algorithm": EVERY_STEP, "poll_interval": 0.01}
@@ -159,7 +159,7 @@ def test_the_address_alone_gives_a_folder_that_loads(kind):
 
 
 def test_an_export_that_would_lack_frozen_weights_fails(monkeypatch, capsys):
-    monkeypatch.setattr("gradientmail.exchange.model_files.UNTRAINED_LIMIT", 100)
+    monkeypatch.setattr("gradientmail.features.model_state.model_files.UNTRAINED_LIMIT", 100)
     model = kit.language_model()
     model.model.layers[0].requires_grad_(False)
     fine_tune(model)

@@ -83,7 +83,7 @@ def test_a_new_model_gets_a_measured_gain_and_the_runs_momentum(train, monkeypat
 
     seen = set()
     monkeypatch.setattr(hf.Trainer, "get_optimizer_cls_and_kwargs", lambda *_: (Noting, {}))
-    monkeypatch.setattr("gradientmail.algorithm.recipes.base.effective_nodes", lambda _: 4)
+    monkeypatch.setattr("gradientmail.features.recipes.base.effective_nodes", lambda _: 4)
     train(WithBetas(total_samples="trainer", algorithm=replace(EVERY_STEP, fine_tuning=False)))
     with gm.Session(Script(), "runs/example", restart=True) as session:
         assert session.algorithm.rate_factor == "measured"

@@ -18,9 +18,9 @@ from tests.integrations.test_plain_script import (
 from tests.launch.adopting import adopting
 
 import gradientmail as gm
+from gradientmail.features.admission import admission
 from gradientmail.integrations.common import sweep
 from gradientmail.integrations.launch import trainings
-from gradientmail.session.job import admission
 
 
 def start_process(monkeypatch):

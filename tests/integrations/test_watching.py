@@ -133,6 +133,6 @@ def test_the_bar_of_transformers_ends_full_on_a_node_that_made_half_of_the_steps
 
 
 def test_lightning_prints_the_progress_of_the_run_beside_its_bar(capsys, monkeypatch):
-    monkeypatch.setattr("gradientmail.node.diagnostics.progress.FIRST_SECONDS", 0.0)
+    monkeypatch.setattr("gradientmail.features.diagnostics.progress.FIRST_SECONDS", 0.0)
     lightning(Node(20), enable_progress_bar=True)
     assert re.search(r"80% done, .+ left", capsys.readouterr().err)

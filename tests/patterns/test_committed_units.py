@@ -134,7 +134,7 @@ def test_a_long_wait_loses_no_steps_and_draws_no_warning(caplog, monkeypatch):
         until(lambda: "queue/done/u1" in keys(box))
         gm.align(committed := {key: np.zeros(4, "f4") for key in "xy"}, box)
         assert [array[0] for array in committed.values()] == pytest.approx([7, 7], abs=0.3)
-        monkeypatch.setattr("gradientmail.node.diagnostics.attendance.PAUSE_SECONDS", 0)
+        monkeypatch.setattr("gradientmail.features.diagnostics.attendance.PAUSE_SECONDS", 0)
         until(lambda: slow.train(1) or slow.session.rounds_seen > 24)
         assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
         assert list(held) == []

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import gradientmail as gm
-from gradientmail.exchange.lease_book import LeaseBook
+from gradientmail.core.exchange.lease_book import LeaseBook
 
 
 def started[T](work: Callable[[], T]) -> Future[T]:

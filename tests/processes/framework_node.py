@@ -17,8 +17,8 @@ from typing import Any
 from unittest.mock import patch
 
 import gradientmail as gm
+from gradientmail.core.syncer import waits
 from gradientmail.events import Event, RoundCommitted, TaskFailed
-from gradientmail.node.timing import waits
 
 LEAVE_AFTER = 7
 BACK_AFTER = 10

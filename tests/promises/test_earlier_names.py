@@ -3,7 +3,7 @@
 import asyncio
 
 import gradientmail as gm
-from gradientmail.exchange.layout import BARRIERS, UNITS
+from gradientmail.core.exchange.layout import BARRIERS, UNITS
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 

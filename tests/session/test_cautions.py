@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import gradientmail as gm
+from gradientmail.core.syncer import syncer
 from gradientmail.mailbox.base import Caution
-from gradientmail.node.syncer import syncer
 
 
 @pytest.mark.parametrize(("delay", "max_wait", "told"), [(0.2, 10, 1), (3600, 0.01, 0)])

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gradientmail as gm
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 
 
 @pytest.mark.timeout(60)
@@ -19,7 +19,7 @@ def test_a_waiting_step_ends_when_another_thread_closes(monkeypatch):
                 await asyncio.Event().wait()
             return await super().put_if_absent(key, data)
 
-    monkeypatch.setattr("gradientmail.node.timing.waits.leave", lambda *_: 0.01)
+    monkeypatch.setattr("gradientmail.core.syncer.waits.leave", lambda *_: 0.01)
     monkeypatch.setattr("gradientmail.session.main_worker.LEAVE_SECONDS", 0.1)
     model = {"w": np.zeros(3, np.float32)}
     algorithm = gm.DiLoCo(1, overlap_steps=0)

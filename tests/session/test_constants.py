@@ -12,8 +12,8 @@ from torch import nn
 
 import gradientmail as gm
 from gradientmail import commands
-from gradientmail.exchange import layout
-from gradientmail.session.job import frozen
+from gradientmail.core.exchange import layout
+from gradientmail.features.admission import frozen
 
 WAITING = gm.DiLoCo.auto(sync_every=2, sync_warmup=0, fragments=1, overlap_steps=0)
 HELD = Path("run", layout.CONSTANTS)

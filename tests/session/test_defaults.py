@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import gradientmail as gm
+from gradientmail.core.syncer.polling import polls
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.timing import polls
 from gradientmail.session.session import worker_of
 from gradientmail.utils.formats import FORMAT
 
@@ -18,7 +18,7 @@ def model():
 
 
 def test_a_short_run_keeps_all_steps_and_logs_little(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("gradientmail.node.syncer.run_discovery.FIRST_REPORT_SECONDS", 1000.0)
+    monkeypatch.setattr("gradientmail.core.syncer.run_discovery.FIRST_REPORT_SECONDS", 1000.0)
     caplog.set_level(logging.INFO, "gradientmail")
     own = model()
     with gm.Session(own, tmp_path, learner_id="a") as session:

@@ -20,9 +20,9 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
 from gradientmail.commands.runs.learners import read_fleet
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import Manifest
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Manifest
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.session import main_worker
 

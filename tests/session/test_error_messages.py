@@ -7,7 +7,7 @@ import pytest
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.exchange.layout import round_key
+from gradientmail.core.exchange.layout import round_key
 
 
 @pytest.mark.parametrize("call", [gm.Session, gm.align])

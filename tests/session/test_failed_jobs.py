@@ -27,8 +27,8 @@ from torch.utils.data import DataLoader
 
 import gradientmail as gm
 from gradientmail.commands import main
+from gradientmail.features.departures.causes import LEFT_EPOCH, LEFT_LOOP
 from gradientmail.node import rescue
-from gradientmail.node.causes import LEFT_EPOCH, LEFT_LOOP
 
 
 @pytest.fixture(autouse=True)

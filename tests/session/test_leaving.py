@@ -35,9 +35,9 @@ import gradientmail as gm
 import gradientmail.session
 import gradientmail.session.main_worker
 from gradientmail import events
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
+from gradientmail.core.syncer import waits
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.timing import waits
 
 
 class Boom(Exception):
@@ -436,7 +436,7 @@ def test_ctrl_c_while_joining_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) 
 
 def test_close_says_what_it_waits_for_and_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another learner is waited for that never publishes; quorum 2."""
-    monkeypatch.setattr("gradientmail.node.timing.waits.leave", lambda *_: 1.5)
+    monkeypatch.setattr("gradientmail.core.syncer.waits.leave", lambda *_: 1.5)
     box = gm.MemoryMailbox()
     model = net()
     seen = Events()

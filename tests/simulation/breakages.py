@@ -15,38 +15,39 @@ from tests.simulation.endings import BY_LENGTH, ON_REQUEST
 from tests.simulator.scenarios import Fault, NodeScenario, Scenario, Strike
 from tests.simulator.store import Connection
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.merge import Merge
+from gradientmail.core.algorithm.merge import Merge
+from gradientmail.core.exchange import layout, payload_cache
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.lease import Lease
+from gradientmail.core.exchange.lease_book import LeaseBook
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.learner.aligner import Aligner
+from gradientmail.core.learner.learner import Learner
+from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.syncer import deltas
+from gradientmail.core.syncer import round as round_module
+from gradientmail.core.syncer.aggregation import collector as collecting
+from gradientmail.core.syncer.aggregation import election, sweeper
+from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.aggregation.election import Election
+from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
+from gradientmail.core.syncer.aggregation.sweeper import Sweeper
+from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.polling import roster
+from gradientmail.core.syncer.polling.roster import Roster
+from gradientmail.core.syncer.publisher import Publisher
+from gradientmail.core.syncer.whole import WholeCommits
 from gradientmail.errors import LearnerReplaced
-from gradientmail.exchange import layout, payload_cache
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.lease import Lease
-from gradientmail.exchange.lease_book import LeaseBook
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.records import RoundRecord
-from gradientmail.exchange.sealing import Payload
+from gradientmail.features.history.retention import Retention
+from gradientmail.features.job.run_end import RunEnd
+from gradientmail.features.metrics import best
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.timing.controller import capacity_of
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.node.learner.aligner import Aligner
-from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.shared_state import Outgoing
 from gradientmail.node.run import Run
 from gradientmail.node.running_node import RunningNode
-from gradientmail.node.syncer import best, deltas
-from gradientmail.node.syncer import round as round_module
-from gradientmail.node.syncer.aggregation import collector as collecting
-from gradientmail.node.syncer.aggregation import election, sweeper
-from gradientmail.node.syncer.aggregation.collector import Collector
-from gradientmail.node.syncer.aggregation.election import Election
-from gradientmail.node.syncer.aggregation.outer_state import OuterStateCache
-from gradientmail.node.syncer.aggregation.sweeper import Sweeper
-from gradientmail.node.syncer.commits.whole import WholeCommits
-from gradientmail.node.syncer.context import Context
-from gradientmail.node.syncer.polling import roster
-from gradientmail.node.syncer.polling.roster import Roster
-from gradientmail.node.syncer.polling.run_end import RunEnd
-from gradientmail.node.syncer.publisher import Publisher
-from gradientmail.node.syncer.retention import Retention
-from gradientmail.node.timing.controller import capacity_of
 from gradientmail.verification.reading import memory
 
 type Patch = Callable[[pytest.MonkeyPatch], None]
@@ -141,7 +142,7 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Run.weight
     monkeypatch.setattr(Run, "weight", lambda *counts, **how: original(*counts, **how) or 1.0)
     monkeypatch.setattr(
-        "gradientmail.node.timing.controller.capacity_of",
+        "gradientmail.features.timing.controller.capacity_of",
         lambda record: capacity_of(replace(record, steps=record.steps or 1)),
     )
 

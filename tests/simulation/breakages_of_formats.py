@@ -8,16 +8,17 @@ from tests.simulation.breakages import FAST, TWO, Breakage, scenario
 from tests.simulator.scenarios import Fault, Formats
 from tests.simulator.vector import VectorBackend
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.outer import FragmentState, OuterStep
-from gradientmail.algorithm.precision import encode_difference
 from gradientmail.backend.base import Backend
-from gradientmail.exchange.payload import sha256_hex
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.sealing import Payload, Sealed
+from gradientmail.core.algorithm.outer import FragmentState, OuterStep
+from gradientmail.core.algorithm.precision import encode_difference
+from gradientmail.core.exchange.payload import sha256_hex
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.sealing import Payload, Sealed
+from gradientmail.core.syncer import deltas, versions
+from gradientmail.core.syncer.aggregation import collector
+from gradientmail.core.syncer.aggregation import update_rule as merge_step
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.joiner import Joiner
-from gradientmail.node.syncer import deltas, versions
-from gradientmail.node.syncer.aggregation import collector, merge_step
 from gradientmail.verification import arithmetic
 from gradientmail.verification.reading import memory
 

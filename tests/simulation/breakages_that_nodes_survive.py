@@ -6,9 +6,9 @@ from dataclasses import replace
 from tests.simulation.breakages import FAST, Breakage, at, scenario
 from tests.simulator.store import SimulatedMailbox
 
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.session.data import claims
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.sharding import claims
 
 FAULTY = scenario(
     FAST, 2, at(5.0, "partition", 1, 2.0), seconds=15.0, deals_data=True, evaluate_every=2

@@ -12,7 +12,7 @@ from tests.simulator.scenarios import (
 )
 from tests.simulator.simulator import simulate
 
-from gradientmail.exchange.lease_book import kept_seconds
+from gradientmail.core.exchange.lease_book import kept_seconds
 
 
 @pytest.mark.parametrize("crashes", [4, 16])

@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 from tests.simulator.recording_mailbox import RecordingMailbox
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.precision import encode_tensors, scale_name
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.records import Manifest, SnapshotRecord
-from gradientmail.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.algorithm.precision import encode_tensors, scale_name
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.payload import PayloadLayout
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.records import Manifest, SnapshotRecord
+from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.run import arrays_over, cut_into_fragments
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, schema_digest

@@ -32,8 +32,8 @@ from tests.simulator.simulator import Simulation, simulate
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.verification import Violation
 
 SHORT = Scenario(
@@ -281,7 +281,7 @@ def test_the_same_seed_gives_the_same_history() -> None:
 
 
 def test_a_failing_seed_is_one_line_to_run_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    from gradientmail.exchange.lease import Lease
+    from gradientmail.core.exchange.lease import Lease
 
     async def remove(self: Lease, numbers: object) -> None:
         del self, numbers

@@ -7,14 +7,14 @@ It uses the formats' definitions and plain sums, and is independent of the nodes
 import math
 from collections.abc import Iterator, Mapping
 
-from gradientmail.algorithm.precision import encode_tensors, fp32_array
 from gradientmail.backend.base import Array, Backend
-from gradientmail.exchange.cursors import Cursor
-from gradientmail.exchange.records import RoundRecord, SnapshotRecord
-from gradientmail.exchange.sealing import Payload
-from gradientmail.node.learner.shared_state import Outgoing
+from gradientmail.core.algorithm.precision import encode_tensors, fp32_array
+from gradientmail.core.exchange.records import RoundRecord, SnapshotRecord
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.syncer.aggregation.outer_state import CommittedState
+from gradientmail.features.sharding.cursors import Cursor
 from gradientmail.node.run import Fragment, Run, arrays_over
-from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.verification.reading import memory
 
 LENGTHENING = {"F8_E4M3": 1.0 + 2.0**-4, "F4": 1.2}

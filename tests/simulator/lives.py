@@ -25,13 +25,13 @@ from tests.simulator.vector_formats import Packed
 from tests.simulator.virtual_time import VirtualClock
 from tests.simulator.world import SimulatedNode, Training
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.lease_book import kept_seconds
 from gradientmail.errors import LearnerReplaced, MailboxUnavailable
 from gradientmail.events import Event, LearnerLost, RoundCommitted, TaskFailed, TookOver
-from gradientmail.exchange import layout
-from gradientmail.exchange.evaluations import Evaluation
-from gradientmail.exchange.lease_book import kept_seconds
-from gradientmail.session.data.grant_queue import GrantQueue, Source
+from gradientmail.features.metrics.evaluations import Evaluation
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.sharding.grant_queue import GrantQueue, Source
 from gradientmail.utils.spans import union
 
 SHAPES = {"a.weight": 3, "b.weight": 2, "c.embed": 4}

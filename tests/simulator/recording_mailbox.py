@@ -20,21 +20,21 @@ from tests.simulator.expected_values import (
 from tests.simulator.strict_reader import read_back
 
 from gradientmail.backend.base import Backend
+from gradientmail.core.exchange import compression, layout
+from gradientmail.core.exchange.exchange import SEAL, Exchange
+from gradientmail.core.exchange.layout import BlobKey
+from gradientmail.core.exchange.payload import sha256_hex
+from gradientmail.core.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.syncer.aggregation.collector import judge
+from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.exchange import compression, layout
-from gradientmail.exchange.cursors import Cursor, read_cursor
-from gradientmail.exchange.exchange import SEAL, Exchange
-from gradientmail.exchange.layout import BlobKey
-from gradientmail.exchange.payload import sha256_hex
-from gradientmail.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
-from gradientmail.exchange.sealing import Payload
+from gradientmail.features.history.retention import Retention
+from gradientmail.features.sharding.cursors import Cursor, read_cursor
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.learner.shared_state import Outgoing
 from gradientmail.node.run import Run, read_run
-from gradientmail.node.syncer.aggregation.collector import judge
-from gradientmail.node.syncer.aggregation.outer_state import CommittedState
-from gradientmail.node.syncer.retention import Retention
 from gradientmail.utils.clock import at_once
 from gradientmail.verification import INVARIANTS, Violation
 from gradientmail.verification.commits import CommitChecker

@@ -11,8 +11,8 @@ from typing import Literal, get_args
 
 from tests.simulator.store import Connection
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.node.syncer.settings import Settings
+from gradientmail.core.syncer.settings import Settings
+from gradientmail.features.options.diloco import DiLoCo
 
 type BasicFault = Literal[
     "crash", "pause", "partition", "outage", "leave", "twin", "vandal", "not_finite"

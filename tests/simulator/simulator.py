@@ -19,9 +19,9 @@ from tests.simulator.strikes import vandalism
 from tests.simulator.vector import VectorBackend
 from tests.simulator.virtual_time import VirtualClock, run_virtual
 
-from gradientmail.algorithm.schedule import Schedule
+from gradientmail.core.algorithm.schedule import Schedule
+from gradientmail.core.exchange.lease_book import kept_seconds
 from gradientmail.events import Event, TaskFailed
-from gradientmail.exchange.lease_book import kept_seconds
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.running_node import Executors
 from gradientmail.utils.clock import inline

@@ -16,8 +16,8 @@ from typing import override
 from tests.simulator.faults import INJECTED, received_bytes
 from tests.simulator.virtual_time import VirtualClock, passing
 
+from gradientmail.core.exchange import layout
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox

@@ -4,13 +4,10 @@ A node passes over a damaged object, and replaces a bad optional field by its de
 hide a writer's mistake. So here an object must decode, and then encode to the same bytes.
 """
 
-from gradientmail.errors import ProtocolError
-from gradientmail.exchange import layout
-from gradientmail.exchange.cursors import read_cursor
-from gradientmail.exchange.evaluations import EvaluationLog
-from gradientmail.exchange.exchange import SEAL
-from gradientmail.exchange.fields import canonical
-from gradientmail.exchange.records import (
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import SEAL
+from gradientmail.core.exchange.fields import canonical
+from gradientmail.core.exchange.records import (
     Beat,
     Claim,
     Manifest,
@@ -18,6 +15,9 @@ from gradientmail.exchange.records import (
     SnapshotRecord,
     expect_key,
 )
+from gradientmail.errors import ProtocolError
+from gradientmail.features.metrics.evaluations import EvaluationLog
+from gradientmail.features.sharding.cursors import read_cursor
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.utils.clock import at_once
 

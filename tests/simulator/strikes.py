@@ -13,10 +13,10 @@ from typing import override
 from tests.simulator.faults import INJECTED
 from tests.simulator.scenarios import CALL_STRIKES, WORK_STRIKES, Counted, Strike
 
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.payload import PayloadLayout
+from gradientmail.core.exchange.records import Ref, SnapshotRecord
 from gradientmail.errors import MailboxUnavailable
-from gradientmail.exchange import layout
-from gradientmail.exchange.payload import PayloadLayout
-from gradientmail.exchange.records import Ref, SnapshotRecord
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.run import Run

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import batched, pairwise
 
-from gradientmail.algorithm.precision import BLOCK
+from gradientmail.core.algorithm.precision import BLOCK
 
 _WIDTHS = {"F32": 4, "F16": 2, "BF16": 2}
 _E4M3_SIGN = 0x80

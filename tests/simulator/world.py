@@ -18,24 +18,24 @@ from typing import override
 from tests.simulator.vector import Vector, VectorBackend
 from tests.simulator.virtual_time import VirtualClock
 
-from gradientmail.algorithm.auto import OptimizerKind
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
+from gradientmail.core.learner.learner import Learner
+from gradientmail.core.learner.shared_state import Outgoing, SharedState
+from gradientmail.core.syncer.connection import NodeConnection
+from gradientmail.core.syncer.run_creation import Counting
+from gradientmail.core.syncer.settings import Settings
+from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.events import Event
+from gradientmail.features.options.auto import OptimizerKind
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.sharding.grant_queue import GrantQueue, Source
+from gradientmail.features.sharding.shard_coordinator import ShardCoordinator
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.arguments import Binding, bound
 from gradientmail.node.joiner import Joiner
-from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.shared_state import Outgoing, SharedState
 from gradientmail.node.running_node import Executors, RunningNode
 from gradientmail.node.states import StopReason
-from gradientmail.node.syncer.connection import NodeConnection
-from gradientmail.node.syncer.run_creation import Counting
-from gradientmail.node.syncer.settings import Settings
-from gradientmail.node.syncer.syncer import TrainingSyncer
-from gradientmail.session.data.grant_queue import GrantQueue, Source
-from gradientmail.session.data.shard_coordinator import ShardCoordinator
 from gradientmail.session.main_worker import LEAVE_SECONDS
 from gradientmail.utils.clock import Offload, Signal, inline, wait_or_sleep
 

@@ -13,7 +13,7 @@ import torch
 
 import gradientmail as gm
 from gradientmail.backend import TorchBackend
-from gradientmail.node.syncer.memory.scratch.machine import cores, spare_cores
+from gradientmail.features.scratch.machine import cores, spare_cores
 from gradientmail.utils.pool import PIECE, SMALL, Pool, each_tensor, spread
 from gradientmail.utils.schema import TensorSpec
 

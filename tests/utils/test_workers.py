@@ -13,7 +13,7 @@ from tests.session.models import QUICK, net, train_step
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import gradientmail as gm
-from gradientmail.algorithm import spectral
+from gradientmail.features.merging import spectral
 from gradientmail.utils.buffers import HOST, BufferPool
 
 pytestmark = [

@@ -11,7 +11,7 @@ from tests.session.models import ALGORITHM, QUICK, net
 import gradientmail as gm
 from gradientmail.backend import backend_for
 from gradientmail.backend.torch.model import TWO_PASSES_FROM
-from gradientmail.node.syncer import publisher
+from gradientmail.core.syncer import publisher
 from gradientmail.utils import loop_thread
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")

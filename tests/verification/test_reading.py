@@ -15,11 +15,11 @@ from gradientmail.commands.base import find_run
 from gradientmail.commands.runs.history import read_history
 from gradientmail.commands.runs.state import read_status
 from gradientmail.commands.verify import check
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
-from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.verification import verify
 from gradientmail.verification.reading import AT_ONCE, FrozenMailbox
 

@@ -8,7 +8,7 @@ from tests.whole_job.oracle import command, is_finished
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from gradientmail.exchange.holdings import CountReason
+from gradientmail.features.job.holdings import CountReason
 
 
 def train(run, lengths, max_steps=None):

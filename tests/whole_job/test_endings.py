@@ -18,7 +18,7 @@ from tests.whole_job.oracle import command, held, is_finished
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 
 STEPS = 100
 

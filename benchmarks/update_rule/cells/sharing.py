@@ -10,7 +10,7 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
-from gradientmail.node.syncer.settings import Settings
+from gradientmail.core.syncer.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 from update_rule.cells.scripts import SETUPS, Script, Trainer
 

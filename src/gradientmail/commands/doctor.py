@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gradientmail.algorithm.diloco import PAYLOAD_DTYPES, DiLoCo
 from gradientmail.backend.compiler import arithmetic_line
 from gradientmail.commands.base import (
     FAULTY,
@@ -43,8 +42,14 @@ from gradientmail.commands.stores.examination import (
     finding_of,
     no_answer,
 )
+from gradientmail.core.syncer.settings import scratch_of
 from gradientmail.errors import GradientMailError
 from gradientmail.events import MemoryPlanned
+from gradientmail.features.options.diloco import PAYLOAD_DTYPES, DiLoCo
+from gradientmail.features.scratch.budget import Budget, Where, default_folder, estimate
+from gradientmail.features.scratch.machine import IN_MEMORY, available_memory, file_system
+from gradientmail.features.scratch.mapped_files import MappedFiles
+from gradientmail.features.timing.costs import THREADS, soft_delete_dollars
 from gradientmail.mailbox.base import RESERVED, Mailbox
 from gradientmail.mailbox.cloud import soft_delete
 from gradientmail.mailbox.urls import (
@@ -54,11 +59,6 @@ from gradientmail.mailbox.urls import (
     open_with_key,
     path_of,
 )
-from gradientmail.node.costs import THREADS, soft_delete_dollars
-from gradientmail.node.syncer.memory.scratch.budget import Budget, Where, default_folder, estimate
-from gradientmail.node.syncer.memory.scratch.machine import IN_MEMORY, available_memory, file_system
-from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles
-from gradientmail.node.syncer.settings import scratch_of
 from gradientmail.utils.safetensors_file import tensors_in
 from gradientmail.utils.schema import PARAMETER_DTYPES, Schema, TensorSpec
 

@@ -31,8 +31,8 @@ from gradientmail.commands.models.tensor_match import untrained_of
 from gradientmail.commands.runs.best import BEST_HELP, in_words, read_best
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import counted, shown_names
-from gradientmail.exchange import model_files
-from gradientmail.node.stored_state import StoredState
+from gradientmail.features.model_state import model_files
+from gradientmail.features.model_state.stored_state import StoredState
 from gradientmail.upgrade.statistics import missing_statistics
 from gradientmail.utils.safetensors_file import SavedTensor, TensorEntry, sharded, writing
 

@@ -15,9 +15,9 @@ from gradientmail.commands.base import (
 )
 from gradientmail.events import log_events
 from gradientmail.events.reporting import EventEmitter, logger
+from gradientmail.features.scratch.machine import cores
 from gradientmail.mailbox.urls import open_with_key
 from gradientmail.node.dedicated_aggregator import merge
-from gradientmail.node.syncer.memory.scratch.machine import cores
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:

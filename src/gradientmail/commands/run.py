@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 from gradientmail import backend as backends
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.base import (
     URL_HELP,
     Subcommands,
@@ -18,17 +17,18 @@ from gradientmail.commands.base import (
     option_value,
     run_option,
 )
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.syncer.run_discovery import find_manifest
+from gradientmail.core.syncer.settings import Settings
 from gradientmail.events.reporting import STORY
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.features.admission.admission import LATE
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common.sweep import is_sweep_unfinished
 from gradientmail.mailbox.description import description_of
 from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
 from gradientmail.node.failed_attempt import may_be_failed_attempt
 from gradientmail.node.run import matching_run, read_run
-from gradientmail.node.syncer.run_discovery import find_manifest
-from gradientmail.node.syncer.settings import Settings
-from gradientmail.session.data.loaders import checked_deal
-from gradientmail.session.job.admission import LATE
 from gradientmail.session.lateness import is_unfinished
 from gradientmail.session.session import Session
 

@@ -31,17 +31,17 @@ except ModuleNotFoundError as error:
 
 from gradientmail.backend.keras import advance_averages, refuse_replicas
 from gradientmail.events import JobCaution, LoopCaution
-from gradientmail.exchange.jobs import Job
+from gradientmail.features.admission.jobs import Job
+from gradientmail.features.admission.settings import declared_by, settings_of
+from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common import planned_session
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
 from gradientmail.integrations.keras_data import ShardedData
 from gradientmail.integrations.keras_epochs import END_OF_EPOCH, KerasEpochs, follow_runs
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.job.checks import warn_if_short
 from gradientmail.session.job.job_worker import has_elder
 from gradientmail.session.job.plan import JobPlan
-from gradientmail.session.job.settings import declared_by, settings_of
 from gradientmail.session.lateness import after_looking
 from gradientmail.session.loop.cautions import refusal
 from gradientmail.session.session import Session, worker_of

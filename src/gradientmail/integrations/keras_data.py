@@ -14,12 +14,12 @@ import keras
 import numpy as np
 
 from gradientmail.errors import SessionClosed
-from gradientmail.exchange.catalog import DataDescription
-from gradientmail.session.data.fingerprint import of_examples
-from gradientmail.session.data.generators import RandomScope, global_generators
-from gradientmail.session.data.indexed import RedrawnBatches
-from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
-from gradientmail.session.data.parts import length_of
+from gradientmail.features.sharding.catalog import DataDescription
+from gradientmail.features.sharding.fingerprint import of_examples
+from gradientmail.features.sharding.generators import RandomScope, global_generators
+from gradientmail.features.sharding.indexed import RedrawnBatches
+from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions
+from gradientmail.features.sharding.parts import length_of
 from gradientmail.session.loader_readers import note_batch, open_shard
 from gradientmail.session.worker import Worker
 

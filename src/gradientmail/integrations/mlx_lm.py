@@ -19,8 +19,12 @@ from mlx_lm.tuner.lora import LoRALinear
 from mlx_lm.tuner.trainer import evaluate
 
 from gradientmail.events.reporting import STORY, logger
-from gradientmail.exchange.catalog import DataDescription
-from gradientmail.exchange.jobs import Job
+from gradientmail.features.admission.jobs import Job
+from gradientmail.features.sharding.catalog import DataDescription
+from gradientmail.features.sharding.contents import digest
+from gradientmail.features.sharding.fingerprint import of_examples
+from gradientmail.features.sharding.generators import RandomScope, global_generators
+from gradientmail.features.sharding.probe import spread
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
 from gradientmail.integrations.common.planned_session import (
     PlannedSession,
@@ -32,10 +36,6 @@ from gradientmail.integrations.common.sweep import Sweep
 from gradientmail.integrations.common.trainer_reports import pass_evaluation
 from gradientmail.integrations.launch import trainings
 from gradientmail.node.states import StopReason
-from gradientmail.session.data.contents import digest
-from gradientmail.session.data.fingerprint import of_examples
-from gradientmail.session.data.generators import RandomScope, global_generators
-from gradientmail.session.data.probe import spread
 from gradientmail.session.job.plan import JobPlan
 
 FACTOR = "gradientmail_rate_factor"

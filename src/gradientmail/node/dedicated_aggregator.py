@@ -1,17 +1,17 @@
 """The dedicated aggregator of ``gradientmail merge``: a node that merges but does not train."""
 
 from gradientmail.backend.base import Backend
+from gradientmail.core.exchange import node_ids
+from gradientmail.core.learner.shared_state import SharedState
+from gradientmail.core.syncer.run_discovery import find_manifest
+from gradientmail.core.syncer.settings import QUICK_POLL, Settings
+from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Callback, Closed, Event, RoundClaimed, RoundSeen, TookOver
-from gradientmail.exchange import node_ids
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.joiner import Joiner
-from gradientmail.node.learner.shared_state import SharedState
 from gradientmail.node.run import read_run
 from gradientmail.node.running_node import Executors
-from gradientmail.node.syncer.run_discovery import find_manifest
-from gradientmail.node.syncer.settings import QUICK_POLL, Settings
-from gradientmail.node.syncer.syncer import Syncer
 from gradientmail.utils.pool import Pool
 
 BEAT_SECONDS = 10.0

@@ -11,12 +11,12 @@ has taken its lease, so at least one of them sees the other.
 import itertools
 from collections.abc import Sequence
 
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Manifest
 from gradientmail.errors import ProtocolError
 from gradientmail.events.reporting import inform
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.liveness import Liveness, read_beats, timeout_of
-from gradientmail.exchange.records import Manifest
+from gradientmail.features.admission.liveness import Liveness, read_beats, timeout_of
 from gradientmail.utils.clock import Clock
 
 CHECKPOINTED = "checkpointed"

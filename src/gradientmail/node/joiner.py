@@ -9,12 +9,33 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
-from gradientmail.algorithm.auto import JobKind, overriding, suits_recipe
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.fine_tuning import is_fine_tuning
-from gradientmail.algorithm.rules import rules_of
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Manifest, Wanted
+from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.learner.learner import Learner
+from gradientmail.core.learner.shared_state import SharedState, SnapshotBuffer, rounds_held
+from gradientmail.core.syncer.commit_reader import CommitReader
+from gradientmail.core.syncer.connection import NodeConnection
+from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.facts import Observe
+from gradientmail.core.syncer.measurements import Measurements
+from gradientmail.core.syncer.memory import Memory
+from gradientmail.core.syncer.polling.run_poller import Listeners, RunPoller
+from gradientmail.core.syncer.run_creation import (
+    Counting,
+    Draft,
+    Search,
+    create_run,
+    find_run,
+    seal_initial,
+)
+from gradientmail.core.syncer.run_discovery import download_versions, useful_keys
+from gradientmail.core.syncer.settings import Settings
+from gradientmail.core.syncer.syncer import Syncer, TrainingSyncer
+from gradientmail.core.syncer.versions import Versions
 from gradientmail.events import (
     Event,
     JobClassified,
@@ -24,31 +45,34 @@ from gradientmail.events import (
     RunResumed,
 )
 from gradientmail.events.reporting import shown_address
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.jobs import Revision
-from gradientmail.exchange.nearby import other_runs
-from gradientmail.exchange.records import Manifest, Wanted
-from gradientmail.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.features.admission.jobs import Revision
+from gradientmail.features.diagnostics.costs import cost_warnings
+from gradientmail.features.diagnostics.nearby import other_runs
+from gradientmail.features.diagnostics.observers import observer
+from gradientmail.features.diagnostics.old_run import resumed_state
+from gradientmail.features.first_upload.shared_upload import FirstUpload
+from gradientmail.features.model_state.transfers import download_state
+from gradientmail.features.options.auto import JobKind, overriding, suits_recipe
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.options.fine_tuning import is_fine_tuning
+from gradientmail.features.options.rules import rules_of
+from gradientmail.features.scratch.budget import Budget
+from gradientmail.features.scratch.folder import open_scratch
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.description import description_of
-from gradientmail.node import diagnostics
 from gradientmail.node.arguments import (
     Binding,
     check_finite,
     in_the_runs_names,
     options_for,
 )
-from gradientmail.node.diagnostics.costs import cost_warnings
-from gradientmail.node.diagnostics.old_run import resumed_state
+from gradientmail.node.checkpoint import Checkpoint, differs
 from gradientmail.node.failed_attempt import (
     check_not_removed,
     may_be_failed_attempt,
     remove_if_failed,
 )
-from gradientmail.node.learner.checkpoint import Checkpoint, differs
-from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.shared_state import SharedState, SnapshotBuffer, rounds_held
+from gradientmail.node.forked_job import completed_draft
 from gradientmail.node.run import (
     Fragment,
     Run,
@@ -58,30 +82,6 @@ from gradientmail.node.run import (
     matching_run,
 )
 from gradientmail.node.running_node import Executors, RunningNode
-from gradientmail.node.syncer.commit_reader import CommitReader
-from gradientmail.node.syncer.connection import NodeConnection
-from gradientmail.node.syncer.context import Context
-from gradientmail.node.syncer.facts import Observe
-from gradientmail.node.syncer.first_upload import FirstUpload
-from gradientmail.node.syncer.forked_job import completed_draft
-from gradientmail.node.syncer.measurements import Measurements
-from gradientmail.node.syncer.memory.base import Memory
-from gradientmail.node.syncer.memory.scratch.budget import Budget
-from gradientmail.node.syncer.memory.scratch.folder import open_scratch
-from gradientmail.node.syncer.polling.run_poller import Listeners, RunPoller
-from gradientmail.node.syncer.run_creation import (
-    Counting,
-    Draft,
-    Search,
-    create_run,
-    find_run,
-    seal_initial,
-)
-from gradientmail.node.syncer.run_discovery import download_versions, useful_keys
-from gradientmail.node.syncer.settings import Settings
-from gradientmail.node.syncer.state_transfers import download_state
-from gradientmail.node.syncer.syncer import Syncer, TrainingSyncer
-from gradientmail.node.syncer.versions import Versions
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec
 
@@ -401,7 +401,7 @@ class Joiner:
         if self._settings.is_billed is None:  # only a store that has answered knows its address
             is_billed = not (self._description.is_local or self._description.is_private())
             self._settings = replace(self._settings, is_billed=is_billed)
-        observe = diagnostics.observer(
+        observe = observer(
             run,
             self._settings,
             self._clock,

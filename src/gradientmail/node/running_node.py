@@ -13,6 +13,10 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, cast
 
+from gradientmail.core.learner.learner import Learner
+from gradientmail.core.learner.shared_state import SharedState
+from gradientmail.core.syncer.run_discovery import report_pauses
+from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.events import (
     Callback,
     Closing,
@@ -21,13 +25,9 @@ from gradientmail.events import (
     GaveUp,
     TaskFailed,
 )
-from gradientmail.node.learner.checkpoint import Checkpoint
-from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.shared_state import SharedState
-from gradientmail.node.outcome import Holdings, Outcome, outcome_of
+from gradientmail.features.job.outcome import Holdings, Outcome, outcome_of
+from gradientmail.node.checkpoint import Checkpoint
 from gradientmail.node.states import StopReason
-from gradientmail.node.syncer.run_discovery import report_pauses
-from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.utils.clock import Clock, MonotonicClock, Offload, inline
 
 AFTER_SIGNAL_SECONDS = 20.0

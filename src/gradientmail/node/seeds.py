@@ -8,12 +8,12 @@ import sys
 from contextlib import suppress
 from random import Random
 
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Manifest
+from gradientmail.core.learner.learner import SEED_BITS
+from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.errors import GradientMailError
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import Manifest
-from gradientmail.node.learner.learner import SEED_BITS
-from gradientmail.node.syncer.polling.run_poller import RunPoller
 
 
 def seed_of_creator(manifest: Manifest) -> int:

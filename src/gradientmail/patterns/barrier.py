@@ -10,9 +10,9 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
+from gradientmail.core.exchange import layout, node_ids
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger, shown_address
-from gradientmail.exchange import layout, node_ids
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (

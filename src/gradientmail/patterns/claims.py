@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from gradientmail.core.exchange import layout
 from gradientmail.errors import ProtocolError
-from gradientmail.exchange import layout
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.patterns.spelling import if_storable
 from gradientmail.utils.clock import Clock

@@ -26,10 +26,10 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.layout import Marker, Note
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
-from gradientmail.exchange import layout
-from gradientmail.exchange.layout import Marker, Note
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.patterns.claims import claim_next, claim_unit, is_held_by
 from gradientmail.patterns.fleet import Fleet, NodeIdentity

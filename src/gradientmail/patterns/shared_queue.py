@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn, Self, override
 
-from gradientmail.exchange import layout, node_ids
+from gradientmail.core.exchange import layout, node_ids
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import STOP_SECONDS, BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at, store_in_use

@@ -9,8 +9,8 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
-from gradientmail.exchange import layout
-from gradientmail.exchange.layout import Marker
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.layout import Marker
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,15 +8,26 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.state import State
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.layout import BLOBS
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.learner.shared_state import Version, rounds_held
+from gradientmail.core.syncer.commit_reader import CommitReader
+from gradientmail.core.syncer.memory import Memory
+from gradientmail.core.syncer.polling.commit_log import CommitLog
+from gradientmail.core.syncer.run_discovery import download_versions, find_manifest
 from gradientmail.errors import ProtocolError, RunConfigMismatch
 from gradientmail.events import log_events
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import shown_address
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.jobs import Job, JobLog
-from gradientmail.exchange.layout import BLOBS
-from gradientmail.exchange.nearby import other_runs
-from gradientmail.exchange.payload_cache import PayloadCache
+from gradientmail.features.admission import upgrade
+from gradientmail.features.admission.frozen import describe_frozen, refused
+from gradientmail.features.admission.jobs import Job, JobLog
+from gradientmail.features.diagnostics.model import model_warnings
+from gradientmail.features.diagnostics.nearby import other_runs
+from gradientmail.features.model_state.stored_constants import read_constants
+from gradientmail.features.model_state.stored_state import StoredState, state_at
+from gradientmail.features.model_state.transfers import download_state
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.mailbox.description import description_of
@@ -28,20 +39,9 @@ from gradientmail.node.arguments import (
     store_at,
     store_in_use,
 )
-from gradientmail.node.diagnostics.model import model_warnings
-from gradientmail.node.learner.shared_state import Version, rounds_held
 from gradientmail.node.run import matching_run, payload_arrays
-from gradientmail.node.stored_state import StoredState, state_at
-from gradientmail.node.syncer.commit_reader import CommitReader
-from gradientmail.node.syncer.memory.base import Memory
-from gradientmail.node.syncer.polling.commit_log import CommitLog
-from gradientmail.node.syncer.run_discovery import download_versions, find_manifest
-from gradientmail.node.syncer.state_transfers import download_state
-from gradientmail.node.syncer.stored_constants import read_constants
 from gradientmail.session.constants import to_load
-from gradientmail.session.job.frozen import describe_frozen, refused
 from gradientmail.session.ranks.process_group import connect
-from gradientmail.upgrade import jobs as upgrade
 from gradientmail.utils import open_sessions
 from gradientmail.utils.schema import OUTSIDE
 from gradientmail.utils.systems import require_posix

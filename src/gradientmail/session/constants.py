@@ -11,13 +11,13 @@ from gradientmail.backend.base import Parameters
 from gradientmail.backend.constants import Constant, is_float
 from gradientmail.backend.fingerprints import differing
 from gradientmail.backend.state import State, Values
+from gradientmail.core.exchange import layout
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import inform, logger
 from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
-from gradientmail.exchange import layout
+from gradientmail.features.admission.frozen import ROUNDING, to_hold
+from gradientmail.features.model_state.stored_constants import read_constants, store_constants
 from gradientmail.node.running_node import RunningNode
-from gradientmail.node.syncer.stored_constants import read_constants, store_constants
-from gradientmail.session.job.frozen import ROUNDING, to_hold
 
 type Call = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine on the node's background thread, and returns its result."""

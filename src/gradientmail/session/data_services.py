@@ -11,9 +11,9 @@ from typing import Protocol, Self
 
 from gradientmail.backend.base import Parameters
 from gradientmail.events import Callback
-from gradientmail.node.diagnostics.same_batches import FirstBatches
+from gradientmail.features.diagnostics.same_batches import FirstBatches
+from gradientmail.features.sharding.shard_coordinator import ShardCoordinator
 from gradientmail.node.running_node import RunningNode
-from gradientmail.session.data.shard_coordinator import ShardCoordinator
 from gradientmail.session.queue_units import PendingUnits
 from gradientmail.session.start_comparison import StartComparison
 from gradientmail.utils.loop_thread import LoopThread

@@ -14,7 +14,7 @@ from contextlib import suppress
 from multiprocessing.util import Finalize
 
 from gradientmail.errors import TrainingIncomplete
-from gradientmail.node.causes import SIGNAL_STATUS
+from gradientmail.features.departures.causes import SIGNAL_STATUS
 
 LAST_PRIORITY = -1000
 """Below that of every finalizer of ``multiprocessing`` itself."""

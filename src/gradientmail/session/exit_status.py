@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 
 from gradientmail.events.reporting import inform
-from gradientmail.node.causes import SIGNAL_STATUS
+from gradientmail.features.departures.causes import SIGNAL_STATUS
 from gradientmail.session.exit_hook import ExitHook
 
 _unfinished: dict[str, tuple[int, ExitHook]] = {}

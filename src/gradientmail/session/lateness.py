@@ -10,11 +10,11 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.admission.admission import LATE
 from gradientmail.node.arguments import reopened, store_at
 from gradientmail.node.run import read_run
-from gradientmail.session.job.admission import LATE
 from gradientmail.session.lookup import commit_log
 from gradientmail.utils.loop_thread import LoopThread
 

@@ -11,17 +11,22 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, NoReturn
 
-from gradientmail.algorithm.auto import OptimizerKind
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.errors import SessionClosed, TrainingIncomplete
 from gradientmail.events import LoopCaution
 from gradientmail.events.process import subscribe, unsubscribe
 from gradientmail.events.reporting import in_words, inform
-from gradientmail.node.causes import SIGNAL_STATUS, STOPPED_STATUS, Cause, is_effect_of_signal
+from gradientmail.features.admission.admission import Statement
+from gradientmail.features.departures.causes import (
+    SIGNAL_STATUS,
+    STOPPED_STATUS,
+    Cause,
+    is_effect_of_signal,
+)
+from gradientmail.features.options.auto import OptimizerKind
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.states import CLOSED, REFUSALS, SessionState, StopReason
 from gradientmail.session import exit_status
 from gradientmail.session.exit_hook import ExitHook
-from gradientmail.session.job.admission import Statement
 from gradientmail.session.job.checks import check_plan
 from gradientmail.session.job.job_worker import JoinResult, check_statement
 from gradientmail.session.job.plan import JobPlan

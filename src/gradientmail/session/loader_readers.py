@@ -5,18 +5,18 @@ from contextlib import closing
 from dataclasses import replace
 from weakref import WeakKeyDictionary
 
+from gradientmail.core.learner.learner import RunState
 from gradientmail.events import LoopCaution
-from gradientmail.exchange.jobs import Job
-from gradientmail.node.learner.learner import RunState
-from gradientmail.session.data.assignments import Assignments, StepCounter
-from gradientmail.session.data.contents import example_hashes
-from gradientmail.session.data.fingerprint import fingerprints_of
-from gradientmail.session.data.generators import shift_global_seeds
-from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions, undealt_pairing
-from gradientmail.session.data.loaders import shard_for, until_stopping
-from gradientmail.session.data.pairs import Pairing
-from gradientmail.session.data.reader import Reader
-from gradientmail.session.job.admission import Statement
+from gradientmail.features.admission.admission import Statement
+from gradientmail.features.admission.jobs import Job
+from gradientmail.features.sharding.assignments import Assignments, StepCounter
+from gradientmail.features.sharding.contents import example_hashes
+from gradientmail.features.sharding.fingerprint import fingerprints_of
+from gradientmail.features.sharding.generators import shift_global_seeds
+from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions, undealt_pairing
+from gradientmail.features.sharding.loaders import shard_for, until_stopping
+from gradientmail.features.sharding.pairs import Pairing
+from gradientmail.features.sharding.reader import Reader
 from gradientmail.session.job.job_worker import check_statement
 from gradientmail.session.worker import Worker
 

@@ -4,13 +4,13 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.ledger import Ledger
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.syncer.polling.commit_log import CommitLog
+from gradientmail.features.job.ledger import Ledger
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at
 from gradientmail.node.run import Run
-from gradientmail.node.syncer.polling.commit_log import CommitLog
 
 
 def read_run[T](

@@ -10,15 +10,37 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
+from gradientmail.core.exchange.node_ids import array_task_id
+from gradientmail.core.exchange.records import LoopState
+from gradientmail.core.learner.learner import Learner, RunState
+from gradientmail.core.learner.shared_state import SharedState
+from gradientmail.core.syncer.settings import Settings
+from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.errors import SessionClosed, TrainingIncomplete
 from gradientmail.events import Callback, Closed, Event, HungUp, NeverClosed, TaskFailed
 from gradientmail.events.reporting import EventEmitter, in_words, logger, shown_address
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
-from gradientmail.exchange.holdings import CountReason
-from gradientmail.exchange.jobs import JobLog, early_stop
-from gradientmail.exchange.node_ids import array_task_id
-from gradientmail.exchange.records import LoopState
-from gradientmail.exchange.speedups import speedup_of
+from gradientmail.features.admission.admission import Admission, Statement
+from gradientmail.features.admission.jobs import JobLog, early_stop
+from gradientmail.features.admission.reached_rates import ReachedRates, mark_of
+from gradientmail.features.departures.causes import (
+    HUNG_UP,
+    UNCLOSED,
+    Cause,
+    cause_of_error,
+    cause_of_stop,
+    is_effect_of_signal,
+)
+from gradientmail.features.departures.reporting import DepartureReporter, DepartureWriter
+from gradientmail.features.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
+from gradientmail.features.diagnostics.model import model_warnings
+from gradientmail.features.diagnostics.optimizers import OptimizerWatch, StepCheck
+from gradientmail.features.diagnostics.progress import MeanSpeeds
+from gradientmail.features.diagnostics.skipped_steps import SkippedSteps
+from gradientmail.features.diagnostics.speedups import speedup_of
+from gradientmail.features.job.holdings import CountReason
+from gradientmail.features.job.outcome import Outcome, outcome_of
+from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
+from gradientmail.features.scratch.machine import cores, spare_cores
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
     bound,
@@ -27,39 +49,17 @@ from gradientmail.node.arguments import (
     reopened,
     store_at,
 )
-from gradientmail.node.causes import (
-    HUNG_UP,
-    UNCLOSED,
-    Cause,
-    cause_of_error,
-    cause_of_stop,
-    is_effect_of_signal,
-)
-from gradientmail.node.departures import DepartureReporter, DepartureWriter
-from gradientmail.node.diagnostics.lost_steps import lost_steps, run_unfinished, skipped_flush
-from gradientmail.node.diagnostics.model import model_warnings
-from gradientmail.node.diagnostics.optimizers import OptimizerWatch, StepCheck
-from gradientmail.node.diagnostics.progress import MeanSpeeds
-from gradientmail.node.diagnostics.skipped_steps import SkippedSteps
 from gradientmail.node.failed_attempt import CHECKPOINTED
 from gradientmail.node.joiner import Joiner
-from gradientmail.node.learner.learner import Learner, RunState
-from gradientmail.node.learner.shared_state import SharedState
-from gradientmail.node.outcome import Outcome, outcome_of
 from gradientmail.node.rescue import Rescue
 from gradientmail.node.running_node import Executors
 from gradientmail.node.seeds import claim_seed, seed_of_creator
 from gradientmail.node.states import CLOSED, StopReason
-from gradientmail.node.syncer.memory.scratch.machine import cores, spare_cores
-from gradientmail.node.syncer.settings import Settings
-from gradientmail.node.syncer.syncer import TrainingSyncer
 from gradientmail.session.constants import share_constants
 from gradientmail.session.data_services import DataServices
-from gradientmail.session.job.admission import Admission, Statement
 from gradientmail.session.job.job_worker import JoinResult, StoreRequest
 from gradientmail.session.nan_recovery import NanCounter
 from gradientmail.session.ranks.process_group import check_no_replicas, has_ranks
-from gradientmail.session.reached_rates import ReachedRates, mark_of
 from gradientmail.session.worker import NOTHING_SAVED, Ending, SessionArguments, Worker
 from gradientmail.utils import open_sessions
 from gradientmail.utils.clock import at_once, inline

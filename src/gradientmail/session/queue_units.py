@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from gradientmail.exchange import layout
-from gradientmail.exchange.layout import Marker, Note
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.layout import Marker, Note
 from gradientmail.node.running_node import RunningNode
 
 LOOKAHEAD_STEPS = 2

@@ -5,9 +5,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from gradientmail.node.causes import HUNG_UP, Cause
-from gradientmail.node.diagnostics.same_batches import FirstBatches
-from gradientmail.node.learner.learner import RunState
+from gradientmail.core.learner.learner import RunState
+from gradientmail.features.departures.causes import HUNG_UP, Cause
+from gradientmail.features.diagnostics.same_batches import FirstBatches
 from gradientmail.node.states import StopReason
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JoinResult

@@ -6,16 +6,16 @@ from dataclasses import replace
 from functools import partial
 
 from gradientmail.backend.base import Parameters
+from gradientmail.core.exchange.records import Start
+from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.events import Callback, SameBatches
-from gradientmail.exchange.records import Start
-from gradientmail.node.diagnostics.same_batches import (
+from gradientmail.features.diagnostics.same_batches import (
     FEW_LOSSES,
     Description,
     FirstBatches,
     compare,
     compare_with_later,
 )
-from gradientmail.node.syncer.syncer import Syncer
 from gradientmail.utils.loop_thread import LoopThread
 
 

@@ -11,17 +11,17 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.syncer.run_creation import Counting
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import Callback
-from gradientmail.exchange.evaluations import Evaluation
+from gradientmail.features.admission.admission import Intent, Statement
+from gradientmail.features.departures.causes import Cause
+from gradientmail.features.metrics.evaluations import Evaluation
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.arguments import Binding
-from gradientmail.node.causes import Cause
 from gradientmail.node.states import StopReason
-from gradientmail.node.syncer.run_creation import Counting
 from gradientmail.session.data_services import DataServices
-from gradientmail.session.job.admission import Intent, Statement
 from gradientmail.session.job.job_worker import JobWorker, JoinResult
 
 NOTHING_SAVED: Mapping[str, Any] = MappingProxyType({})

@@ -5,8 +5,8 @@ from abc import ABC, abstractmethod
 import numpy as np
 import pytest
 
-from gradientmail.algorithm.precision import LARGEST
 from gradientmail.backend.base import Backend
+from gradientmail.core.algorithm.precision import LARGEST
 from gradientmail.testing.backend_values import Floats, draw, put
 
 NOT_FINITE = (np.nan, np.inf, -np.inf)

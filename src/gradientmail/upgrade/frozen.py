@@ -7,7 +7,7 @@ node, have only the hashes in their manifests.
 from collections.abc import Mapping
 
 from gradientmail.backend.fingerprints import END, SKETCH
-from gradientmail.exchange.records import Manifest
+from gradientmail.core.exchange.records import Manifest
 
 HASHED = 4
 """A row of hashes has this many members: the shape, two hashes of values, and one of signs."""

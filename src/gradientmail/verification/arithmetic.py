@@ -10,15 +10,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gradientmail.algorithm.merge_rules import Rda, WeightedMean
-from gradientmail.algorithm.outer import (
+from gradientmail.backend.base import Array, Backend, Combination
+from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
+from gradientmail.core.algorithm.outer import (
     FragmentState,
     OuterStep,
     Transition,
     apply_update,
     step_of,
 )
-from gradientmail.algorithm.precision import (
+from gradientmail.core.algorithm.precision import (
     LARGEST,
     encode_tensors,
     format_of,
@@ -26,14 +27,13 @@ from gradientmail.algorithm.precision import (
     largest,
     update_specs,
 )
-from gradientmail.algorithm.rate_factor import LARGEST as LARGEST_GAIN
-from gradientmail.algorithm.rate_factor import MEASURED
-from gradientmail.backend.base import Array, Backend, Combination
-from gradientmail.exchange.payload import PayloadLayout, sha256_hex
-from gradientmail.exchange.records import Participant, RoundRecord
-from gradientmail.exchange.sealing import Payload
+from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
+from gradientmail.core.exchange.records import Participant, RoundRecord
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.syncer.aggregation.outer_state import CommittedState
+from gradientmail.features.merging.rate_factor import LARGEST as LARGEST_GAIN
+from gradientmail.features.merging.rate_factor import MEASURED
 from gradientmail.node.run import Fragment, Run, arrays_over, payload_arrays, round_of
-from gradientmail.node.syncer.aggregation.outer_state import CommittedState
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import memory
 

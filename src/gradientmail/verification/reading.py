@@ -5,11 +5,16 @@ from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Buffer, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.records import (
+    MANIFEST_LIMIT,
+    RoundRecord,
+    SnapshotRecord,
+    expect_key,
+)
 from gradientmail.errors import ProtocolError
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.records import MANIFEST_LIMIT, RoundRecord, SnapshotRecord, expect_key
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
 from gradientmail.utils.clock import inline

@@ -4,10 +4,10 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from gradientmail.exchange import layout
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.features.history.retention import round_of
 from gradientmail.node.run import Run
-from gradientmail.node.syncer.retention import round_of
 from gradientmail.verification.report import Violation
 
 MOST_BEATS = 8

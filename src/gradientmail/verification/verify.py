@@ -14,15 +14,15 @@ from collections.abc import (
 from contextlib import aclosing
 
 from gradientmail.backend.base import Backend
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import RoundRecord, StateRecord, expect_key
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import RoundRecord, StateRecord, expect_key
+from gradientmail.features.history.retention import Retention
+from gradientmail.features.model_state.stored_constants import read_constants
+from gradientmail.features.model_state.stored_state import read_state
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.run import Run, read_run
-from gradientmail.node.stored_state import read_state
-from gradientmail.node.syncer.retention import Retention
-from gradientmail.node.syncer.stored_constants import read_constants
 from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
     FrozenMailbox,

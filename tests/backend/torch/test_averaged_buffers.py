@@ -13,9 +13,9 @@ from torch import nn
 
 import gradientmail as gm
 from gradientmail import commands
-from gradientmail.algorithm.outer import OuterStep
 from gradientmail.backend.numpy import NumpyBackend
 from gradientmail.backend.torch.module import ModuleParameters
+from gradientmail.core.algorithm.outer import OuterStep
 from gradientmail.node import joiner
 from gradientmail.verification import verify
 

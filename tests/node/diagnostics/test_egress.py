@@ -34,7 +34,7 @@ def test_a_node_says_once_what_its_downloads_can_cost(cloud, names, step, warns,
             node.settings = replace(node.settings, is_billed=True)
             await node.join()
         gigabyte = 10 * nodes[0].node.context.run.traffic.read
-        monkeypatch.setattr("gradientmail.node.diagnostics.costs.GB", gigabyte)
+        monkeypatch.setattr("gradientmail.features.diagnostics.costs.GB", gigabyte)
         await asyncio.gather(*(node.train(42) for node in nodes))
         for node in nodes:
             await node.kill()

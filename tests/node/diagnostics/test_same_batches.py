@@ -6,11 +6,11 @@ from itertools import combinations
 from random import Random
 
 import gradientmail as gm
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import FIRST_LOSSES, Start
 from gradientmail.events import SameBatches
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import FIRST_LOSSES, Start
-from gradientmail.node.diagnostics.same_batches import (
+from gradientmail.features.diagnostics.same_batches import (
     FEW_LOSSES,
     SLOTS,
     are_alike,

@@ -6,14 +6,14 @@ from dataclasses import replace
 from tests.node.syncer.history import record
 from tests.node.syncer.worlds import Tiny
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.schedule import Schedule
 from gradientmail.backend import backend_for
-from gradientmail.exchange.ledger import Ledger
-from gradientmail.exchange.records import Manifest, Participant, Ref
-from gradientmail.exchange.sealing import Payload
-from gradientmail.node.learner.learner import Learner
-from gradientmail.node.learner.shared_state import Arrival, SharedState, SnapshotBuffer, Version
+from gradientmail.core.algorithm.schedule import Schedule
+from gradientmail.core.exchange.records import Manifest, Participant, Ref
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.learner.learner import Learner
+from gradientmail.core.learner.shared_state import Arrival, SharedState, SnapshotBuffer, Version
+from gradientmail.features.job.ledger import Ledger
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.node.run import arrays_over, cut_into_fragments, read_run
 from gradientmail.utils.buffers import BufferPool
 

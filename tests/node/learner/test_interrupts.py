@@ -10,7 +10,7 @@ from tests.session.test_notebooks import Interrupts
 
 from gradientmail import DiLoCo
 from gradientmail.backend import backend_for
-from gradientmail.node.learner.shared_state import Repair
+from gradientmail.core.learner.shared_state import Repair
 
 
 def commit(bench):

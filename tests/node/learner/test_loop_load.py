@@ -5,7 +5,7 @@ import time
 import pytest
 from tests.node.timing.test_period import Fleet, link
 
-from gradientmail.node.learner.step_time import LoopMeter
+from gradientmail.core.learner.step_time import LoopMeter
 from gradientmail.utils.lanes import Lanes
 
 

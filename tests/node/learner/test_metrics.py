@@ -11,7 +11,7 @@ import torch
 from tests.session.models import QUICK, net
 
 import gradientmail as gm
-from gradientmail.exchange.records import RoundRecord, SnapshotRecord
+from gradientmail.core.exchange.records import RoundRecord, SnapshotRecord
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 

@@ -3,9 +3,9 @@
 import pytest
 from tests.node.learner.bench import Bench
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.events import Aligned
-from gradientmail.node.learner.shared_state import SharedState
+from gradientmail.features.options.diloco import DiLoCo
 
 
 class Waits:

@@ -11,7 +11,7 @@ from safetensors.numpy import load
 from tests.node.syncer.worlds import Archive, World, model_of, train_until, values
 from tests.simulator.world import SimulatedNode
 
-from gradientmail.exchange.records import Estimates, Manifest, Participant, Ref, RoundRecord
+from gradientmail.core.exchange.records import Estimates, Manifest, Participant, Ref, RoundRecord
 from gradientmail.node.run import read_run
 
 type Arrays = dict[str, np.ndarray[Any, Any]]

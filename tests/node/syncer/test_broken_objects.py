@@ -9,14 +9,14 @@ from tests.node.syncer.history import check_history, records
 from tests.node.syncer.worlds import World, delta_payload, happened, plant_snapshot
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange.layout import snapshot_key
+from gradientmail.core.syncer.fetcher import TRIES
+from gradientmail.core.syncer.publisher import REPLACEMENTS
 from gradientmail.errors import ProtocolError
 from gradientmail.events import LearnerLost, TaskFailed
-from gradientmail.exchange.layout import snapshot_key
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.syncer.fetcher import TRIES
-from gradientmail.node.syncer.publisher import REPLACEMENTS
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 

@@ -14,16 +14,16 @@ from tests.node.syncer.worlds import World, train_until
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.algorithm.outer import OuterStep, Transition
-from gradientmail.algorithm.precision import Encoded
 from gradientmail.backend.base import Backend
-from gradientmail.exchange import layout
+from gradientmail.core.algorithm.outer import OuterStep, Transition
+from gradientmail.core.algorithm.precision import Encoded
+from gradientmail.core.exchange import layout
+from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.syncer import publisher
+from gradientmail.core.syncer.deltas import DeltaPayload
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.learner.shared_state import Outgoing
-from gradientmail.node.syncer import publisher
-from gradientmail.node.syncer.deltas import DeltaPayload
 
 ROUNDS = 6
 

@@ -19,10 +19,10 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode
 from tests.sizes import full_size
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange.records import ROUND_LIMIT
+from gradientmail.core.syncer.aggregation.round_record import MOST_REJECTED
 from gradientmail.events import LearnerLost, LeaseLost, TaskFailed
-from gradientmail.exchange.records import ROUND_LIMIT
-from gradientmail.node.syncer.aggregation.round_record import MOST_REJECTED
+from gradientmail.features.options.diloco import DiLoCo
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=2, in_flight=2)
 
@@ -36,7 +36,7 @@ def test_a_record_that_lists_much_garbage_can_be_read(monkeypatch: pytest.Monkey
     longest = [f"{number:064d}" for number in range(MOST_REJECTED)]
     row = json.dumps([longest[0], max(("corrupt", "zero_steps", "missing"), key=len)])
     assert MOST_REJECTED * (len(row) + 1) < ROUND_LIMIT / 4
-    monkeypatch.setattr("gradientmail.node.syncer.aggregation.round_record.MOST_REJECTED", 3)
+    monkeypatch.setattr("gradientmail.core.syncer.aggregation.round_record.MOST_REJECTED", 3)
 
     async def main() -> None:
         world = World(ALGORITHM)

@@ -12,8 +12,8 @@ from tests.simulator.simulator import simulate
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
+from gradientmail.core.exchange import layout
 from gradientmail.events import EndNotStored, StopIgnored
-from gradientmail.exchange import layout
 from gradientmail.node.states import StopReason
 
 

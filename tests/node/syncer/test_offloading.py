@@ -15,7 +15,7 @@ from tests.simulator.virtual_time import run_virtual
 import gradientmail as gm
 from gradientmail.backend.base import Backend
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.exchange import compression, payload_cache
+from gradientmail.core.exchange import compression, payload_cache
 
 ARITHMETIC = [
     name

@@ -9,11 +9,11 @@ from tests.node.syncer.worlds import World, happened
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.events import LearnerLost, RoundSeen, StoreThrottled, StoreUnavailable
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Throttled
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.syncer.settings import QUICK_POLL
 
 
 class Bucket:

@@ -6,8 +6,8 @@ import pytest
 from tests.node.learner.bench import Bench
 
 import gradientmail as gm
-from gradientmail.exchange.records import Participant
-from gradientmail.node.syncer.pending_snapshots import PendingSnapshots
+from gradientmail.core.exchange.records import Participant
+from gradientmail.features.carry.pending_snapshots import PendingSnapshots
 
 
 @pytest.mark.parametrize("resumed_at", [0, 40])

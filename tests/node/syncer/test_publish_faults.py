@@ -12,8 +12,8 @@ import pytest
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.backend.numpy.backend import NumpyBackend
-from gradientmail.exchange import compression
-from gradientmail.node.learner.shared_state import Outgoing, SharedState
+from gradientmail.core.exchange import compression
+from gradientmail.core.learner.shared_state import Outgoing, SharedState
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 

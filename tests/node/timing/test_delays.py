@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradientmail.algorithm.schedule import Schedule
-from gradientmail.exchange.records import Period
-from gradientmail.node.timing.adaptive import AdaptivePolicy
-from gradientmail.node.timing.due import SnapshotTimer
-from gradientmail.node.timing.period import Capacity, Traffic, choose, limits
+from gradientmail.core.algorithm.schedule import Schedule
+from gradientmail.core.exchange.records import Period
+from gradientmail.core.learner.due import SnapshotTimer
+from gradientmail.features.timing.adaptive import AdaptivePolicy
+from gradientmail.features.timing.period import Capacity, Traffic, choose, limits
 
 STEP = 0.01
 FOUR = Traffic(deltas=4, read=4, stored=4, fragments=4, largest=1 / 4)

@@ -5,10 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail.node.learner.step_time import StepTime
-from gradientmail.node.timing import polls, waits
-from gradientmail.node.timing.polls import CommitTimes
-from gradientmail.node.timing.waits import RoundDurations
+from gradientmail.core.learner.step_time import StepTime
+from gradientmail.core.syncer import waits
+from gradientmail.core.syncer.polling import polls
+from gradientmail.core.syncer.polling.polls import CommitTimes
+from gradientmail.core.syncer.waits import RoundDurations
 
 PACE = RoundDurations(
     poll=0.5, slow_poll=0.5, gap=10, ahead=20, step=1.0, quorum=2.0, sync=1.0, transfer=3.0

@@ -9,14 +9,14 @@ from tests.node.syncer.worlds import World, happened
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.events import (
     RoundCommitted,
     RoundSeen,
     TookOver,
 )
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
 

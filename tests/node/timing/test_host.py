@@ -6,7 +6,7 @@ import pytest
 from tests.node.timing.test_period import THIN, Fleet, link
 
 from gradientmail import events
-from gradientmail.node.timing import period
+from gradientmail.features.timing import period
 
 
 def configure(node, **changes):

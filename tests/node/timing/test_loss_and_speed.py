@@ -9,10 +9,10 @@ from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 
 from gradientmail import DiLoCo
+from gradientmail.core.exchange.records import Participant
+from gradientmail.core.syncer.polling.run_poller import seen
 from gradientmail.events import TrainingProgress
-from gradientmail.exchange.curves import samples_per_second
-from gradientmail.exchange.records import Participant
-from gradientmail.node.syncer.polling.run_poller import seen
+from gradientmail.features.diagnostics.curves import samples_per_second
 
 
 def test_a_seen_round_has_the_mean_loss_by_samples():

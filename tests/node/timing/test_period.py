@@ -16,14 +16,19 @@ from gradientmail import DiLoCo, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.runs import links
 from gradientmail.commands.runs.bill import Workload
-from gradientmail.exchange.curves import mean_loss, mean_speed, period_limit, period_steps
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.syncer.aggregation.update_rule import compute
+from gradientmail.core.syncer.settings import Settings
+from gradientmail.features.diagnostics.curves import (
+    mean_loss,
+    mean_speed,
+    period_limit,
+    period_steps,
+)
+from gradientmail.features.diagnostics.lost_steps import lost_steps
+from gradientmail.features.timing.period import MOST_OVERHEAD, Capacity, Traffic, choose
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.diagnostics.lost_steps import lost_steps
 from gradientmail.node.running_node import Executors
-from gradientmail.node.syncer.aggregation.merge_step import compute
-from gradientmail.node.syncer.settings import Settings
-from gradientmail.node.timing.period import MOST_OVERHEAD, Capacity, Traffic, choose
 from gradientmail.utils.clock import at_once, inline
 from gradientmail.verification import verify
 
@@ -433,7 +438,7 @@ def test_a_spare_merger_keeps_waiting():
 @pytest.mark.full_size
 def test_the_closer_keeps_up_with_many_distant_nodes(monkeypatch):
     # So many nodes would choose 26 s for the delay of commits, which would hide a slow closer.
-    monkeypatch.setattr("gradientmail.node.timing.period.LATE_SHARE", 0.0)
+    monkeypatch.setattr("gradientmail.features.timing.period.LATE_SHARE", 0.0)
     options = replace(THIN, delta_dtype=None)
     found = Fleet(*[link(latency=0.15)] * 24, poll=1.0, options=options).run(70)
     assert period_steps(found[-9:], 4) <= 20  # downloads in turn would take 34 s

@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 from tests.node.timing.test_period import OPEN, Fleet, link
 
+from gradientmail.core.syncer.aggregation.update_rule import compute
+from gradientmail.core.syncer.settings import QUICK_POLL, Settings
 from gradientmail.events import SnapshotPublished
-from gradientmail.exchange.curves import period_limit
+from gradientmail.features.diagnostics.curves import period_limit
+from gradientmail.features.timing.period import Capacity, Traffic, choose, limits
 from gradientmail.node.arguments import for_store
-from gradientmail.node.syncer.aggregation.merge_step import compute
-from gradientmail.node.syncer.settings import QUICK_POLL, Settings
-from gradientmail.node.timing.period import Capacity, Traffic, choose, limits
 
 PIPELINED = replace(OPEN, in_flight=3, full_every=1000)
 EIGHT = Traffic(deltas=1, read=1, stored=1, fragments=8, largest=1 / 8, in_flight=3)

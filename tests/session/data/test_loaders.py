@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader, DistributedSampler
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.events import SameBatches, TaskFailed
+from gradientmail.features.sharding import custom_sampler, streams
 from gradientmail.patterns.shared_queue import shared_queue
-from gradientmail.session.data import custom_sampler, streams
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 ALL = list(range(60))

@@ -16,8 +16,8 @@ from torch.utils import data
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
+from gradientmail.core.exchange import layout
 from gradientmail.events import SameBatches
-from gradientmail.exchange import layout
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),

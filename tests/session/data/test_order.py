@@ -5,9 +5,9 @@ from statistics import correlation
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradientmail.exchange.cursors import Cursor
-from gradientmail.session.data.claims import claim
-from gradientmail.session.data.order import shuffled
+from gradientmail.features.sharding.claims import claim
+from gradientmail.features.sharding.cursors import Cursor
+from gradientmail.features.sharding.order import shuffled
 
 
 @given(st.integers(1, 300), st.integers(0, 2**50))

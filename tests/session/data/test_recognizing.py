@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.exchange import layout
-from gradientmail.session.data.probe import probe, stable_sketches
+from gradientmail.core.exchange import layout
+from gradientmail.features.sharding.probe import probe, stable_sketches
 
 INPUTS = torch.randn(120, 8, generator=torch.Generator().manual_seed(0))
 

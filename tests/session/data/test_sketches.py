@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from gradientmail.session.data.fingerprint import of_examples
-from gradientmail.session.data.sketches import GROUP, unrelated_field
+from gradientmail.features.sharding.fingerprint import of_examples
+from gradientmail.features.sharding.sketches import GROUP, unrelated_field
 
 SIZE = 200
 

@@ -12,14 +12,14 @@ from tests.simulator.faults import FaultyMailbox
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.runs.positions import cursors_at
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
-from gradientmail.exchange import layout
-from gradientmail.exchange.cursors import RETAINED, read_cursor
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.session.data.grant_queue import TIMEOUT_SECONDS, Source
-from gradientmail.session.data.order import shuffled
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.sharding.cursors import RETAINED, read_cursor
+from gradientmail.features.sharding.grant_queue import TIMEOUT_SECONDS, Source
+from gradientmail.features.sharding.order import shuffled
 from gradientmail.utils.spans import union
 
 NAME = "0" * 32
@@ -321,7 +321,7 @@ def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
 @pytest.mark.full_size
 def test_past_cursors_are_swept_and_every_fork_begins_where_it_would_have(keep_every, monkeypatch):
     monkeypatch.setattr(
-        "gradientmail.session.data.account.GRANT_ROUNDS", 2
+        "gradientmail.features.sharding.account.GRANT_ROUNDS", 2
     )  # a record in every period
 
     async def story():

@@ -52,4 +52,4 @@ def leave_quickly(monkeypatch):
     monkeypatch.setattr("gradientmail.session.main_worker.EVALUATION_SECONDS", 0.1)
     monkeypatch.setattr("gradientmail.mailbox.retrying.FIRST_DELAY_SECONDS", 0.02)
     monkeypatch.setattr("gradientmail.mailbox.retrying.LAST_DELAY_SECONDS", 0.1)
-    monkeypatch.setattr("gradientmail.node.syncer.failures.LONGEST_SECONDS", 0.1)
+    monkeypatch.setattr("gradientmail.core.syncer.failures.LONGEST_SECONDS", 0.1)

@@ -14,7 +14,7 @@ from tests.session.job.test_one_job import Job
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 from gradientmail.node import failed_attempt
 
 RARE_ROUNDS = gm.DiLoCo(sync_every=1000, fragments=1)

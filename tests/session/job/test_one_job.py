@@ -21,10 +21,10 @@ from torch.utils.data import DataLoader, Dataset
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.exchange import layout
-from gradientmail.exchange.jobs import Job as Description
-from gradientmail.session.job.comparison import differences
-from gradientmail.session.job.settings import declared_by, settings_of
+from gradientmail.core.exchange import layout
+from gradientmail.features.admission.comparison import differences
+from gradientmail.features.admission.jobs import Job as Description
+from gradientmail.features.admission.settings import declared_by, settings_of
 
 INPUTS = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
 OPTIONS = gm.DiLoCo.auto(sync_every=2, fragments=1, sync_warmup=0, overlap_steps=0)
@@ -398,8 +398,8 @@ def test_no_machine_is_refused_its_own_job(seed):
 
 def test_the_description_does_not_depend_on_the_hash_seed():
     code = """
-from gradientmail.session.data.fingerprint import of_examples
-from gradientmail.session.job.settings import flattened
+from gradientmail.features.sharding.fingerprint import of_examples
+from gradientmail.features.admission.settings import flattened
 words = {"q", "k", "v", "o"}
 print(sorted(flattened("adapter", {"kinds": words, "r": 2}).items()))
 print(of_examples([dict.fromkeys(words, n) | {"tags": words} for n in range(9)]))

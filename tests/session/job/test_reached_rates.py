@@ -5,7 +5,7 @@ import torch
 from tests.session.job.test_one_job import OPTIONS
 
 import gradientmail as gm
-from gradientmail.session.reached_rates import ReachedRates
+from gradientmail.features.admission.reached_rates import ReachedRates
 
 
 def train(folder, rate, epochs, *, checkpoint=None, is_annealed=False, **options):

@@ -9,9 +9,9 @@ from tests.session.loop.scripts import ROWS, Script, run_at, together
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
+from gradientmail.features.diagnostics import progress
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.diagnostics import progress
 
 
 def of_kind(script, kind):

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
 
 
 def limited(script, session, meet=lambda: None, *, limit=30, breaks=False, **shard):

@@ -13,7 +13,7 @@ from tests.session.ranks.launch import on_ranks, until
 from tests.session.ranks.models import QUICK
 
 import gradientmail as gm
-from gradientmail.node.syncer.memory.scratch import budget
+from gradientmail.features.scratch import budget
 from gradientmail.utils.buffers import HOST
 
 FRAGMENTS = 6

@@ -32,8 +32,8 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 import gradientmail as gm
 from gradientmail import events
-from gradientmail.exchange import layout
-from gradientmail.exchange.records import Period
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.records import Period
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.session.ranks.leader import steps_to_collective

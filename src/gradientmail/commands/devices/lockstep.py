@@ -10,13 +10,13 @@ import math
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.device import TorchDeviceBackend
 from gradientmail.commands.devices.base import DeviceFault, Sessions, Workload
 from gradientmail.commands.runs.records import read_records
-from gradientmail.exchange.curves import LOSS
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.diagnostics.curves import LOSS
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.session.session import Session
 

@@ -4,15 +4,15 @@ import math
 from collections.abc import AsyncGenerator, Callable
 
 from gradientmail import backend as backends
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import REPAIR, Exchange
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.syncer.commit_reader import CommitReader, Missing
+from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import REPAIR, Exchange
-from gradientmail.exchange.sealing import Payload
+from gradientmail.features.model_state.stored_state import StoredState, state_at
+from gradientmail.features.model_state.transfers import download_state
 from gradientmail.node.run import Fragment, Run
-from gradientmail.node.stored_state import StoredState, state_at
-from gradientmail.node.syncer.commit_reader import CommitReader, Missing
-from gradientmail.node.syncer.polling.commit_log import CommitLog
-from gradientmail.node.syncer.state_transfers import download_state
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import OUTSIDE, TensorSpec, is_spectral
 from gradientmail.utils.slices import byte_offset, whole_of

@@ -3,8 +3,8 @@
 from typing import NamedTuple, Self
 
 from gradientmail.backend.fingerprints import ALIAS
-from gradientmail.exchange.records import Manifest
-from gradientmail.node.stored_state import StoredState
+from gradientmail.core.exchange.records import Manifest
+from gradientmail.features.model_state.stored_state import StoredState
 from gradientmail.utils.schema import OUTSIDE, Schema
 
 

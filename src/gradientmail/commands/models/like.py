@@ -15,8 +15,8 @@ from gradientmail.commands.models.parts import (
     find_parts,
 )
 from gradientmail.commands.models.tensor_match import MOMENTS, WAY_OUT, Match, match, untrained_of
+from gradientmail.core.exchange import layout
 from gradientmail.events.base import shown_names
-from gradientmail.exchange import layout
 from gradientmail.utils.safetensors_file import SavedTensor
 
 WEIGHTS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".ot", ".onnx")

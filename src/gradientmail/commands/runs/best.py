@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 
 from gradientmail.commands.runs.records import newest_round, shown_value
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import Best, RoundRecord
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Best, RoundRecord
+from gradientmail.features.metrics.best import best_after, recent_offers
+from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 from gradientmail.node.run import Run
-from gradientmail.node.syncer.best import best_after, recent_offers
 
 BEST_HELP = "use the model with the best evaluation, as shown by status -v"
 

@@ -12,16 +12,21 @@ from functools import cached_property
 from statistics import fmean, harmonic_mean
 from typing import Any
 
-from gradientmail.algorithm.auto import for_size, resolve
-from gradientmail.algorithm.diloco import DiLoCo, shortest_period
-from gradientmail.exchange.curves import period_steps
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.syncer.polling.polls import (
+    LEASE_POLLS,
+    LEASE_ROUNDS,
+    CommitTimes,
+    quiet_pause,
+)
+from gradientmail.core.syncer.settings import REMOTE_POLL
+from gradientmail.features.diagnostics.curves import period_steps
+from gradientmail.features.options.auto import for_size, resolve
+from gradientmail.features.options.diloco import DiLoCo, shortest_period
+from gradientmail.features.timing import period
+from gradientmail.features.timing.costs import GB, Costs, Sizes
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut
-from gradientmail.node.costs import GB, Costs, Sizes
 from gradientmail.node.run import Run, costs_of, cut_into_fragments
-from gradientmail.node.syncer.settings import REMOTE_POLL
-from gradientmail.node.timing import period
-from gradientmail.node.timing.polls import LEASE_POLLS, LEASE_ROUNDS, CommitTimes, quiet_pause
 from gradientmail.utils.schema import BITS, Schema, TensorSpec
 from gradientmail.utils.slices import whole_schema
 

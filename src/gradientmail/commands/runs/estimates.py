@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.commands.runs import bill, links
 from gradientmail.commands.runs.bill import Prices, Workload
 from gradientmail.commands.runs.conditions import conditions_in
 from gradientmail.events import MemoryPlanned, MemoryShort
 from gradientmail.events.base import counted, shown_bytes
-from gradientmail.node.costs import EGRESS
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.timing.costs import EGRESS
 
 STAGED_FRAGMENTS = 3
 """A GPU holds up to two incoming fragments, and the copy of an outgoing one."""

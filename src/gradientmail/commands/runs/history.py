@@ -12,11 +12,16 @@ from gradientmail.commands.runs.best import best_of
 from gradientmail.commands.runs.overview import Phase, observe
 from gradientmail.commands.runs.records import step_metrics
 from gradientmail.commands.runs.timeline import Happening, read_timeline
-from gradientmail.exchange import layout
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss, newest
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.jobs import Job, JobLog
-from gradientmail.exchange.records import Best, RoundRecord
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Best, RoundRecord
+from gradientmail.features.admission.jobs import Job, JobLog
+from gradientmail.features.metrics.evaluations import (
+    Evaluation,
+    EvaluationLog,
+    is_held_out_loss,
+    newest,
+)
 from gradientmail.node.run import Run
 from gradientmail.verification.reading import read_concurrently, sound_round
 

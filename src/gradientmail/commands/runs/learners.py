@@ -5,25 +5,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
-from gradientmail.exchange import layout, node_ids
-from gradientmail.exchange.departures import (
-    UNPLANNED,
-    Departure,
-    list_departures,
-    list_journal,
-    read_departures,
-)
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.layout import DepartureKey, JournalKey
-from gradientmail.exchange.liveness import read_beats, timeout_of
-from gradientmail.exchange.node_histories import (
+from gradientmail.core.exchange import layout, node_ids
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.layout import DepartureKey, JournalKey
+from gradientmail.core.exchange.records import Beat, Participant, RoundRecord
+from gradientmail.features.admission.liveness import read_beats, timeout_of
+from gradientmail.features.departures.causes import LEFT_LOOP
+from gradientmail.features.departures.node_histories import (
     Moment,
     NodeHistory,
     end_of,
     histories_of,
     successors_of,
 )
-from gradientmail.exchange.node_states import (
+from gradientmail.features.departures.node_states import (
     FEW_ROUNDS,
     Case,
     Evidence,
@@ -31,8 +26,13 @@ from gradientmail.exchange.node_states import (
     classify,
     seems_expired,
 )
-from gradientmail.exchange.records import Beat, Participant, RoundRecord
-from gradientmail.node.causes import LEFT_LOOP
+from gradientmail.features.departures.records import (
+    UNPLANNED,
+    Departure,
+    list_departures,
+    list_journal,
+    read_departures,
+)
 from gradientmail.node.run import is_outlier
 
 type Contributions = Sequence[tuple[RoundRecord, Participant]]

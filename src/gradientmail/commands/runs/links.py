@@ -4,10 +4,10 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from gradientmail.algorithm.auto import THIN
 from gradientmail.commands.runs.bill import Workload
 from gradientmail.events.base import shown_seconds
-from gradientmail.node.timing import period
+from gradientmail.features.options.auto import THIN
+from gradientmail.features.timing import period
 
 MEGABIT_BYTES = 125e3
 

@@ -19,14 +19,14 @@ from gradientmail.commands.runs.learners import (
     timeout_of,
 )
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.holdings import CountReason
-from gradientmail.exchange.ledger import Ledger
-from gradientmail.exchange.node_histories import MERGES
-from gradientmail.exchange.node_ids import is_merger
-from gradientmail.exchange.node_states import PAUSE_SECONDS
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.node_ids import is_merger
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.features.departures.node_histories import MERGES
+from gradientmail.features.departures.node_states import PAUSE_SECONDS
+from gradientmail.features.job.holdings import CountReason
+from gradientmail.features.job.ledger import Ledger
 from gradientmail.node.run import Run
 from gradientmail.verification.reading import sound_round
 

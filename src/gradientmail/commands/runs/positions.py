@@ -4,12 +4,12 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from gradientmail.commands.runs.records import read_records
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.errors import ProtocolError
-from gradientmail.exchange import layout
-from gradientmail.exchange.cursors import Cursor, read_cursor
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.features.sharding.cursors import Cursor, read_cursor
+from gradientmail.features.sharding.upgrade.grants import uncommitted
 from gradientmail.node.run import Run
-from gradientmail.upgrade.grants import uncommitted
 
 
 async def cursors_at(

@@ -9,7 +9,7 @@ from gradientmail.commands.runs.learners import LearnerStatus
 from gradientmail.commands.runs.overview import stall_seconds
 from gradientmail.commands.runs.state import Status
 from gradientmail.events.base import counted, shown_names, shown_seconds
-from gradientmail.exchange.node_states import PAUSE_SECONDS
+from gradientmail.features.departures.node_states import PAUSE_SECONDS
 
 SLOWER = 4
 """A node is a straggler if the fastest node steps more than this many times as fast."""

@@ -8,8 +8,8 @@ from functools import partial
 from itertools import batched
 from pathlib import Path
 
+from gradientmail.core.exchange import layout
 from gradientmail.errors import GradientMailError, ProtocolError
-from gradientmail.exchange import layout
 from gradientmail.mailbox.base import RESERVED, Mailbox, get_at_most
 from gradientmail.mailbox.filesystem.cautions import RUN_FOLDERS
 from gradientmail.mailbox.filesystem.staging import NO_LINKS, OWN_NAME

@@ -4,9 +4,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from gradientmail.commands.runs.summary import Summary, holds_run, read_summary
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.errors import MailboxRefused
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
 from gradientmail.mailbox.base import Mailbox, is_key
 from gradientmail.mailbox.browsing import Subfolder, folder_lister
 from gradientmail.verification.reading import read_concurrently

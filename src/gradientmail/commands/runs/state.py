@@ -16,16 +16,16 @@ from gradientmail.commands.runs.records import (
     read_records,
     step_metrics,
 )
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Best, RoundRecord
 from gradientmail.events.speedup import Speedup
 from gradientmail.events.units import SAMPLES
-from gradientmail.exchange import layout
-from gradientmail.exchange.curves import mean_loss, period_limit, period_steps
-from gradientmail.exchange.evaluations import Evaluation, EvaluationLog, is_held_out_loss
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.jobs import Job, JobLog
-from gradientmail.exchange.node_histories import JOINED
-from gradientmail.exchange.records import Best, RoundRecord
-from gradientmail.exchange.speedups import speedup_of
+from gradientmail.features.admission.jobs import Job, JobLog
+from gradientmail.features.departures.node_histories import JOINED
+from gradientmail.features.diagnostics.curves import mean_loss, period_limit, period_steps
+from gradientmail.features.diagnostics.speedups import speedup_of
+from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog, is_held_out_loss
 from gradientmail.node.run import Run
 
 OLDER = 14

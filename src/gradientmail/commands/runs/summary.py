@@ -12,17 +12,17 @@ from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of
 from gradientmail.commands.runs.overview import Phase, read_overview
 from gradientmail.commands.runs.records import read_records, shown_progress
 from gradientmail.commands.runs.trials import Score, settings_of
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_bytes, shown_seconds
-from gradientmail.exchange import layout
-from gradientmail.exchange.departures import UNPLANNED
-from gradientmail.exchange.evaluations import EvaluationLog
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.jobs import JobLog, Settings
-from gradientmail.exchange.liveness import read_beats
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.features.admission.jobs import JobLog, Settings
+from gradientmail.features.admission.liveness import read_beats
+from gradientmail.features.departures.records import UNPLANNED
+from gradientmail.features.metrics.evaluations import EvaluationLog
 from gradientmail.node.run import Run, read_run
-from gradientmail.node.syncer.run_discovery import find_manifest
 
 SIZED_ROUNDS = 64
 """The size of a run's commits is estimated from the records of at most this many rounds."""

@@ -9,13 +9,13 @@ from typing import NamedTuple
 from gradientmail.commands.runs.learners import Fleet, gaps_of
 from gradientmail.commands.runs.overview import stall_seconds
 from gradientmail.commands.runs.records import RECENT
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.events.base import shown_seconds
-from gradientmail.exchange import layout
-from gradientmail.exchange.departures import read_details
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.jobs import JobLog
-from gradientmail.exchange.node_histories import JOINED, LOST, MERGES, end_of
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.features.admission.jobs import JobLog
+from gradientmail.features.departures.node_histories import JOINED, LOST, MERGES, end_of
+from gradientmail.features.departures.records import read_details
 from gradientmail.verification.reading import read_concurrently
 
 MOST_EVENTS = 300

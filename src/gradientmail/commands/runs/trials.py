@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from gradientmail.commands.runs.records import shown_value
-from gradientmail.exchange.fields import canonical
-from gradientmail.exchange.jobs import OTHER, Job, Settings
+from gradientmail.core.exchange.fields import canonical
+from gradientmail.features.admission.jobs import OTHER, Job, Settings
 
 MOST_SHOWN = 6
 """A table shows this many of a run's differing settings."""

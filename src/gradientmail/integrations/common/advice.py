@@ -1,8 +1,8 @@
 """Warns if nodes read the same batches, or if a trainer's schedule lags behind the run."""
 
 from gradientmail.events import JobCaution
-from gradientmail.session.data.contents import digest
-from gradientmail.session.data.loader_shard import LoaderShard
+from gradientmail.features.sharding.contents import digest
+from gradientmail.features.sharding.loader_shard import LoaderShard
 from gradientmail.session.loader_readers import note_batch
 from gradientmail.session.session import Session, worker_of
 

@@ -10,15 +10,15 @@ from typing import Any
 
 import torch.distributed as dist
 
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import Best
+from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.errors import GradientMailError
 from gradientmail.events import CheckpointCaution
-from gradientmail.exchange.evaluations import EvaluationLog
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.records import Best
+from gradientmail.features.metrics.best import best_after, better, recent_offers
+from gradientmail.features.metrics.evaluations import EvaluationLog
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.node.run import Run, read_run
-from gradientmail.node.syncer.best import best_after, better, recent_offers
-from gradientmail.node.syncer.polling.commit_log import CommitLog
 from gradientmail.session import lookup
 from gradientmail.session.align import align_to
 

@@ -6,15 +6,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange.node_ids import learner_id_of
 from gradientmail.events import Event, log_events
 from gradientmail.events.reporting import EventEmitter, checked
-from gradientmail.exchange.node_ids import learner_id_of
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common.counting import Count, counter_for
 from gradientmail.integrations.common.planned_session import TotalSamples, with_total
 from gradientmail.integrations.common.sweep import Sweep, Trial
 from gradientmail.mailbox.base import Mailbox
-from gradientmail.session.data.loaders import checked_deal
 from gradientmail.session.lateness import after_looking
 from gradientmail.session.session import Session
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Self
 
-from gradientmail.exchange.jobs import Settings
+from gradientmail.features.admission.jobs import Settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,8 +1,8 @@
 """What a callback does if its trainer reaches a limit of its own before the run's end."""
 
 from gradientmail.events import JobCaution
+from gradientmail.features.departures.causes import UNFINISHED_STATUS
 from gradientmail.integrations.common.planned_session import PlannedSession
-from gradientmail.node.causes import UNFINISHED_STATUS
 
 
 def tell_of_rest(session: PlannedSession) -> None:

@@ -13,9 +13,9 @@ import torch
 
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.exchange.jobs import Settings
+from gradientmail.features.admission.jobs import Settings
+from gradientmail.features.admission.settings import KERNEL_OPTIONS, changes
 from gradientmail.integrations.common.origin import CheckpointOrigin
-from gradientmail.session.job.settings import KERNEL_OPTIONS, changes
 
 COMPLETED = "it belongs to an earlier training stage"
 NOT_INTACT = "it holds objects that weights_only does not load"

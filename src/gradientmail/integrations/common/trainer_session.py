@@ -22,7 +22,12 @@ from gradientmail.events import CheckpointCaution, Event, JobCaution, NothingSha
 from gradientmail.events.metrics import ROUND, metrics_of
 from gradientmail.events.reporting import EventEmitter, claim_log_line, inform
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.exchange.jobs import Job, Settings
+from gradientmail.features.admission.admission import Statement
+from gradientmail.features.admission.comparison import ROUNDING
+from gradientmail.features.admission.jobs import Job, Settings
+from gradientmail.features.departures.causes import SIGNAL_STATUS, UNFINISHED_STATUS
+from gradientmail.features.sharding.fingerprint import fingerprints_of
+from gradientmail.features.sharding.loader_shard import LoaderShard
 from gradientmail.integrations.common.advice import Advice
 from gradientmail.integrations.common.callers import is_handling_signal
 from gradientmail.integrations.common.counting import counter_for
@@ -32,13 +37,8 @@ from gradientmail.integrations.common.own_limit import fail_at_own_limit, tell_o
 from gradientmail.integrations.common.planned_session import PlannedSession, statement_of
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample
-from gradientmail.node.causes import SIGNAL_STATUS, UNFINISHED_STATUS
 from gradientmail.node.states import StopReason
-from gradientmail.session.data.fingerprint import fingerprints_of
-from gradientmail.session.data.loader_shard import LoaderShard
-from gradientmail.session.job.admission import Statement
 from gradientmail.session.job.checks import warn_if_short
-from gradientmail.session.job.comparison import ROUNDING
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.lookup import run_id_in

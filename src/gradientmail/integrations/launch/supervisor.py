@@ -18,9 +18,9 @@ from typing import Any
 
 from gradientmail.errors import GradientMailError, TrainingIncomplete
 from gradientmail.events.terminal import write_line
+from gradientmail.features.departures.causes import STOPPED_STATUS
 from gradientmail.integrations.launch import VARIABLE
 from gradientmail.integrations.launch.folder import LaunchFolder
-from gradientmail.node.causes import STOPPED_STATUS
 
 POLL_SECONDS = 0.1
 STARTUP = Path(__file__).with_name("startup")

@@ -12,12 +12,12 @@ from gradientmail.events import JobCaution
 from gradientmail.events.process import announce_in_process
 from gradientmail.events.reporting import print_from
 from gradientmail.events.spelling import use_flags
+from gradientmail.features.departures.causes import STOPPED_STATUS
 from gradientmail.integrations.common.sweep import Sweep, Trial
 from gradientmail.integrations.launch.folder import LaunchFolder
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.redacting import KEY_VARIABLE
 from gradientmail.mailbox.urls import open_with_key
-from gradientmail.node.causes import STOPPED_STATUS
 
 _trials: list[int] = []
 """In a process that counts trials: the number of its first one, and of each next one."""

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from gradientmail.exchange.jobs import Job
+from gradientmail.features.admission.jobs import Job
 from gradientmail.integrations.common.node_folders import NodeFolders, inner_name
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.origin import CheckpointOrigin

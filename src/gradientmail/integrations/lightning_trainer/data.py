@@ -6,11 +6,11 @@ import operator
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions
+from gradientmail.features.sharding.parts import length_of
+from gradientmail.features.sharding.samplers import has_state, indexed_loader
+from gradientmail.features.sharding.streams import StreamShard
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
-from gradientmail.session.data.parts import length_of
-from gradientmail.session.data.samplers import has_state, indexed_loader
-from gradientmail.session.data.streams import StreamShard
 from gradientmail.session.loader_readers import open_shard
 from gradientmail.session.session import Session, worker_of
 

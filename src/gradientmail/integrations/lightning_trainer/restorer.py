@@ -11,7 +11,8 @@ from functools import partial
 from typing import Any
 
 from gradientmail.backend.torch.shards import is_sharded, local, piece_of
-from gradientmail.exchange.jobs import Job, Settings
+from gradientmail.features.admission.jobs import Job, Settings
+from gradientmail.features.admission.settings import declared_by, flattened, settings_of
 from gradientmail.integrations.common.changes import StateChanges
 from gradientmail.integrations.common.origin import CheckpointOrigin
 from gradientmail.integrations.common.partial_restore import (
@@ -26,7 +27,6 @@ from gradientmail.integrations.common.partial_restore import (
 )
 from gradientmail.integrations.common.weights import seem_equal
 from gradientmail.integrations.lightning_trainer import internals
-from gradientmail.session.job.settings import declared_by, flattened, settings_of
 from gradientmail.session.loop.settings import (
     model_settings,
     optimizer_layout,

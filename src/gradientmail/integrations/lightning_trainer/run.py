@@ -9,7 +9,7 @@ from numbers import Integral
 from typing import Any
 
 from gradientmail.events import JobCaution
-from gradientmail.exchange.jobs import Settings
+from gradientmail.features.admission.jobs import Settings
 from gradientmail.integrations.common.trainer_session import TrainerPlan
 from gradientmail.integrations.lightning_trainer import internals
 from gradientmail.integrations.lightning_trainer.best import ranking_saver

@@ -5,8 +5,8 @@ from typing import Any
 
 from transformers import TrainingArguments
 
-from gradientmail.exchange.jobs import Job
-from gradientmail.session.job.settings import declared_by, settings_of
+from gradientmail.features.admission.jobs import Job
+from gradientmail.features.admission.settings import declared_by, settings_of
 from gradientmail.session.loop.settings import lasting_settings, model_settings
 
 SCHEDULE = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio")

@@ -9,11 +9,12 @@ import torch
 from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
+from gradientmail.core.exchange import layout
 from gradientmail.events import CheckpointCaution
 from gradientmail.events.base import shown_bytes
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.exchange import layout, model_files
+from gradientmail.features.model_state import model_files
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.session.lookup import read_run
 

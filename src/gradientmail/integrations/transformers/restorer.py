@@ -14,7 +14,8 @@ from transformers.trainer import OPTIMIZER_NAME, OPTIMIZER_NAME_BIN, SCALER_NAME
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
 from gradientmail.backend.torch.shards import stored
-from gradientmail.exchange.jobs import Job, Settings
+from gradientmail.features.admission.jobs import Job, Settings
+from gradientmail.features.admission.settings import changes, flattened
 from gradientmail.integrations.common.changes import StateChanges
 from gradientmail.integrations.common.partial_restore import (
     NOT_ON_ALL_RANKS,
@@ -30,7 +31,6 @@ from gradientmail.integrations.common.partial_restore import (
 from gradientmail.integrations.transformers import internals
 from gradientmail.integrations.transformers.description import job_of
 from gradientmail.integrations.transformers.saved import BEST, Saved, ask, has_best
-from gradientmail.session.job.settings import changes, flattened
 from gradientmail.session.loop.settings import (
     optimizer_layout,
     optimizer_settings,

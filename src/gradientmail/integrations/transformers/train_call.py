@@ -11,6 +11,8 @@ import torch
 from transformers import ProgressCallback
 
 from gradientmail.events.metrics import PREFIX
+from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions
+from gradientmail.features.sharding.streams import StreamShard
 from gradientmail.integrations.common.options import CallbackOptions
 from gradientmail.integrations.common.trainer_session import TrainerPlan, TrainerSession
 from gradientmail.integrations.common.wrapping import Method, wrap
@@ -23,8 +25,6 @@ from gradientmail.integrations.transformers.checkpoints import (
 from gradientmail.integrations.transformers.epochs import TransformersEpochs
 from gradientmail.integrations.transformers.fractions import TransformersFractions
 from gradientmail.integrations.transformers.restorer import early_stopping_of, stoppers_of
-from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
-from gradientmail.session.data.streams import StreamShard
 from gradientmail.session.loader_readers import open_shard
 from gradientmail.session.loop.schedulers import RunSchedule, can_follow, rate_of
 from gradientmail.session.session import Session, worker_of

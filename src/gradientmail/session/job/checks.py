@@ -4,7 +4,7 @@ import math
 
 from gradientmail.events import JobCaution
 from gradientmail.events.reporting import inform
-from gradientmail.session.job.comparison import ROUNDING
+from gradientmail.features.admission.comparison import ROUNDING
 from gradientmail.session.job.progress import JobProgress
 
 SHORT = 0.25

@@ -5,14 +5,14 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange.records import LoopState, Unit
+from gradientmail.core.learner.learner import RunState
 from gradientmail.errors import RunConfigMismatch
 from gradientmail.events import Event
-from gradientmail.exchange.records import LoopState, Unit
+from gradientmail.features.admission.admission import Statement
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
-from gradientmail.node.learner.learner import RunState
-from gradientmail.session.job.admission import Statement
 from gradientmail.utils.open_sessions import RankBroadcast
 
 type StoreRequest = Callable[[Mailbox], Coroutine[Any, Any, object]]

@@ -3,9 +3,9 @@
 import math
 from dataclasses import dataclass
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.exchange.records import Unit
-from gradientmail.node.syncer.run_creation import Counting
+from gradientmail.core.exchange.records import Unit
+from gradientmail.core.syncer.run_creation import Counting
+from gradientmail.features.options.diloco import DiLoCo
 
 UNITS = {
     "trainer": "the examples in a trainer's batch size",

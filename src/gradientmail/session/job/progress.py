@@ -10,8 +10,8 @@ import math
 from fractions import Fraction
 from functools import partial
 
-from gradientmail.exchange.scale import propose_scale, read_scale
-from gradientmail.node.learner.learner import RunState
+from gradientmail.core.learner.learner import RunState
+from gradientmail.features.job.scale import propose_scale, read_scale
 from gradientmail.session.job.job_worker import JobWorker, JoinResult, ask_store
 from gradientmail.session.job.plan import UNITS, JobPlan
 from gradientmail.upgrade import records as upgrade

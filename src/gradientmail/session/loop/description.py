@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from functools import partial
 
-from gradientmail.exchange.jobs import Job
-from gradientmail.session.data.fingerprint import fingerprints_of, size_of
-from gradientmail.session.job.admission import Statement
+from gradientmail.features.admission.admission import Statement
+from gradientmail.features.admission.jobs import Job
+from gradientmail.features.sharding.fingerprint import fingerprints_of, size_of
 from gradientmail.session.loop.script import Script
 from gradientmail.session.loop.settings import first_rates, settings_in_use
 from gradientmail.session.loop.timeline import LoopData, LoopLength, plan_of

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 
 from torch.optim import Optimizer
 
-from gradientmail.algorithm.auto import OptimizerKind
+from gradientmail.features.options.auto import OptimizerKind
 
 type Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 type Group = dict[str, Any]

@@ -11,7 +11,7 @@ from gradientmail.backend.torch.optimizers import trained_by
 from gradientmail.backend.torch.samples import sample_of
 from gradientmail.backend.torch.shards import local
 from gradientmail.events import Callback, LoopCaution
-from gradientmail.exchange.jobs import Settings
+from gradientmail.features.admission.jobs import Settings
 from gradientmail.session.loop.ema import MovingAverage, statistics_of
 from gradientmail.session.loop.optimizer_hooks import OptimizerHooks, StepListener
 from gradientmail.session.loop.rates import kind_of

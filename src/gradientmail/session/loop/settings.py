@@ -9,9 +9,9 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 from gradientmail.backend.torch.shards import whole_shape
-from gradientmail.exchange.jobs import Settings
-from gradientmail.session.data.contents import digest
-from gradientmail.session.job.settings import KERNEL_OPTIONS, declared_by, settings_of
+from gradientmail.features.admission.jobs import Settings
+from gradientmail.features.admission.settings import KERNEL_OPTIONS, declared_by, settings_of
+from gradientmail.features.sharding.contents import digest
 from gradientmail.session.loop.rates import innermost
 from gradientmail.utils.project_sources import is_from_library
 

@@ -5,10 +5,10 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from gradientmail.session.data.loader_shard import LoaderShard, ShardOptions
-from gradientmail.session.data.parts import length_of
-from gradientmail.session.data.samplers import has_state, indexed_loader
-from gradientmail.session.data.streams import StreamShard
+from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions
+from gradientmail.features.sharding.parts import length_of
+from gradientmail.features.sharding.samplers import has_state, indexed_loader
+from gradientmail.features.sharding.streams import StreamShard
 from gradientmail.session.loader_readers import note_batch, open_shard
 from gradientmail.session.loop.batch_size import BatchSizes, samples_or_one
 from gradientmail.session.loop.timeline import LoopData

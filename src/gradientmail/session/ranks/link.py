@@ -39,7 +39,7 @@ import torch.distributed as dist
 
 from gradientmail.errors import SessionClosed
 from gradientmail.events.reporting import in_words
-from gradientmail.node.causes import Cause, cause_of_error
+from gradientmail.features.departures.causes import Cause, cause_of_error
 from gradientmail.session.ranks.layout import LEADER
 from gradientmail.session.ranks.rendezvous import Members, turns
 from gradientmail.utils import exiting

@@ -13,8 +13,8 @@ from gradientmail.backend.torch.module import ModuleParameters
 from gradientmail.backend.torch.shards import resharding
 from gradientmail.events import Callback, Event, log_events
 from gradientmail.events.reporting import EventEmitter
+from gradientmail.features.metrics.sums import add_metrics
 from gradientmail.node.arguments import Binding, bound
-from gradientmail.node.learner.metrics import add_metrics
 from gradientmail.session.ranks.layout import Hop, Layout, RankPieces
 from gradientmail.session.ranks.link import Link, Transfer
 from gradientmail.utils.schema import BITS

@@ -16,9 +16,9 @@ from uuid import uuid4
 
 import torch.distributed as dist
 
+from gradientmail.core.exchange.node_ids import default_learner_id
 from gradientmail.events import RankCaution
 from gradientmail.events.process import announce_in_process
-from gradientmail.exchange.node_ids import default_learner_id
 from gradientmail.utils.open_sessions import process_tag
 
 HINT_SECONDS = 30.0

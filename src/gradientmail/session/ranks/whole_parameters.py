@@ -23,7 +23,7 @@ from gradientmail.backend.constants import Constant
 from gradientmail.backend.state import Checksum, State
 from gradientmail.errors import SessionClosed
 from gradientmail.events import Event
-from gradientmail.node.learner.metrics import check_count
+from gradientmail.features.metrics.sums import check_count
 from gradientmail.session.ranks.layout import layout_of
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Arrays, Order, Part

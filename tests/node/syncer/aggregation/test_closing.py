@@ -18,10 +18,10 @@ from tests.simulator.store import Connection, SimulatedMailbox
 from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, train_together
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange.records import SnapshotRecord
+from gradientmail.core.syncer.aggregation.collector import judge
 from gradientmail.events import SnapshotRejected
-from gradientmail.exchange.records import SnapshotRecord
-from gradientmail.node.syncer.aggregation.collector import judge
+from gradientmail.features.options.diloco import DiLoCo
 
 # In a world
 

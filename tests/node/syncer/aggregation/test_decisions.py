@@ -2,9 +2,9 @@
 
 import pytest
 
-from gradientmail.node.syncer.aggregation import election, quorum
-from gradientmail.node.syncer.aggregation.election import Turn
-from gradientmail.node.syncer.aggregation.quorum import QuorumState
+from gradientmail.core.syncer.aggregation import election, quorum
+from gradientmail.core.syncer.aggregation.election import Turn
+from gradientmail.core.syncer.aggregation.quorum import QuorumState
 
 FOLLOWING = election.ElectionFacts(
     stands_by=False,

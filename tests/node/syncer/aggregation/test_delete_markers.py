@@ -7,9 +7,9 @@ import pytest
 from tests.node.syncer.worlds import Archive, World
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.options.diloco import DiLoCo
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=2)
 

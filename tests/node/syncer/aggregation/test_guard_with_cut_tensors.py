@@ -14,11 +14,11 @@ from tests.simulator.world import train_together
 from tests.sizes import full_size
 
 import gradientmail as gm
-from gradientmail.algorithm.merge import Merge
-from gradientmail.algorithm.precision import Encoded
-from gradientmail.algorithm.tensor_deltas import Delta
 from gradientmail.backend import NumpyBackend
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.algorithm.merge import Merge
+from gradientmail.core.algorithm.precision import Encoded
+from gradientmail.core.algorithm.tensor_deltas import Delta
+from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.utils.clock import at_once
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import slice_of

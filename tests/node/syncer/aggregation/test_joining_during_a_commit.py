@@ -7,9 +7,9 @@ from tests.node.syncer.worlds import World, happened, train_until
 from tests.simulator.virtual_time import run_virtual
 
 from gradientmail import DiLoCo, events
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
+from gradientmail.core.syncer.aggregation.quorum import SnapshotWaiter
 from gradientmail.mailbox.wrapped import WrappedMailbox
-from gradientmail.node.syncer.aggregation.quorum import SnapshotWaiter
 
 SLOW = 10
 

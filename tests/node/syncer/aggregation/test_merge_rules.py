@@ -15,7 +15,7 @@ from tests.simulator.world import train_together
 from gradientmail import DiLoCo, Spectral, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.verification import verify

@@ -10,9 +10,9 @@ import pytest
 from tests.node.syncer.worlds import World, train_until
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.algorithm.diloco import DiLoCo
-from gradientmail.exchange import layout
-from gradientmail.exchange.layout import BlobKey
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.layout import BlobKey
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.utils.clock import Flag
@@ -73,7 +73,7 @@ class AwaitsNextRound(Patient):
 def test_the_next_rounds_snapshots_are_fetched_while_a_commit_uploads(monkeypatch) -> None:
     """The upload ends only once they are fetched, so fetching them afterwards would stall it."""
     # Held uploads look like a slow link, which would cost the closer its role.
-    monkeypatch.setattr("gradientmail.node.syncer.aggregation.succession.ROUNDS", 100)
+    monkeypatch.setattr("gradientmail.features.timing.succession.ROUNDS", 100)
     world = World(DiLoCo(sync_every=8, fragments=2, in_flight=2, quorum_size=2))
 
     async def main() -> AwaitsNextRound:

@@ -23,11 +23,11 @@ from tests.simulator.world import train_together
 
 from gradientmail import DiLoCo, GradientMailError, events
 from gradientmail.backend import NumpyBackend
-from gradientmail.exchange import layout
+from gradientmail.core.exchange import layout
+from gradientmail.core.syncer.settings import Settings
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
 from gradientmail.node.running_node import Executors
-from gradientmail.node.syncer.settings import Settings
 from gradientmail.utils.clock import inline
 from gradientmail.verification import verify
 

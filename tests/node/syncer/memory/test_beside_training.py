@@ -13,8 +13,8 @@ from tests.session.models import QUICK
 
 import gradientmail as gm
 from gradientmail.backend.numpy.model import NumpyParameters
-from gradientmail.exchange import layout
-from gradientmail.node.syncer.memory.scratch import budget, mapped_files
+from gradientmail.core.exchange import layout
+from gradientmail.features.scratch import budget, mapped_files
 from gradientmail.utils.buffers import BufferPool
 from gradientmail.utils.pages import touch
 

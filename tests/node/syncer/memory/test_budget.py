@@ -13,10 +13,10 @@ from tests.lasting_runs import leave_lasting_run
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
+from gradientmail.core.syncer import run_discovery
+from gradientmail.features.scratch import budget
+from gradientmail.features.scratch.machine import available_memory
 from gradientmail.node.run import costs_of, cut_into_fragments
-from gradientmail.node.syncer import run_discovery
-from gradientmail.node.syncer.memory.scratch import budget
-from gradientmail.node.syncer.memory.scratch.machine import available_memory
 from gradientmail.utils.buffers import BufferPool
 from gradientmail.utils.schema import TensorSpec
 

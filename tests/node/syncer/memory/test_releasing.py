@@ -17,24 +17,24 @@ from tests.patterns.waiting import until
 from tests.session.models import QUICK, net
 
 import gradientmail as gm
-from gradientmail.algorithm.precision import encode_tensors
-from gradientmail.algorithm.recipes import base as recipes
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.exchange import layout
-from gradientmail.exchange.exchange import Exchange
-from gradientmail.exchange.payload_cache import PayloadCache
-from gradientmail.exchange.records import Manifest, Ref, SnapshotRecord
-from gradientmail.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.algorithm.precision import encode_tensors
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.records import Manifest, Ref, SnapshotRecord
+from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.memory import Memory
+from gradientmail.core.syncer.polling.commit_log import CommitLog
+from gradientmail.core.syncer.settings import Settings
+from gradientmail.features.recipes import base as recipes
+from gradientmail.features.scratch.folder import Scratch
+from gradientmail.features.scratch.mapped_files import MappedFiles
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.node.run import arrays_over, cut_into_fragments, read_run
-from gradientmail.node.syncer.aggregation.collector import Collector
-from gradientmail.node.syncer.context import Context
-from gradientmail.node.syncer.memory.base import Memory
-from gradientmail.node.syncer.memory.scratch.folder import Scratch
-from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles
-from gradientmail.node.syncer.polling.commit_log import CommitLog
-from gradientmail.node.syncer.settings import Settings
 from gradientmail.utils.buffers import HOST, BufferPool
 from gradientmail.utils.clock import MonotonicClock, inline
 
@@ -271,7 +271,7 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
     delta_dtype: str | None, merge: gm.Rda | gm.WeightedMean, tmp_path, monkeypatch
 ) -> None:
     """The garbage collector is off, so reference cycles would count too."""
-    monkeypatch.setattr("gradientmail.node.syncer.memory.base.HELD_BYTES", 0)
+    monkeypatch.setattr("gradientmail.core.syncer.memory.HELD_BYTES", 0)
 
     async def peak(contributions: int) -> int:
         pool = BufferPool()
@@ -310,7 +310,7 @@ def test_a_cancelled_publisher_releases_its_payload(monkeypatch) -> None:
         await asyncio.Event().wait()
 
     alive = []
-    monkeypatch.setattr("gradientmail.node.syncer.publisher.Publisher.run", run)
+    monkeypatch.setattr("gradientmail.core.syncer.publisher.Publisher.run", run)
     session = gm.Session(net(), gm.MemoryMailbox(), algorithm=gm.DiLoCo(2, 2), **QUICK)
     while not alive:
         time.sleep(0.002)

@@ -18,10 +18,10 @@ from tests.simulator.simulator import simulate
 
 import gradientmail as gm
 from gradientmail import events
+from gradientmail.features.scratch import budget, mapped_files
+from gradientmail.features.scratch import folder as scratch
+from gradientmail.features.scratch.mapped_files import MappedFiles, is_mapped
 from gradientmail.node.joiner import Joiner
-from gradientmail.node.syncer.memory.scratch import budget, mapped_files
-from gradientmail.node.syncer.memory.scratch import folder as scratch
-from gradientmail.node.syncer.memory.scratch.mapped_files import MappedFiles, is_mapped
 from gradientmail.utils.buffers import BufferPool
 
 linux = pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="reads /proc")
@@ -170,7 +170,7 @@ def test_invariants_hold_when_scratch_folders_fail(tmp_path, monkeypatch, reques
     monkeypatch.setattr(Joiner, "_download", enter_with_scratch)
     monkeypatch.setattr(scratch, "TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr(scratch, "SMALL", 1)
-    monkeypatch.setattr("gradientmail.node.syncer.context.deltas_in_memory", lambda *_: (1, 1))
+    monkeypatch.setattr("gradientmail.core.syncer.context.deltas_in_memory", lambda *_: (1, 1))
     for seed in range(max((request.config.getoption("--schedules") or 0) // 4, sized(2, 8))):
         random.seed(seed)
         assert simulate(random_scenario(seed)).violations == (), f"seed {seed}"
@@ -193,7 +193,7 @@ def test_a_forked_child_holds_no_file(tmp_path):
 def test_a_folder_that_hangs_does_not_keep_a_node_from_joining(tmp_path, monkeypatch):
     thawed = threading.Event()
     monkeypatch.setattr(budget, "_prepare", lambda _: thawed.wait(100) and "")
-    monkeypatch.setattr("gradientmail.node.syncer.memory.scratch.folder.TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr("gradientmail.features.scratch.folder.TIMEOUT_SECONDS", 0.5)
     _, heard = train(tmp_path / "run", tmp_path, after_step=lambda _: thawed.set())
     assert [event.error for event in faults(heard)] == ["it does not answer"]
 

@@ -2,7 +2,7 @@
 
 from tests.node.timing.test_period import Fleet, link
 
-from gradientmail.algorithm.tensor_deltas import TensorDeltas
+from gradientmail.core.algorithm.tensor_deltas import TensorDeltas
 
 
 def test_float32_deltas_are_summed_in_the_new_parameters(monkeypatch):

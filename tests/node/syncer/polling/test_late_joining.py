@@ -7,8 +7,8 @@ from tests.node.syncer.history import check_history
 from tests.node.syncer.worlds import World, happened, train_until
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.algorithm.diloco import DiLoCo
 from gradientmail.events import LearnerMissing
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
 USUAL = {"poll": 0.5, "lease_every": 38.0, "lease_timeout": 120.0}
@@ -60,7 +60,7 @@ def test_a_slow_listing_of_leases_does_not_hold_up_rounds():
 @pytest.mark.parametrize("trains", [True, False])
 @pytest.mark.full_size
 def test_rounds_during_the_first_download_are_neither_missed_nor_timed(trains, monkeypatch):
-    monkeypatch.setattr("gradientmail.node.diagnostics.attendance.PAUSE_SECONDS", 0)
+    monkeypatch.setattr("gradientmail.features.diagnostics.attendance.PAUSE_SECONDS", 0)
     delay = [20]
 
     class SlowDownload(WrappedMailbox):

@@ -6,10 +6,10 @@ import pytest
 from tests.node.syncer.worlds import World, happened
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.algorithm.diloco import DiLoCo
+from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.errors import LearnerReplaced, MailboxRefused, ProtocolError
 from gradientmail.events import MailboxCaution, TaskFailed
-from gradientmail.exchange.records import RoundRecord
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
 

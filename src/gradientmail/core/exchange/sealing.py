@@ -1,0 +1,46 @@
+"""The stages of a payload in memory: being written, ready for upload (sealed), and stored."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from gradientmail.core.exchange.payload import PayloadLayout
+from gradientmail.core.exchange.records import Ref
+from gradientmail.utils.safetensors_file import Slot
+
+
+@dataclass(slots=True, weakref_slot=True, eq=False)
+class Payload:
+    """A stored payload in memory: its ref, its uncompressed bytes, and its tensors' offsets."""
+
+    ref: Ref
+    buffer: memoryview
+    slots: Mapping[str, Slot]
+    squares: Mapping[str, float] | None = None
+    """Each tensor's sum of squares, if that was computed when the payload was made."""
+    is_exclusive: bool = False
+    """Whether this process made the buffer and the store holds no view of it."""
+
+    def data(self, name: str) -> memoryview:
+        """The bytes of one tensor."""
+        slot = self.slots[name]
+        return self.buffer[slot.start : slot.stop]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Sealed:
+    """A payload that is ready for upload: it is compressed if asked for, hashed, and has a key."""
+
+    ref: Ref
+    buffer: memoryview
+    stored: memoryview
+    layout: PayloadLayout
+    shown: list[Callable[[], bool]] = field(default_factory=list)
+    """One function per upload attempt. Each returns whether the store has released the bytes."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class PayloadBuffer:
+    """A payload in memory that is not hashed yet, and so has no key."""
+
+    buffer: memoryview
+    layout: PayloadLayout

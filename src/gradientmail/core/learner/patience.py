@@ -1,0 +1,46 @@
+"""Measures how long a node has waited for a commit in vain."""
+
+from collections.abc import Callable
+
+from gradientmail.core.learner.shared_state import SharedState
+
+LONGEST_TICK = 2.0
+"""A waiting node looks up twice a second. If more than this has passed, it was suspended."""
+
+
+class Patience:
+    """Counts the seconds of waiting since the last commit. Used on the training thread."""
+
+    def __init__(self, shared_state: SharedState, now: Callable[[], float]) -> None:
+        self._shared_state = shared_state
+        self._now = now
+        self._ticked_at = now()
+        self._seen = shared_state.rounds_seen
+        self._waited = 0.0
+
+    @property
+    def waited(self) -> float:
+        """The seconds that count towards giving up."""
+        return self._waited if self._seen == self._shared_state.rounds_seen else 0.0
+
+    @property
+    def is_used_up(self) -> bool:
+        """Whether the node should give up."""
+        return self.waited > self._shared_state.max_wait
+
+    def begin(self, *, anew: bool = False) -> None:
+        """Begin to wait. Earlier waits for the same commit still count, unless it is ``anew``."""
+        self._ticked_at = self._now()
+        if anew:
+            self._waited = 0.0
+
+    def tick(self, *, is_excused: bool = False) -> None:
+        """Count the time since the last call, unless a live node ``is_excused`` for taking it.
+
+        In an outage, nothing shows that a node is alive.
+        """
+        now = self._now()
+        counts = self._shared_state.is_in_outage or not is_excused
+        self._waited = self.waited + counts * min(now - self._ticked_at, LONGEST_TICK)
+        self._seen = self._shared_state.rounds_seen
+        self._ticked_at = now

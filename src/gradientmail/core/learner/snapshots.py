@@ -1,0 +1,277 @@
+"""Takes a node's snapshots, and remembers which of their rounds are in flight.
+
+``timing.due`` has the formulas for when the next one is due.
+"""
+
+import secrets
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from time import perf_counter
+
+from gradientmail.backend.base import Parameters
+from gradientmail.core.exchange.records import LoopState, RoundRecord
+from gradientmail.core.learner.due import (
+    NEVER,
+    PublishCounters,
+    SnapshotTimer,
+    due_at,
+    enough_others,
+    held_back_until,
+    next_round,
+)
+from gradientmail.core.learner.shared_state import Outgoing, Repair, SharedState, SnapshotBuffer
+from gradientmail.core.learner.step_time import LoopLoad, StepTime
+from gradientmail.features.metrics.sums import add_metrics
+from gradientmail.features.model_state.model_state import ModelState
+from gradientmail.features.recipes.node_rates import RateFactor
+from gradientmail.node.run import Fragment, Run
+
+OVERRUN_STEPS = 100
+"""A training loop is expected to notice within this many steps that the run has ended."""
+
+
+class Snapshots:
+    """Copies a fragment out of the model when its round is due, and queues it for upload.
+
+    It also tracks the rounds in flight. Used on the training thread.
+    """
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        run: Run,
+        shared_state: SharedState,
+        *,
+        model_state: ModelState,
+        make_buffer: Callable[[Fragment], SnapshotBuffer],
+        timer: SnapshotTimer,
+        step_time: StepTime,
+        measure_load: Callable[[], LoopLoad],
+    ) -> None:
+        self._parameters = parameters
+        self._run = run
+        self._shared_state = shared_state
+        self._counts = shared_state.counts
+        self._model_state = model_state
+        self._make_buffer = make_buffer
+        self._timer = timer
+        self._step_time = step_time
+        self._measure_load = measure_load
+        self._process = secrets.randbits(24)
+        self.rate_factor = RateFactor(run.recipe, len(run.fragments))
+        self.came_late = shared_state.length.is_reached
+        """Whether the run was finished before this learner joined."""
+        self.is_flushing = False
+        """Whether all fragments are published at once, because no more steps may follow."""
+        self.published_at = 0
+        """The step of the last snapshot or, for several that were due together, of the first."""
+        self.last_round = -1
+        """The last published round. A repair lowers it."""
+        self.highest_round = -1
+        """The highest round that was ever published."""
+        self._published: tuple[tuple[int, int], ...] = ()
+        """The round and step of the last ``in_flight`` snapshots."""
+        self._sending: Outgoing | None = None
+        """Holds a snapshot between copying and posting, so that Ctrl-C cannot lose it."""
+        self._metrics: dict[str, tuple[object, int]] = {}
+        self._sent_metrics: Mapping[str, tuple[object, int]] = {}
+
+    # When
+
+    def next_round(self) -> int:
+        """The round that the next snapshot is for."""
+        return next_round(self._counters())
+
+    def due_at(self) -> float:
+        """The step at which the next snapshot is due; infinity if a commit must come first."""
+        shared_state = self._shared_state
+        if shared_state.stands_by:
+            return NEVER
+        algorithm = self._run.algorithm
+        counters = self._counters()
+        round_number = next_round(counters)
+        their_round, others = shared_state.others
+        enough = enough_others(algorithm.quorum_size, shared_state.live)
+        is_about_to_close = their_round == round_number and others >= enough
+        closing = is_about_to_close or self._timer.shares_step(round_number)
+        least = self._least_gap()
+        due = due_at(
+            counters, self._run.schedule, algorithm.in_flight, closing=closing, least=least
+        )
+        if self.came_late:  # steps made before the loop notices the end must not be merged
+            due = max(due, self._counts.resumed_at + OVERRUN_STEPS)
+        return max(due, held_back_until(counters, self._run.timing, shared_state.stop_round))
+
+    def can_take(self, in_flight: int) -> bool:
+        """Whether the next round can be published early, which needs a step on its fragment.
+
+        In a flush, a step that any fragment's ledger lacks will do: its round may come later.
+        """
+        if self._shared_state.stands_by:
+            return False
+        counters = self._counters()
+        if self.is_flushing:
+            self._model_state.offer_if_due(is_flushing=True)
+            step = self._counts.step
+            counters = replace(
+                counters, overwritten_at=(step - self._owes(),) * len(counters.overwritten_at)
+            )
+        return self._counts.step >= due_at(counters, self._run.schedule, in_flight, closing=True)
+
+    def _owes(self) -> bool:
+        """Whether the ledger lacks something of this node that no round in flight brings."""
+        counts = self._counts
+        seen = self._shared_state.rounds_seen
+        sent = {
+            self._run.schedule.fragment(round_number)
+            for round_number, step in self._published
+            if round_number > seen and step == counts.step
+        }
+        is_untold = counts.trail.by_count and bool(self._shared_state.length.ledger.goals)
+        # An ordinary snapshot does not wait for the upload of a large state.
+        has_missed_state = self._model_state.has_open_offer and not self.in_flight()
+        return (
+            self._model_state.is_unsent
+            or has_missed_state
+            or (is_untold and not sent)
+            or any(
+                counters.committed < counts.step
+                for index, counters in enumerate(counts.fragments)
+                if index not in sent
+            )
+        )
+
+    def gap(self) -> int:
+        """Return the steps from the last published round to the next one, at the current pace."""
+        return self._run.schedule.gap(self.next_round(), self._least_gap())
+
+    def _least_gap(self) -> float:
+        made = self._counts.step - self.published_at
+        return self._timer.least_gap(self.next_round(), made, self._step_time.seconds)
+
+    def _counters(self) -> PublishCounters:
+        return PublishCounters(
+            rounds_seen=self._shared_state.rounds_seen,
+            last_published=self.last_round,
+            published_at=self.published_at,
+            overwritten_at=tuple(fragment.overwritten_at for fragment in self._counts.fragments),
+        )
+
+    # Taking
+
+    def note(self, metrics: Mapping[str, object]) -> None:
+        """Add the next step's metrics. The next snapshot reports their means."""
+        add_metrics(self._parameters, self._metrics, metrics)
+
+    def take(self, *, final: bool) -> None:
+        """Copy the next round's fragment, and post it. No step follows a ``final`` snapshot."""
+        shared_state = self._shared_state
+        round_number = self.next_round()
+        fragment = self._run.fragments[self._run.schedule.fragment(round_number)]
+        started = perf_counter()
+        self._timer.published(round_number, self._step_time.seconds)
+        shared_state.loop_load = self._measure_load()
+        shared_state.publishing = round_number  # set first, or the syncer would replace the buffer
+        buffer = shared_state.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(
+            fragment
+        )
+        ready, metrics = self._parameters.snapshot(buffer.arrays, self._metrics)
+        self._model_state.offer_if_due(is_flushing=self.is_flushing)
+        self._model_state.is_unsent = False
+        if self._counts.step in dict(self._published).values() and not self.is_flushing:
+            metrics = self._sent_metrics  # each round of a step reports its loss
+        self._sent_metrics = metrics
+        counts = self._counts
+        steps, tokens = counts.unmerged(fragment.index)
+        if self.is_flushing and not (steps and tokens):  # the round cannot close without a delta
+            steps = 1
+            tokens = 1
+        committed = counts.fragments[fragment.index].committed
+        self._sending = Outgoing(
+            round=round_number,
+            fragment=fragment.index,
+            local_step=self._counts.step,
+            adds=counts.trail.addition(committed, counts.step, counts.uncounted(fragment.index)),
+            steps=steps,
+            tokens=tokens,
+            rounds_seen=shared_state.rounds_seen,
+            step_seconds=self._step_time.seconds,
+            final=final,
+            anchor=shared_state.anchors[fragment.index],
+            copy=buffer,
+            ready=ready,
+            started=started,
+            metrics=metrics,
+            rate_factor=self.rate_factor.applied(fragment.index, self._counts.step),
+            loop=None if shared_state.loop == LoopState() else shared_state.loop,
+            counter=(self._process, counts.tokens),
+        )
+        self._metrics = dict[str, tuple[object, int]]()
+        self.post()
+
+    def post(self) -> None:
+        """Post the pending snapshot. If Ctrl-C causes a second post, the publisher ignores it."""
+        outgoing = self._sending
+        if outgoing is None:
+            return
+        snapshot = (outgoing.round, outgoing.local_step)
+        if snapshot not in self._published:
+            self._published = (*self._published, snapshot)[-self.most_in_flight() :]
+        self.last_round = outgoing.round
+        if not self._timer.shares_step(outgoing.round):
+            self.published_at = outgoing.local_step
+        self.highest_round = max(self.highest_round, self.last_round)
+        self._shared_state.post(outgoing)
+        self._sending = None
+
+    def release(self) -> None:
+        """Release the pending snapshot's buffer."""
+        self._sending = None
+
+    # Rounds in flight
+
+    def most_in_flight(self) -> int:
+        """Return the limit on rounds in flight. A flush publishes all fragments at once."""
+        return len(self._run.fragments) if self.is_flushing else self._run.algorithm.in_flight
+
+    def in_flight(self) -> tuple[int, ...]:
+        """The rounds that this learner published and whose commits the model lacks."""
+        if self._shared_state.stands_by:  # they may never close
+            return ()
+        seen = self._shared_state.rounds_seen
+        return tuple(round_number for round_number, _ in self._published if round_number > seen)
+
+    def waits_at(self) -> float:
+        """The step at which ``step`` starts to wait for a commit; infinity if it will not."""
+        overlap = self._run.algorithm.overlap_steps
+        if overlap is None or self._shared_state.stands_by:
+            return NEVER
+        seen = self._shared_state.rounds_seen
+        sent_at = (step for round_number, step in self._published if round_number > seen)
+        return min(sent_at, default=NEVER) + overlap
+
+    def note_commit(self, record: RoundRecord) -> None:
+        """Measure the commit's delay in steps, which paces the following rounds."""
+        sent_at = dict(self._published).get(record.round)
+        self._timer.aligned(record, None if sent_at is None else self._counts.step - sent_at)
+
+    def is_recent(self, repair: Repair) -> bool:
+        """Whether the snapshot to repair was taken after the last repair."""
+        return (repair.round, repair.local_step) in self._published
+
+    def take_back(self, repair: Repair) -> None:
+        """Forget the snapshots from the repair's round on, so that they are taken again.
+
+        If the repair names no tensor, a new snapshot is due at once, because the round might never
+        close without one.
+        """
+        self.last_round = min(self.last_round, repair.round - 1)
+        self._shared_state.publishing = self.last_round
+        for snapshot in self._published:
+            sent_round, sent_at = snapshot
+            if sent_round < repair.round:
+                continue
+            self._published = tuple(other for other in self._published if other != snapshot)
+            if not repair.not_finite:
+                gap = self._run.schedule.gap(sent_round)
+                self.published_at = min(self.published_at, sent_at - gap)

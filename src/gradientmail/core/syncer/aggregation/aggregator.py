@@ -1,0 +1,232 @@
+"""Waits until this node is elected as the aggregator, and then merges and commits (closes) rounds.
+
+It imports no framework: the backend handles tensors, the ``Exchange`` reads and writes the mailbox,
+and the ``RunPoller`` polls it. Any node can take over after any commit, because the aggregator's
+whole state is also in the mailbox. The exception is the outer optimizer's state, which incremental
+commits do not store.
+
+An aggregator's *term* is the rounds that one node commits in a row, and its work between them.
+"""
+
+from typing import NamedTuple
+
+from gradientmail.core.syncer.aggregation.election import Election, RoundClaim
+from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
+from gradientmail.core.syncer.aggregation.pipeline import Pipeline
+from gradientmail.core.syncer.aggregation.quorum import SnapshotWaiter
+from gradientmail.core.syncer.aggregation.round_record import CollectedRound
+from gradientmail.core.syncer.aggregation.sweeper import Sweeper
+from gradientmail.core.syncer.commits import Commits
+from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.own_deltas import OwnDeltas
+from gradientmail.core.syncer.polling.identity import RunIdentity
+from gradientmail.core.syncer.round import Commit, RoundParts
+from gradientmail.features.timing.controller import PeriodController
+from gradientmail.features.timing.succession import Succession
+from gradientmail.utils.clock import Flag
+
+
+class AggregatorParts(NamedTuple):
+    """The components of a node's ``Aggregator`` that it keeps from one time in the role to another.
+
+    Each ``AggregatorTerm`` receives them.
+    """
+
+    election: Election
+    own_deltas: OwnDeltas
+    identity: RunIdentity
+    outer_state: OuterStateCache
+    sweeper: Sweeper
+    commits: Commits
+    stopping: Flag
+    first_round: int
+    """The round that was open when this node joined."""
+
+
+class AggregatorTerm:
+    """One node's time as the aggregator: it commits rounds for as long as it holds the claim.
+
+    Leaving ``async with term`` drops the work on later rounds, and after a failure the term may be
+    entered again while it ``lasts``. Used on the background thread.
+    """
+
+    def __init__(self, context: Context, parts: AggregatorParts, claim: RoundClaim) -> None:
+        self._context = context
+        self._poller = context.poller
+        self._parts = parts
+        self.claim = claim
+        latest = context.poller.commit_log.latest
+        predecessor = latest.merger if latest and claim.attempt == 1 else ""
+        self._succession = Succession(
+            context.run,
+            context.learner,
+            context.poller.roster,
+            predecessor,
+            is_remote=context.settings.is_remote,
+        )
+        controller = PeriodController(
+            context.run.timing, context.learner, latest, is_billed=bool(context.settings.is_billed)
+        )
+        waiter = SnapshotWaiter(
+            context,
+            controller,
+            parts.commits,
+            finals_sent=parts.own_deltas.finals_sent,
+            stopping=parts.stopping,
+            first_round=parts.first_round,
+        )
+        round_parts = RoundParts(
+            waiter, controller, parts.outer_state, parts.own_deltas, parts.commits, parts.identity
+        )
+        self._pipeline = Pipeline(context, round_parts)
+        self._handover: tuple[str, CollectedRound] | None = None
+        """The successor, and the term's last round."""
+
+    @property
+    def lasts(self) -> bool:
+        """Whether this node has claimed the open round, and is not leaving."""
+        is_leaving = self._parts.stopping.is_set() or self._poller.stands_by
+        return self.claim.round == self._poller.next_round and not is_leaving
+
+    async def __aenter__(self) -> None:
+        """Begin the term. Nothing is done ahead before the first commit."""
+
+    async def __aexit__(self, *_: object) -> None:
+        """Tell the publisher that another node may merge its deltas, and drop the next rounds."""
+        if self._parts.own_deltas.merges_them:
+            self._parts.own_deltas.merges_them = False
+            self._poller.changed.set()
+        await self._pipeline.abandon()
+
+    async def close_round(self) -> None:
+        """Commit the claimed round, unless another node does so first or this one stops."""
+        if self._poller.commit_log.blocked is not None:  # the poller reports that
+            self._poller.seek("aggregator", None)
+            await self._poller.wait_past(self.claim.round, 0.0, self._parts.stopping)
+        elif commit := await self._pipeline.close(self.claim):
+            await self._go_on(commit)
+
+    async def _go_on(self, commit: Commit) -> None:
+        """Claim the next round and collect garbage, unless another node should take over."""
+        parts = self._parts
+        record, theta, collected = commit
+        snapshots = collected.collector.accepted
+        successor = self._succession.choose(record, snapshots, self._context.capacity())
+        if successor is not None:
+            parts.commits.yield_uplink()
+            self._handover = successor, collected
+            return
+        is_ending = any(snapshot.final for snapshot in snapshots.values())
+        parts.commits.after_commit(record, theta, is_ending=is_ending)
+        if await parts.election.claim_next(record.round + 1):
+            self.claim = RoundClaim(record.round + 1, attempt=1)
+            parts.own_deltas.merges_them = True
+        await parts.sweeper.begin(collected)
+
+    async def hand_over(self) -> None:
+        """After the term, claim the next round for the successor, if there is one."""
+        if self._handover is not None:
+            successor, collected = self._handover
+            await self._parts.election.claim_next(self.claim.round + 1, successor)
+            await self._parts.sweeper.begin(collected)
+
+
+TASK = "close round"
+
+
+class Aggregator:
+    """The task that merges and commits rounds whenever this node is elected as the aggregator.
+
+    Every node runs one, so that any node can take over. Used on the background thread.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        own_deltas: OwnDeltas,
+        commits: Commits,
+        identity: RunIdentity,
+        stopping: Flag,
+    ) -> None:
+        """``stopping`` abandons a round that is collecting, but finishes one that is committing."""
+        self._context = context
+        self._poller = context.poller
+        self._stopping = stopping
+        election = Election(
+            context.learner,
+            context.exchange,
+            context.poller,
+            context.measurements,
+            context.clock,
+            context.emit,
+            stopping,
+            loses_momentum=not commits.stores_outer,
+        )
+        self._parts = AggregatorParts(
+            election=election,
+            own_deltas=own_deltas,
+            identity=identity,
+            outer_state=OuterStateCache(context, is_stored=commits.stores_outer),
+            sweeper=Sweeper(context, identity),
+            commits=commits,
+            stopping=self._stopping,
+            first_round=context.poller.next_round,
+        )
+        self._term: AggregatorTerm | None = None
+
+    @property
+    def claim(self) -> RoundClaim | None:
+        """This node's newest claim; None while it follows."""
+        return self._term.claim if self._term else None
+
+    def release(self) -> None:
+        """Release all payloads, also those of a round that an abrupt end has left unfinished."""
+        self._term = None
+        self._parts.outer_state.clear()
+
+    async def run(self) -> None:
+        """Close rounds until ``stopping`` is set."""
+        try:
+            while not self._stopping.is_set():
+                failed_round = await self._attend()
+                if failed_round is not None:
+                    await self._context.back_off(TASK, failed_round, self._stopping)
+            self._parts.commits.yield_uplink()
+            await self._parts.sweeper.wait()
+        finally:
+            self._parts.sweeper.cancel()
+            self._parts.commits.yield_uplink()
+
+    async def _attend(self) -> int | None:
+        """Follow a round, or serve a term as aggregator. Report a failure, and return its round."""
+        round_number = self._poller.next_round
+        failures = self._context.failures
+        try:
+            term = await self._await_turn(round_number)
+            if term is not None:
+                async with term:
+                    while term.lasts:
+                        round_number = term.claim.round
+                        await term.close_round()
+                        failures.worked(TASK)
+                await term.hand_over()
+        except Exception as error:
+            failures.failed(TASK, error, round_number)
+            return round_number
+        failures.worked(TASK)
+        return None
+
+    async def _await_turn(self, round_number: int) -> AggregatorTerm | None:
+        """Return the term that closes the round; None if it is committed or this node stops."""
+        if self._term is not None and self._term.lasts:  # a failure has interrupted it
+            return self._term
+        self._term = None
+        attempt = await self._parts.election.wait(round_number)
+        if attempt is not None:
+            self._term = AggregatorTerm(
+                self._context, self._parts, RoundClaim(round_number, attempt)
+            )
+            self._parts.sweeper.take_over(round_number)
+        elif not self._stopping.is_set():
+            self._parts.outer_state.clear()  # a follower holds no tensors for closing
+        return self._term

@@ -1,0 +1,131 @@
+"""Garbage collection: deletes objects that no node needs, so that only the records accumulate.
+
+``node/syncer/retention.py`` defines what is stale. After each commit, one pass (a sweep) deletes
+the stale keys that the aggregator knows, which needs no listing. A *thorough* pass lists the
+mailbox to find the rest: late snapshots, leftovers of a crash, and the payloads of an aggregator
+that lost a race.
+"""
+
+import asyncio
+
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import LISTED_ROUNDS
+from gradientmail.core.exchange.lease import sweep_beats
+from gradientmail.core.syncer.aggregation.round_record import CollectedRound
+from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.polling.identity import RunIdentity
+from gradientmail.features.history.retention import Retention
+
+RACERS = 4
+"""A sweep also deletes this many claims on the previous round, without listing them first."""
+
+
+class Sweeper:
+    """The aggregator's garbage collector: after each commit, it deletes what no node needs.
+
+    It runs while the aggregator works on the next round. Used on the background thread.
+    """
+
+    def __init__(self, context: Context, identity: RunIdentity) -> None:
+        self._identity = identity
+        self._context = context
+        self._fragments = len(context.run.fragments)
+        self._task: asyncio.Future[bool] | None = None
+        self._catching_up: asyncio.Future[bool] | None = None
+        """The sweep after a takeover. No commit waits for it: it may list a folder per round."""
+        self._listed: int | None = None
+        """The newest commit at this node's last thorough sweep."""
+
+    def take_over(self, round_number: int) -> None:
+        """Begin the sweeps before ``round_number`` that a dead aggregator has missed."""
+        self._listed = None
+        if round_number > 0 and not self._is_catching_up():
+            sweep = self._context.attempt(
+                "sweep", lambda: self._sweep_thoroughly(round_number - 1), round_number
+            )
+            self._catching_up = asyncio.ensure_future(sweep)
+
+    def _is_catching_up(self) -> bool:
+        return self._catching_up is not None and not self._catching_up.done()
+
+    async def begin(self, collected: CollectedRound) -> None:
+        """Begin the sweep of a commit, once that of the commit before has ended."""
+        if self._task is not None:
+            await self._task
+        round_number = collected.collector.round
+        sweep = self._context.attempt("sweep", lambda: self._sweep(collected), round_number)
+        self._task = asyncio.ensure_future(sweep)
+
+    async def wait(self) -> None:
+        """Wait for all sweeps."""
+        for task in filter(None, (self._task, self._catching_up)):
+            await task
+
+    def cancel(self) -> None:
+        """Abandon all sweeps."""
+        for task in filter(None, (self._task, self._catching_up)):
+            task.cancel()
+
+    async def _sweep(self, collected: CollectedRound) -> None:
+        """Sweep after a commit. If this fails, a later thorough sweep deletes what is left."""
+        context = self._context
+        round_number = collected.collector.round
+        try:
+            await context.exchange.delete(await self._known_keys(collected))
+        except Exception:
+            self._listed = None  # so that the next sweep lists everything
+            raise
+        is_due = round_number - (self._listed or 0) >= 4 * self._fragments
+        if (is_due or context.poller.snapshots.were_late) and not self._is_catching_up():
+            context.poller.snapshots.were_late = False
+            await self._sweep_thoroughly(round_number)
+        elif any(one.final and one.state for one in collected.collector.accepted.values()):
+            await self._sweep_states(Retention(context.run, round_number, context.record))
+        if beats := context.poller.roster.silent_beats():
+            await sweep_beats(context.exchange.mailbox, beats)
+            await context.poller.refresh_leases()
+
+    async def _known_keys(self, collected: CollectedRound) -> list[str]:
+        """The round's inputs, and the payloads that its commit has made stale."""
+        collector = collected.collector
+        round_number = collected.collector.round
+        keys = [
+            layout.snapshot_key(round_number, learner) for learner in sorted(collector.reported)
+        ]
+        keys += sorted(collector.payload_keys)
+        # A node that loses a race may create its claim late.
+        keys += [
+            layout.claim_key(round_number, attempt) for attempt in range(1, collected.claim + 2)
+        ]
+        if round_number > 0:
+            keys += [
+                layout.claim_key(round_number - 1, attempt) for attempt in range(1, RACERS + 1)
+            ]
+        retention = Retention(self._context.run, round_number, self._context.record)
+        return [*await retention.stale(keys), *await retention.expired()]
+
+    async def _sweep_thoroughly(self, round_number: int) -> None:
+        """Delete all stale keys. Only an aggregator's first such sweep lists from round 0 on."""
+        context = self._context
+        exchange = context.exchange
+        if not await self._identity.confirm(
+            context.poller.commit_log.history.get(round_number - 1)
+        ):
+            return
+        since = (self._listed or 0) - 2 * self._fragments - LISTED_ROUNDS
+        blobs = (layout.BLOBS_ROUNDS, layout.BLOBS_SNAPSHOTS) if since > 0 else (layout.BLOBS,)
+        retention = Retention(context.run, round_number, context.record)
+        for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
+            keys = await exchange.keys(prefix, since)
+            await exchange.delete(await retention.stale(keys))
+        await self._sweep_states(retention)
+        self._listed = round_number
+
+    async def _sweep_states(self, retention: Retention) -> None:
+        """Delete the replaced versions of the model's state, and the offers that have lost."""
+        exchange = self._context.exchange
+        latest = self._context.poller.commit_log.latest
+        if latest is not None and latest.state is not None:
+            await exchange.delete(
+                await retention.stale_states(await exchange.keys(layout.BLOBS_STATES))
+            )

@@ -1,0 +1,102 @@
+"""Reads a committed version of a fragment, either in full or as an older version plus updates.
+
+With incremental commits, the parameters that a round's record names are usually not stored. They
+are rebuilt from the last full version (``RoundRecord.whole``) and the updates since. Every node
+computes the same bytes, and checks them against the record's digest.
+"""
+
+from dataclasses import dataclass
+
+from gradientmail.backend.base import Backend
+from gradientmail.core.algorithm.outer import apply_update
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.payload import PayloadLayout
+from gradientmail.core.exchange.payload_cache import PayloadCache
+from gradientmail.core.exchange.records import Ref, RoundRecord
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.errors import PayloadCorrupt
+from gradientmail.mailbox.download import Download
+from gradientmail.node.run import Fragment, Run, arrays_over, payload_arrays
+from gradientmail.utils.clock import Offload
+
+
+class Missing(PayloadCorrupt):
+    """A commit's payload is not in the mailbox, perhaps because garbage collection deleted it."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"{key} is missing from the mailbox")
+
+
+@dataclass(frozen=True, slots=True)
+class CommitReader:
+    """Reads a commit's parameters from the mailbox, adding up incremental commits where it must.
+
+    Each method raises ``Missing``, or ``PayloadCorrupt`` with the key of a damaged object.
+    """
+
+    run: Run
+    exchange: Exchange
+    payloads: PayloadCache
+    backend: Backend
+    offload: Offload
+
+    async def read(
+        self, fragment: Fragment, record: RoundRecord | None, download: Download | None = None
+    ) -> Payload:
+        """The parameters that ``record`` committed; without one, the initial parameters."""
+        base = record
+        if record and self.run.storage.base(record.version, record.whole) < record.version:
+            base = await self._record(fragment, record.whole) if record.whole else None
+        ref = self.run.manifest.init[fragment.index] if base is None else base.theta
+        if record is None or base is record:
+            return await self._fetch(ref, fragment.theta, download)
+        theta = self._fetch(ref, fragment.theta, download)  # only ``advance`` holds the payload
+        return await self.advance(record, record.whole, await theta)
+
+    async def advance(self, record: RoundRecord, version: int, theta: Payload) -> Payload:
+        """The parameters of ``record``, from ``theta`` of an older ``version``."""
+        fragment = self.run.fragments[record.fragment]
+        for later in range(version + 1, record.version + 1):
+            commit = record if later == record.version else await self._record(fragment, later)
+            if commit.update is None or fragment.update is None:
+                raise PayloadCorrupt(f"{commit.key} names no update")
+            update = await self._fetch(commit.update.payload, fragment.update)
+            buffer = await self.offload(self._sum, fragment, theta, update)
+            theta = Payload(commit.theta, buffer, fragment.theta.slots)
+        if (
+            not record.update
+            or await self.payloads.sha256(theta.buffer) != record.update.theta_digest
+        ):
+            raise PayloadCorrupt(f"the updates do not lead to the parameters of {record.key}")
+        return self.payloads.hold(record.theta, theta.buffer, fragment.theta)
+
+    async def _record(self, fragment: Fragment, version: int) -> RoundRecord:
+        round_number = self.run.schedule.round_of(fragment.index, version)
+        record = await self.exchange.readable_round(round_number)
+        if record is None:
+            raise PayloadCorrupt(f"{layout.round_key(round_number)} is missing or damaged")
+        return record
+
+    async def _fetch(
+        self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
+    ) -> Payload:
+        payload = await self.payloads.fetch_surely(ref, payload_layout, download)
+        if payload is None:
+            raise Missing(ref.key)
+        return payload
+
+    def _sum(self, fragment: Fragment, base: Payload, update: Payload) -> memoryview:
+        backend = self.backend
+        take = self.payloads.take
+        buffer = fragment.theta.blank(take)
+        apply_update(
+            backend,
+            fragment.specs,
+            payload_arrays(backend, base),
+            payload_arrays(backend, update),
+            self.run.algorithm.commit_dtype,
+            arrays_over(backend, buffer, fragment.theta),
+            take,
+        )
+        return buffer

@@ -1,0 +1,58 @@
+"""Decides where a node keeps the tensors that it uploads, downloads and merges (the payloads).
+
+``Memory`` keeps them in RAM. Its subclass ``Scratch`` in ``scratch/folder.py`` saves RAM by putting
+them into files. No method raises if a disk fails: the payload then stays in RAM.
+"""
+
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.utils.buffers import Take
+
+HELD_BYTES = 16 * 2**20
+
+
+def deltas_in_memory(delta: float, fp32: float) -> tuple[int, int]:
+    """How many of a round's deltas the aggregator holds in RAM, and how many it downloads at once.
+
+    It holds two, or as many as fit into 16 MiB or a float32 fragment. It sets the rest aside.
+    """
+    held = max(int(max(HELD_BYTES, fp32) // max(delta, 1)), 2)
+    return held, min(held // 2, 32)
+
+
+class Memory:
+    """Provides the buffers for a node's payloads, in RAM. The subclass ``Scratch`` uses files.
+
+    All methods except ``take`` run on the background thread.
+    """
+
+    def __init__(self, take: Take) -> None:
+        self._take = take
+
+    def take(self, nbytes: int) -> memoryview:
+        """A buffer for the work of one round. This may block, so call it from a worker thread."""
+        return self._take(nbytes)
+
+    async def blank(self, nbytes: int) -> memoryview | None:
+        """Return a buffer that outlives its round, or None if a buffer from ``take`` will do."""
+        del nbytes
+        return None
+
+    async def set_aside(self, payload: Payload) -> bool:
+        """Offload a payload that is not needed for a while. Return False if offloading failed.
+
+        The payload may get another ``buffer``. Views of the old one stay valid.
+        """
+        del payload
+        return True
+
+    async def page_in(self, buffer: memoryview, *, write: bool = False) -> bool:
+        """Prepare ``buffer`` for use. If this returns False, it is lost and must not be used."""
+        del buffer, write
+        return True
+
+    async def copy(self, buffer: memoryview) -> memoryview:
+        """Like ``set_aside``, but for raw bytes. Returns the buffer that now holds them."""
+        return buffer
+
+    def trim(self) -> None:
+        """Release what ``take`` holds for reuse."""

@@ -1,0 +1,120 @@
+"""Tracks which nodes (learners) take part in the run, and reports those that join or leave.
+
+A process that is killed leaves its lease behind. A node that joins later cannot tell the lease's
+age, so its owner counts as *live* until the lease times out. If the lease looks abandoned, it is
+*left over*: rounds still wait for its owner, but the log and ``batch_size`` ignore it.
+"""
+
+import math
+from collections.abc import Callable, Collection, Iterable
+
+from gradientmail.core.exchange import layout, node_ids
+from gradientmail.core.exchange.lease_book import LeaseBook, kept_seconds
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.events import Event, LearnerAppeared, LearnerLeft, LearnerLost, LeasesLeftOver
+from gradientmail.events.base import of_each
+
+
+class Roster:
+    """The run's live nodes, as one node knows them from the leases.
+
+    It emits an event when a node joins, leaves or is lost, and does no I/O. Used on the background
+    thread.
+    """
+
+    def __init__(self, learner: str, lease_timeout: float, emit: Callable[[Event], None]) -> None:
+        """``learner`` is this node's id. It counts as live, unless it is a dedicated aggregator."""
+        self._learner = learner
+        self._lease_timeout = lease_timeout
+        self._emit = emit
+        self.book = LeaseBook(lease_timeout)
+        self.out = frozenset[str]()
+        """The nodes removed by ``gradientmail stop --node``. The others count them as gone."""
+        self.is_out = False
+        """Whether ``gradientmail stop --node`` has removed this node."""
+        self._holders = frozenset({learner})
+        """All nodes whose leases have not timed out."""
+        self.live = frozenset[str]() if node_ids.is_merger(learner) else self._holders
+        """The learners whose leases have not timed out, without dedicated aggregators (mergers)."""
+        self.present = self.live
+        """The live learners, without those whose leases are left over."""
+        self.others: tuple[str, ...] = ()
+        """The live learners but this one, sorted."""
+        self.next_expiry = math.inf
+        """The time at which the first lease of another node may expire."""
+        self._left_over: dict[str, int | None] = {}
+        """By learner, the newest heartbeat of each leftover lease."""
+
+    def find_left_over(self, keys: Iterable[str], records: Collection[RoundRecord]) -> None:
+        """Find the leases that are not new, and whose learners are in none of the last rounds.
+
+        A lease is new if its number directly follows the one that garbage collection has noted (see
+        ``exchange/lease.py``).
+        """
+        known = {part.learner for record in records for part in record.participants}
+        known |= {node for record in records for node, _ in record.rejected} | {self._learner}
+        first_beat = max((layout.parse_swept_key(key) or 0 for key in keys), default=0) + 1
+        beats = {
+            node: self.book.newest_beat(node)
+            for node in self.book.live()
+            if node not in known and not node_ids.is_merger(node)
+        }
+        self._left_over = {
+            node: beat for node, beat in beats.items() if records and (beat or 0) > first_beat
+        }
+        if self._left_over:
+            self._emit(LeasesLeftOver(learners=tuple(sorted(self._left_over))))
+
+    def update(self) -> bool:
+        """Update from the lease ``book`` and ``out``. Return whether a node has joined or left."""
+        expiries = {
+            node: expiry for node, expiry in self.book.live().items() if node not in self.out
+        }
+        was_out = self.is_out
+        self.is_out = self._learner in self.out
+        expiries.pop(self._learner, None)
+        self.next_expiry = min(expiries.values(), default=math.inf)
+        old = self._left_over.items()
+        self._left_over = {node: beat for node, beat in old if self.book.newest_beat(node) == beat}
+        holders = frozenset({*expiries, self._learner})
+        live = frozenset(node for node in holders if not node_ids.is_merger(node))
+        has_changed = holders != self._holders
+        present = live.difference(self._left_over)
+        self._report_changes(present)
+        self._holders = holders
+        self.live = live
+        self.present = present
+        self.others = tuple(sorted(live - {self._learner}))
+        return has_changed or self.is_out != was_out
+
+    def lives(self, node: str | None) -> bool:
+        """Whether a learner or a merger holds a lease that has not timed out."""
+        return node in self._holders
+
+    def merger_beats(self) -> dict[str, int | None]:
+        """Return the newest heartbeat of each live merger."""
+        return {node: self.book.newest_beat(node) for node in self._holders - self.live}
+
+    def observe_round(self, record: RoundRecord) -> None:
+        """Note a round's learners, whose leases are evidently not left over."""
+        if not self._left_over:
+            return
+        for part in record.participants:
+            self._left_over.pop(part.learner, None)
+
+    def silent_beats(self) -> list[str]:
+        """Return the keys of other nodes' heartbeats that are old enough to delete."""
+        own = layout.beats_prefix(self._learner)
+        silent = self.book.silent(kept_seconds(self._lease_timeout))
+        return [key for key in silent if not key.startswith(own)]
+
+    def _report_changes(self, present: frozenset[str]) -> None:
+        gone = self.present - present
+        lost = {node for node in gone - self.out if self.book.newest_beat(node) is not None}
+        for kind, learners in (
+            (LearnerAppeared, sorted(present - self.present)),
+            (LearnerLost, sorted(lost)),
+            (LearnerLeft, sorted(gone - lost)),
+        ):
+            for event in of_each(kind, learners):
+                self._emit(event)

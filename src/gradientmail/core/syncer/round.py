@@ -1,0 +1,150 @@
+"""One round of the protocol, from the aggregator's side. Start reading here.
+
+The model is cut into F fragments. Round r exchanges fragment ``r mod F``, and makes its next
+version. Nodes share only a mailbox, in which an object is created once and never changed.
+
+Every node trains without waiting. When round r is due, its learner copies the fragment
+(``node/learner/snapshots.py``). In the background the node uploads its pseudo-gradient (delta),
+the last commit minus that copy, and then creates a small *snapshot record* that names it
+(``publisher.py``).
+
+The node that holds the newest claim on the round is the aggregator (``aggregation/election.py``).
+It *closes* the round, in the four stages of ``close_round``:
+
+1. **Collect.** It checks and downloads each snapshot as it appears. Once it has a quorum, it waits
+   a grace period for the other live nodes (``aggregation/quorum.py``).
+2. **Merge.** It combines the pseudo-gradients, and takes one outer step from the fragment's last
+   version.
+3. **Store.** It uploads the result, under keys that hold its hash. No node reads it yet.
+4. **Record.** It creates the round's record, which names the result and the snapshots that made it.
+   This one write is the commit. If two nodes close the same round, the first record counts, and
+   the other node deletes what it has stored.
+
+Every node polls for that record, downloads the new version (``fetcher.py``), and writes it into
+its model at the next step (``node/learner/aligner.py``). Meanwhile the aggregator claims round
+r + 1, and deletes what the run no longer needs (``aggregation/aggregator.py``).
+
+A node keeps training after its snapshot, and retains a fraction of those steps: the *carry*.
+When it leaves, it *flushes*: it sends a *final* snapshot of each fragment, without waiting until
+they are due. In step 1, outlier clipping scales down a pseudo-gradient whose norm is too large.
+
+An aggregator may die after any write. Until the record exists the snapshots stay in the mailbox,
+so the node that takes over closes the round again from step 1.
+
+The rounds go on until a node has left with the run's result (``polling/run_end.py``).
+"""
+
+from collections.abc import AsyncGenerator
+from enum import Enum, auto
+from typing import NamedTuple
+
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.aggregation.election import RoundClaim
+from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
+from gradientmail.core.syncer.aggregation.quorum import SnapshotWaiter
+from gradientmail.core.syncer.aggregation.round_record import (
+    CollectedRound,
+    committed,
+    record_of,
+    time_next_rounds,
+)
+from gradientmail.core.syncer.aggregation.update_rule import compute, history_of
+from gradientmail.core.syncer.commits import Commits
+from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.own_deltas import OwnDeltas
+from gradientmail.core.syncer.polling.identity import RunIdentity
+from gradientmail.events import RoundSuperseded
+from gradientmail.features.timing.controller import PeriodController
+
+
+class RoundParts(NamedTuple):
+    """The components that ``close_round`` needs, which an aggregator reuses from round to round."""
+
+    waiter: SnapshotWaiter
+    controller: PeriodController
+    outer_state: OuterStateCache
+    own_deltas: OwnDeltas
+    commits: Commits
+    identity: RunIdentity
+
+
+class Stage(Enum):
+    """The stage of the aggregator's work on a round that ``close_round`` is about to begin."""
+
+    COLLECT = auto()
+    MERGE = auto()
+    STORE = auto()
+    """Includes writing the record."""
+
+
+class Commit(NamedTuple):
+    """A round that this node has committed: its record, the new parameters, and the snapshots."""
+
+    record: RoundRecord
+    theta: Payload
+    collected: CollectedRound
+
+
+async def close_round(
+    context: Context, parts: RoundParts, claim: RoundClaim
+) -> AsyncGenerator[Stage | Commit]:
+    """Collect, merge, store and record the claimed round, and yield its ``Commit`` last.
+
+    It yields no ``Commit`` if another node commits the round first, or if this node stops. It also
+    yields before each ``Stage``, so that a ``Pipeline`` can work on the next rounds meanwhile.
+    """
+    number = claim.round
+    commit_log = context.poller.commit_log
+
+    # 1. Collect. Meanwhile, load the fragment's last version and its momentum.
+    collector = Collector(context, number)
+    async with parts.outer_state.loading(number):
+        yield Stage.COLLECT
+        waited = await parts.waiter.collect(collector)
+        if waited is None or not await parts.outer_state.is_loaded():
+            return  # another node has committed the round, or this one stops
+
+    # 2. Merge. It consumes the old outer state, even if it fails.
+    yield Stage.MERGE
+    began = context.clock.now()
+    history = history_of(context, collector)
+    step = await context.offload(compute, context, collector, parts.outer_state.pop(), history)
+    collector.release()
+    parts.own_deltas.cached.pop(number, None)
+    merge_seconds = context.clock.now() - began
+
+    # 3. Store
+    yield Stage.STORE
+    began = context.clock.now() - merge_seconds  # leaves out the wait for the round before
+    next_rounds = time_next_rounds(context, parts.controller, collector)
+    collected = CollectedRound(collector, claim.attempt, waited, next_rounds)
+    stored = await parts.commits.store(number, step)
+
+    # 4. Record
+    ours = record_of(context, collected, step, stored)
+    if not await parts.identity.confirm(commit_log.history.get(number - 1)):
+        return  # the run was deleted, and the mailbox holds another one
+    record = await context.poller.ending.commit(ours)
+    if record is None:  # a node has left with the run's result
+        await context.exchange.delete(sorted(_payload_keys(ours)))
+        return
+    if commit_log.next_round == number:
+        commit_log.advance(record)
+    if unused := _payload_keys(ours) - _payload_keys(record):  # another aggregator was first
+        context.emit(RoundSuperseded(round=number))
+        await context.exchange.delete(sorted(unused))
+        return
+
+    # The record may be another aggregator's, with the same payloads as ours but more snapshots.
+    sync_seconds = context.clock.now() - began
+    context.measurements.committed(sync_seconds)
+    parts.own_deltas.release_before(number + 1)
+    parts.outer_state.put(record, stored.theta, stored.outer)
+    context.emit(committed(record, sync_seconds))
+    yield Commit(record, stored.theta, collected)
+
+
+def _payload_keys(record: RoundRecord) -> set[str]:
+    return {ref.key for ref in record.payloads}

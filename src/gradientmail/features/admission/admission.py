@@ -1,0 +1,295 @@
+"""Lets a node into its run only if it trains the run's job, and keeps that job's description.
+
+The run's creator describes the job. Each later node is compared with that description, before it
+takes a lease. A script may pass its loop or its data only after joining, and those parts are then
+compared in the same way, before its first step.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from gradientmail.backend.base import Parameters
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.syncer.polling.run_poller import RunPoller
+from gradientmail.errors import RunConfigMismatch
+from gradientmail.events.reporting import inform
+from gradientmail.features.admission import upgrade
+from gradientmail.features.admission.comparison import RATES, Difference, differences, distinct
+from gradientmail.features.admission.frozen import describe_frozen, other_base
+from gradientmail.features.admission.jobs import Job, JobLog, Revision, Settings, early_stop
+from gradientmail.features.admission.liveness import Liveness
+from gradientmail.features.admission.reached_rates import mark_of
+from gradientmail.features.admission.refusals import MOST_SHOWN, Refusals
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.sharding.catalog import Catalog
+from gradientmail.features.sharding.recognizer import has_several_data_sets
+from gradientmail.node.run import Run
+from gradientmail.utils.project_sources import project_sources
+
+LATE = "late"
+"""A private value of the argument ``restart``: see ``session/lateness.py``."""
+SEEDS = ("trainer.seed", "trainer.data_seed")
+"""Nodes may have seeds of their own. They only show that one process has begun a second trial."""
+
+_joined = set[tuple[str, str]]()
+"""The ids of the runs that this process has joined, each with its node's name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """What a training loop or a trainer's callback says about its job."""
+
+    describe: Callable[[int, bool], Job] = lambda _ranks, _has_length: Job()
+    """Gets the node's ranks, and whether the run has a length. Only the first rank calls it."""
+    early_stopping: Settings = field(default_factory=dict)
+    """The settings of the trainer's early stopping, if an earlier stop by them is to hold."""
+    data_name: str = ""
+    hint: str = ""
+    """How the script can tell its batching, if it has not."""
+    in_use: Settings = field(default_factory=dict)
+    """The values that the optimizers hold. A checkpoint may have replaced the script's."""
+    rates: Callable[[], Sequence[float]] | None = None
+    """Returns the current learning rates, if the script may build its optimizer from saved ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Intent:
+    """The arguments ``restart`` and ``changes`` of ``Session``."""
+
+    is_restart: bool = False
+    changes: tuple[str, ...] = ()
+    has_seen_unfinished: bool = False
+
+    @classmethod
+    def checked(cls, restart: object, changes: object) -> "Intent":
+        """Raise ``TypeError`` for an argument of the wrong kind."""
+        if not isinstance(restart, bool) and restart != LATE:
+            raise TypeError(f"restart must be True or False, not {restart!r}")
+        names = tuple(changes) if isinstance(changes, (list, tuple, set)) else (changes,)
+        if not all(isinstance(name, str) for name in names):
+            raise TypeError(f'changes must be names of settings, such as ["lr"], not {changes!r}')
+        return cls(restart is True, tuple(map(str, names)), restart == LATE)
+
+
+class Admission:
+    """Compares one node with its run's job. Each method raises ``RunConfigMismatch`` to refuse it.
+
+    Used on the first rank. The coroutines run on the background thread.
+    """
+
+    def __init__(
+        self,
+        statement: Statement,
+        intent: Intent,
+        parameters: Parameters,
+        *,
+        address: str,
+        learner: str,
+        ranks: int,
+    ) -> None:
+        """Make it before the model gets the run's weights."""
+        self._statement = statement
+        self._intent = intent
+        self._address = address
+        self._learner = learner
+        self._ranks = ranks
+        self._frozen = describe_frozen(parameters)
+        self._sources = project_sources()
+        self._own: dict[bool, Job] = {}
+        """The node's job, by whether the run has a length."""
+        self.job = Job()
+        """The run's description, once the node is admitted."""
+        self.has_described = False
+        """Whether this node has given the run its first description."""
+        self.has_stopped_early = False
+        """Whether early stopping has ended the job before this node joined."""
+
+    def job_of(self, statement: Statement, algorithm: DiLoCo) -> Job:
+        """Return what ``statement`` says in a run with these options. It may read some data."""
+        return statement.describe(self._ranks, algorithm.total_samples is not None)
+
+    def describe(self, algorithm: DiLoCo) -> Revision:
+        """Describe the node's job in a run with these options. Call it on the training thread."""
+        has_length = algorithm.total_samples is not None
+        if has_length not in self._own:
+            job = self.job_of(self._statement, algorithm)
+            code: dict[str, tuple[str, ...]] = {
+                module: (source.digest,) for module, source in self._sources.items()
+            }
+            self._own[has_length] = replace(job, frozen=self._frozen, code=code)
+        return Revision(job=self._own[has_length], learner=self._learner)
+
+    async def admit(self, exchange: Exchange, run: Run, poller: RunPoller, *, is_new: bool) -> None:
+        """Compare what ``describe`` has returned. The run ``is_new`` if the node first saw none."""
+        self._exchange = exchange
+        self._run = run
+        self._poller = poller
+        self._log = JobLog(exchange.mailbox, exchange.run_id)
+        statement = self._statement
+        self._statement = Statement()  # it holds the script's objects
+        total = run.algorithm.total_samples
+        self._is_finished = total is not None and (
+            poller.ending.is_due or await exchange.mailbox.get(layout.END) is not None
+        )
+        self._refusals = Refusals(self._address, total, self._is_finished)
+        self._is_back = (exchange.run_id, self._learner) in _joined
+        is_late = (is_new or self._intent.has_seen_unfinished) and not self._is_back
+        may_load = is_late or self._intent.is_restart
+        await self._compare(self._own[total is not None], statement, may_load=may_load)
+        _joined.add((exchange.run_id, self._learner))
+
+    async def compare_more(self, own: Job, statement: Statement, *, has_stepped: bool) -> None:
+        """After ``admit``, compare a part of the job that the script has passed only now."""
+        try:
+            if own != Job():
+                await self._compare(own, statement, may_load=True)
+        except RunConfigMismatch as error:
+            is_only_data = own == Job(data=own.data)
+            if has_stepped:
+                inform(f"this node has begun to train, and goes on, although {error}")
+            elif not (is_only_data and await has_several_data_sets(self._exchange.mailbox)):
+                raise
+
+    async def _compare(self, own: Job, statement: Statement, *, may_load: bool) -> None:
+        """Compare ``own`` with the description. Store what it adds to that, or changes.
+
+        Unless the node ``may_load`` a finished run's model, such a run refuses it.
+        """
+        mailbox = self._exchange.mailbox
+        await self._refuse_undone_changes(own, statement.in_use)
+        while True:
+            stored = await self._log.newest()
+            known = [stored] if stored else await upgrade.descriptions(mailbox, self._run.manifest)
+            described = min(known, key=lambda each: len(differences(own, each.job)))
+            stated, others = await self._judge(own, described.job, statement)
+            early_stops = () if stated else described.early_stops
+            last_round = self._poller.next_round - 1
+            stop = early_stop(last_round, statement.early_stopping, statement.data_name)
+            self.has_stopped_early |= stop in early_stops and not self._is_finished
+            if (self._is_finished or self.has_stopped_early) and not may_load:
+                raise self._refusals.too_late()
+            others += await self._edits(own, described.job, is_stated=bool(stated))
+            self.job = _revised(described.job, own, stated, is_first=stored is None)
+            variations = {
+                each.name: f"is {each.own} on {self._learner}, and {each.theirs} in the run"
+                for each in others
+            }
+            self.job = replace(self.job, variations=variations | self.job.variations)
+            changes = list(dict.fromkeys(each.as_change() for each in distinct(stated)))
+            if self._is_finished or (stored and self.job == stored.job):
+                break
+            if stated:  # the node stores them again, and leaves no stale ones if it dies before
+                has_other_base = any(each.part == "frozen" for each in stated)
+                constants = [layout.CONSTANTS] if has_other_base else []
+                await self._exchange.delete([layout.MODEL_FILES, *constants])
+            revision = Revision(
+                job=self.job,
+                learner=self._learner,
+                round=self._poller.next_round,
+                at=time.time(),
+                changes=tuple(changes),
+                early_stops=early_stops,
+            )
+            if await self._log.append(revision):
+                self.has_described |= stored is None
+                break
+        if changes and not self._is_finished:
+            inform(f"this node has changed the run's job: {', '.join(changes)}")
+        if others:
+            shown = "; ".join(map(str, distinct(others)[:MOST_SHOWN]))
+            inform(f"this node trains the run's job, although {shown}")
+
+    async def _judge(
+        self, own: Job, run: Job, statement: Statement
+    ) -> tuple[list[Difference], list[Difference]]:
+        """Return the differences that the script has stated, and those that refuse no node."""
+        found = differences(own, run)
+        frozen = await other_base(
+            own,
+            run,
+            self._exchange,
+            self._run.manifest,
+            self._poller.commit_log,
+            is_restart=self._intent.is_restart and "frozen" not in self._intent.changes,
+        )
+        found += [Difference("frozen", f"frozen.{name}", "", "") for name in frozen]
+        if self._is_finished and self._is_back:
+            found = [
+                each._replace(part="settings") if each.name in SEEDS else each for each in found
+            ]
+        named = [each for each in found if each.is_among(self._intent.changes)]
+        stated = [each for each in found if each in named or any(map(each.repeats, named))]
+        if self._is_finished:  # it is too late to change how the model is trained
+            stated = [each for each in stated if each.part == "frozen"]
+        rest = [each for each in found if each not in stated]
+        others = [each for each in rest if each.part == "other" or await self._reached(each, run)]
+        if refused := [each for each in rest if each not in others]:
+            raise self._refusals.other_job(refused, statement.hint)
+        if self._is_finished and (names := {statement.data_name, *own.data} - {""}):
+            read = {entry.data.name for entry in await Catalog(self._exchange.mailbox).read()}
+            if unread := names - read:
+                raise self._refusals.unread_data(min(unread))
+        return stated, others
+
+    async def _reached(self, difference: Difference, run: Job) -> bool:
+        """Whether the node's value is a learning rate that the run has itself reached."""
+        with suppress(ValueError):
+            if difference.short_name in RATES:
+                return await self._log.has_mark(mark_of(run, float(difference.own)))
+        return False
+
+    async def _edits(self, own: Job, run: Job, *, is_stated: bool) -> list[Difference]:
+        """Return the source files that are new to the run. Raise unless something explains them."""
+        edited = [
+            name for name, (code,) in own.code.items() if code not in run.code.get(name, [code])
+        ]
+        is_meant = self._intent.is_restart or is_stated or "data" in self._intent.changes
+        if edited and not is_meant:
+            liveness = Liveness(self._exchange)
+            await liveness.ignore_dead(self._learner)
+            if self._is_finished or not await liveness.watch():
+                raise self._refusals.edited([self._sources[name].path for name in edited])
+        return [
+            Difference("other", f"the code of {name}", own.code[name][0], run.code[name][-1])
+            for name in edited
+        ]
+
+    async def _refuse_undone_changes(self, own: Job, in_use: Settings) -> None:
+        """Raise if the node states a change, but would train with a value that the job had."""
+        for name, value in in_use.items():
+            change = Difference("settings", name, own.settings.get(name, value), value)
+            if change.own == value or not change.is_among(self._intent.changes):
+                continue
+            revisions = [await self._log.read(key) for key in await self._log.keys()]
+            if any(each and each.job.settings.get(name) == value for each in revisions):
+                raise RunConfigMismatch(
+                    f"this node changes {name} to {change.own}, but its optimizer has the former "
+                    f"value {value}, since load_state_dict restores that from a checkpoint. Start "
+                    "the node without loading the optimizer and the scheduler"
+                )
+
+
+def _revised(run: Job, own: Job, stated: list[Difference], *, is_first: bool) -> Job:
+    """Return the description with the parts that only ``own`` has, and its ``stated`` changes.
+
+    Settings are taken whole, since they suit one batching.
+    """
+    parts = {each.part for each in stated}
+    is_changed = bool(parts - {"frozen"})
+    base = own if own.settings and (is_first or is_changed or not run.settings) else run
+    if base is own and not (own.epochs or own.steps):  # a node that leaves the length to the run
+        base = replace(own, epochs=run.epochs, steps=run.steps * (own.batching == run.batching))
+    code = {
+        module: tuple(dict.fromkeys((*run.code.get(module, ()), *versions)))
+        for module, versions in own.code.items()
+    }
+    return replace(
+        base,
+        data=run.data | own.data if "data" in parts else own.data | run.data,
+        frozen=own.frozen if "frozen" in parts else run.frozen or own.frozen,
+        code=run.code | code,
+        variations=run.variations,
+    )

@@ -1,0 +1,95 @@
+"""The errors with which a run refuses a node. Each says how to continue."""
+
+import shlex
+from dataclasses import dataclass
+
+from gradientmail.errors import RunConfigMismatch
+from gradientmail.events.base import shown_names
+from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
+from gradientmail.events.texts import one_line
+from gradientmail.features.admission.comparison import Difference, distinct
+from gradientmail.features.sharding.differences import DATA_ADVICE
+
+MOST_SHOWN = 8
+"""An error lists at most this many differences."""
+REDRAWN = "If the script draws them at random, pass restart=True to load those that the run holds."
+
+
+@dataclass(frozen=True, slots=True)
+class Refusals:
+    """Words the errors for one run."""
+
+    address: str
+    total_samples: int | None
+    is_finished: bool
+
+    def other_job(self, found: list[Difference], hint: str) -> RunConfigMismatch:
+        """The node has these differences. ``hint`` says how a script can state its batching."""
+        found = distinct(found)
+        parts = {each.part for each in found}
+        lines = [f"  {one_line(str(each))}" for each in found[:MOST_SHOWN]]
+        if len(found) > MOST_SHOWN:
+            lines.append(f"  ... and {len(found) - MOST_SHOWN} more")
+        if "data" in parts:
+            lines.append(as_user_writes(DATA_ADVICE))
+        elif hint and any(each.may_scale or each.part == "length" for each in found):
+            lines.append(hint)
+        if "frozen" in parts:
+            lines.append("Load the same frozen weights on all nodes, or create them with one seed.")
+            lines.append(as_user_writes(REDRAWN))
+        if "length" not in parts and (parts == {"frozen"} or not self.is_finished):
+            argument = changes_as_user_writes(dict.fromkeys(each.short_name for each in found))
+            lines.append(f"To continue the run with this node's values, pass {argument}.")
+        elif not self.is_finished:
+            lines.append("To continue the run, use its values: its length is fixed.")
+        lines.append("For a new job, use a new address.")
+        if self.is_finished or "length" in parts:
+            lines.append(self._fork_advice())
+        return self._error("belongs to another job:", *lines)
+
+    def edited(self, files: list[str]) -> RunConfigMismatch:
+        """No node has trained in the run with the code in these files."""
+        return self._error(
+            f"was trained with other code: {shown_names(files)} has been edited since.",
+            "If the edit changes the training, use a new address, so that it starts over.",
+            as_user_writes("If this is the same job, pass restart=True to continue the run."),
+        )
+
+    def too_late(self) -> RunConfigMismatch:
+        """The run is finished or has stopped early, and the node has not seen it unfinished."""
+        state = "is finished" if self.is_finished else "has stopped early"
+        go_on = as_user_writes("To train on, raise the patience, or pass resume=False.")
+        restart = as_user_writes("restart=True")
+        return self._error(
+            f"{state}, so this script would train nothing, and get the old model.",
+            "For a new or edited job, use a new address.",
+            f"To get the run's model: {self._command('export')} model.safetensors",
+            self._fork_advice() if self.is_finished else go_on,
+            f"If this is a late or restarted node of the same job, pass {restart}. It then loads "
+            "the final model.",
+        )
+
+    def unread_data(self, name: str) -> RunConfigMismatch:
+        """The run is finished without the node's named data."""
+        return self._error(
+            f"is finished, and its model was never trained on this node's data {name!r}.",
+            "To train on all data together, start all nodes again with a new address.",
+            self._fork_advice(),
+        )
+
+    def _error(self, headline: str, *lines: str) -> RunConfigMismatch:
+        where = f"the run at {self.address or 'this address'}"
+        return RunConfigMismatch("\n".join([f"{where} {headline}", *lines]))
+
+    def _command(self, name: str) -> str:
+        argument = shlex.quote(self.address) if self.address else "<this run's address>"
+        return f"gradientmail {name} {argument}"
+
+    def _fork_advice(self) -> str:
+        command = f"{self._command('fork')} <a new address>"
+        advice = f"To start a new job from the run's model, make a fork: {command} --new-job"
+        if total := self.total_samples:
+            advice += (
+                f"\nTo lengthen the run's job of {total} samples: {command} --set total_samples=N"
+            )
+        return advice

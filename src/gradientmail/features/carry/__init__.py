@@ -1,0 +1,1 @@
+"""Lets a node keep a share of the steps that it made while its commit was under way."""

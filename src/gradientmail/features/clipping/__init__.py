@@ -1,0 +1,1 @@
+"""Outlier clipping, which keeps one node from corrupting the model."""

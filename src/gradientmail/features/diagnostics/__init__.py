@@ -1,0 +1,1 @@
+"""Warnings, progress reports and measurements for people. None of them changes a run."""

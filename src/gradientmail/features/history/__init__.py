@@ -1,0 +1,1 @@
+"""The older models that a run keeps, for ``export`` and ``fork``."""

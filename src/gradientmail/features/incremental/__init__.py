@@ -1,0 +1,1 @@
+"""Incremental commits, which store a quantized update instead of the whole fragment."""

@@ -1,0 +1,1 @@
+"""Further merge rules, and the merging of clipped deltas, slices and buffers."""

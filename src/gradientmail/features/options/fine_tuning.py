@@ -1,0 +1,114 @@
+"""Tells a fine-tuning from the training of a new model, by the weights that a run starts from.
+
+A run is a *fine-tuning* if it trains adapters or a head beside a frozen base, or if its matrices
+have been trained before. The rows of a new matrix are drawn independently, and training correlates
+them. For independent rows of ``n`` elements, ``n·cos²`` has a mean of 1, and its variance is at
+most 2.
+"""
+
+import itertools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from random import Random
+from statistics import fmean
+
+from gradientmail.backend.base import Array, Backend
+from gradientmail.features.merging.spectral import matrix_shape
+from gradientmail.utils.schema import TensorSpec
+from gradientmail.utils.slices import byte_offset, whole_of, whole_schema
+
+FROZEN = 2
+"""Frozen weights must outnumber the added ones this many times. A moving average only doubles."""
+UNFROZEN = 4
+"""Adapters may be trained with this many large matrices of the base, such as its embedding and its
+head. If those are pretrained, they do not count as added weights."""
+NARROW = 5
+"""An adapter's matrix has this many times as many inputs as outputs, or the reverse."""
+ADAPTERS = 2 / 3
+"""Over this share of the matrices must be narrow. One that begins as zero also stands for its
+partner. A new model beside a frozen teacher has fewer."""
+HEAD_MATRICES = 4
+HEAD_FROZEN = 20
+"""A head or projector has few matrices and no kernels, and its base is this many times as large."""
+MATRICES = 24
+ROWS = 48
+COLUMNS = 512
+"""Only a corner of this many rows and columns is read, in a sample of this many matrices."""
+FEWEST = 8
+"""A matrix with fewer rows or columns shows nothing."""
+SIGMAS = 6
+"""Rows are correlated if their mean ``n·cos²`` is this many standard errors above 1."""
+TRAINED = 0.25
+"""Over this share of the matrices must be correlated, since a new model may have a table of sines.
+In published language, speech and image models, more than half are."""
+
+
+def is_fine_tuning(backend: Backend, arrays: Mapping[TensorSpec, Array], frozen: int) -> bool:
+    """Whether a run of these tensors and slices, plus ``frozen`` weights, is a fine-tuning job."""
+    matrices = [spec for spec in whole_schema(arrays) if min(matrix_shape(spec.shape)) >= FEWEST]
+    is_trained = partial(_is_trained, backend, arrays)
+    if frozen:
+        largest = sorted(matrices, key=lambda matrix: matrix.count)[-UNFROZEN:]
+        of_base = sum(matrix.count for matrix in largest if is_trained(matrix))
+        added = sum(spec.count for spec in arrays) - of_base
+        if frozen > FROZEN * added and _are_adapters(backend, arrays):
+            return True
+        if frozen > HEAD_FROZEN * added and _is_head(matrices):
+            return True
+    sample = Random(0).sample(matrices, min(len(matrices), MATRICES))
+    verdicts = [verdict for verdict in map(is_trained, sample) if verdict is not None]
+    return sum(verdicts) > TRAINED * len(verdicts)
+
+
+def _is_trained(
+    backend: Backend, arrays: Mapping[TensorSpec, Array], matrix: TensorSpec
+) -> bool | None:
+    """Whether the rows of ``matrix`` are correlated; None if too few of them vary."""
+    corner = itertools.islice(_rows(backend, arrays, matrix), ROWS)
+    rows = [_centered_unit(row) for row in corner if min(row) < max(row)]
+    return _are_correlated(rows) if len(rows) >= FEWEST else None
+
+
+def _are_adapters(backend: Backend, arrays: Mapping[TensorSpec, Array]) -> bool:
+    """Whether these are no model of their own. Vectors alone never are."""
+    votes = dict[TensorSpec, int]()
+    for spec, array in arrays.items():
+        whole = whole_of(spec)
+        if min(matrix_shape(whole.shape)) > 1:
+            short, long = sorted(whole.shape)[-2:]  # of a kernel, these are usually the channels
+            votes[whole] = 2 if backend.sum_of_squares(array) == 0 else int(long >= NARROW * short)
+    return not votes or sum(votes.values()) > ADAPTERS * len(votes)
+
+
+def _is_head(matrices: Sequence[TensorSpec]) -> bool:
+    has_kernel = any(sum(size > 1 for size in matrix.shape) > 2 for matrix in matrices)
+    return len(matrices) <= HEAD_MATRICES and not has_kernel
+
+
+def _rows(
+    backend: Backend, arrays: Mapping[TensorSpec, Array], matrix: TensorSpec
+) -> Iterator[list[float]]:
+    """The first ``COLUMNS`` elements of each row of ``matrix``, which may be cut."""
+    _, width = matrix_shape(matrix.shape)
+    columns = min(width, COLUMNS)
+    buffer = memoryview(bytearray(4 * columns))
+    widened = backend.array(buffer, "F32", (columns,))
+    for spec in sorted((spec for spec in arrays if whole_of(spec) == matrix), key=byte_offset):
+        for start in range(0, spec.count, width):
+            row = backend.part(arrays[spec], start, start + columns)
+            backend.accumulate(widened, row, keep=0.0, scale=1.0)
+            yield list(buffer.cast("f"))
+
+
+def _centered_unit(row: Sequence[float]) -> list[float]:
+    mean = fmean(row)
+    centered = [value - mean for value in row]
+    norm = math.hypot(*centered)
+    return [value / norm for value in centered]
+
+
+def _are_correlated(rows: Sequence[Sequence[float]]) -> bool:
+    freedom = len(rows[0]) - 1  # the mean has taken one degree
+    squares = [freedom * math.sumprod(x, y) ** 2 for x, y in itertools.combinations(rows, 2)]
+    return fmean(squares) > 1 + SIGMAS * math.sqrt(2 / len(squares))

@@ -1,0 +1,1 @@
+"""Notices outages of the mailbox."""

@@ -1,0 +1,1 @@
+"""Reads the data positions and fingerprints that earlier releases have stored."""

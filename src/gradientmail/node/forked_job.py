@@ -1,0 +1,41 @@
+"""Turns what ``gradientmail fork --new-job`` has left in a mailbox into a run.
+
+That command stores the initial weights and a draft of the manifest. A manifest never changes, and
+only the job's first node knows its length, so that node completes the draft.
+"""
+
+from dataclasses import replace
+
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.records import MANIFEST_LIMIT, Manifest
+from gradientmail.core.syncer.run_creation import Counting
+from gradientmail.core.syncer.run_discovery import find_manifest
+from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.mailbox.base import get_at_most
+from gradientmail.node.run import read_run
+
+
+async def read_draft(exchange: Exchange) -> Manifest | None:
+    """Return the draft; None if the mailbox has none."""
+    data = await get_at_most(exchange.mailbox, layout.FORK_DRAFT, MANIFEST_LIMIT)
+    return None if data is None else Manifest.from_bytes(bytes(data))
+
+
+async def completed_draft(
+    exchange: Exchange, wanted: DiLoCo | None, counting: Counting
+) -> Manifest | None:
+    """Return the manifest for this node's job; None unless the mailbox has a draft."""
+    draft = await read_draft(exchange)
+    if draft is None:
+        return None
+    if manifest := await find_manifest(exchange):
+        return manifest
+    options = read_run(draft).algorithm
+    wanted = wanted or DiLoCo.auto()
+    total = options.total_samples or wanted.total_samples or counting.total
+    asked = (wanted.best_metric, wanted.best_mode) if wanted.best_metric else None
+    metric, mode = asked or counting.best or (options.best_metric, options.best_mode)
+    options = replace(options, total_samples=total, best_metric=metric, best_mode=mode)
+    algorithm = options.to_json(has_buffers=bool(draft.averaged))
+    return replace(draft, algorithm=algorithm, unit=counting.unit)
