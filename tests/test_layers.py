@@ -138,7 +138,7 @@ def test_the_environment_is_read_only_for_credentials() -> None:
     readers = in_all_files(attributes("environ", "environb", "getenv"))
     assert {reader for reader in readers if not reader.startswith("integrations/launch/")} == {
         "commands/base.py: environ",
-        "exchange/node_ids.py: environ",  # Slurm's ids, which name a node
+        "node/slurm.py: environ",  # Slurm's ids, which name a node
         "mailbox/cloud/azure.py: environ",
         "mailbox/redacting.py: environ",
         "session/lateness.py: environ",  # the rank, before there is a process group

@@ -22,14 +22,15 @@ import gradientmail as gm
 from gradientmail import backend as backends
 from gradientmail.backend.compiler import COMPILER
 from gradientmail.core.exchange import layout, node_ids
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import Beat, SnapshotRecord
+from gradientmail.core.exchange.records import Beat
 from gradientmail.core.exchange.sealing import PayloadBuffer
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.core.run import arrays_over
+from gradientmail.core.running_node import Executors
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.run import arrays_over, read_run
-from gradientmail.node.running_node import Executors
+from gradientmail.node.records import Exchange, SnapshotRecord
+from gradientmail.node.run import read_run
+from gradientmail.node.settings import Settings
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
 from gradientmail.utils.loop_thread import LoopThread

@@ -26,6 +26,7 @@ import gradientmail as gm
 from gradientmail import commands
 from gradientmail.core.exchange import layout
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
+from gradientmail.features.metrics.keys import EVALUATIONS_ALL, new_evaluations_key
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 
 FRAGMENTS = 8
@@ -55,7 +56,7 @@ def write_run(folder: Path, rounds: int) -> None:
         session.step(samples=BATCH, loss=5.0)
     record = json.loads((folder / layout.round_key(0)).read_bytes())
     participant = record["participants"][0] | {"steps": FRAGMENTS, "tokens": FRAGMENTS * BATCH}
-    (folder / layout.EVALUATIONS_ALL).mkdir(parents=True)
+    (folder / EVALUATIONS_ALL).mkdir(parents=True)
     random = Random(0)
     evaluations = []
     for number in range(rounds):
@@ -80,7 +81,7 @@ def write_run(folder: Path, rounds: int) -> None:
         if number % 10 == 0:
             rare = Evaluation("grad_norm", random.random(), random.choice(nodes), number, now)
             batch = json.dumps({"run": record["run"], "evaluations": [asdict(rare)]})
-            (folder / layout.new_evaluations_key(layout.EVALUATIONS_ALL)).write_text(batch)
+            (folder / new_evaluations_key(EVALUATIONS_ALL)).write_text(batch)
         if number % (rounds // 100) == 0:
             evaluations.append(Evaluation("eval_loss", loss, nodes[-1], number, now, "node"))
         if number == rounds - 1:

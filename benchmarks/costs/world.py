@@ -16,10 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.core.syncer.settings import Settings
 from gradientmail.events import Event
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.node.records import RoundRecord
+from gradientmail.node.settings import Settings
 
 sys.path.append(str(Path(__file__).parents[2]))
 from tests.simulator.store import Connection, SimulatedStore

@@ -12,7 +12,7 @@ from tests.simulator.world import SimulatedNode, Training
 import gradientmail as gm
 from fine_tuning.tasks import Task
 from fine_tuning.trainer import Trainer, shuffled_rows
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.node.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 
 KILLED_AT = 0.3

@@ -10,8 +10,8 @@ from unittest.mock import patch
 import numpy as np
 
 from gradientmail.backend import NumpyBackend
-from gradientmail.core.algorithm import merge_rules
 from gradientmail.core.exchange.sealing import PayloadBuffer
+from gradientmail.features.merging import rules
 from gradientmail.features.merging.spectral import flatten
 
 ARITHMETIC = {
@@ -54,7 +54,7 @@ def ignore(_: object) -> None:
 
 def timed_spectra() -> AbstractContextManager[object]:
     """Until the exit, flattening a spectrum takes time too. It is no method of a backend."""
-    return patch.object(merge_rules, "flatten", _flatten)
+    return patch.object(rules, "flatten", _flatten)
 
 
 def _flatten(buffer: memoryview, shape: tuple[int, ...], bound: float) -> None:

@@ -16,15 +16,16 @@ from tests.simulator.world import SimulatedNode, Training
 from gradientmail import DiLoCo, GradientMailError
 from gradientmail.commands.runs.bill import Prices
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import SEAL
-from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.core.syncer.settings import QUICK_POLL, Settings
+from gradientmail.core.running_node import Executors
+from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.events import Callback
+from gradientmail.features.job.seals import SEAL
 from gradientmail.features.options.auto import may_cut
 from gradientmail.features.timing.costs import EGRESS, GB
 from gradientmail.mailbox.parts import USUAL_PART_BYTES
 from gradientmail.node.dedicated_aggregator import BEAT_SECONDS, DedicatedAggregator
-from gradientmail.node.running_node import Executors
+from gradientmail.node.records import RoundRecord
+from gradientmail.node.settings import Settings
 from planning.alone import TASKS, data_parallel_speedup, rate, steps_alone
 from planning.host import DISK_MBIT, ROUND_TRIPS, HostLink
 from planning.scaling import SlowHost, ignore, timed_spectra
@@ -289,7 +290,7 @@ class Simulation:
 
         def train_step(_model: object, step: int) -> Any:
             place = done() + step / speed
-            scaling = node.learner.snapshots.rate_factor
+            scaling = node.learner.rates.factor
             peak = scaling.at(node.learner.counts.step) * task.fleet_rate
             return trainer.step(rate(place, fleet.steps, peak), scaling.momentum_power)
 

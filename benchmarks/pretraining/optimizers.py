@@ -24,7 +24,7 @@ from tests.simulator.world import SimulatedNode, Training, train_together
 from torch.amp import GradScaler
 
 import gradientmail as gm
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.node.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 
 sys.path.append(str(Path(__file__).parents[2] / "examples"))

@@ -26,8 +26,9 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
-from gradientmail.core.syncer.settings import QUICK_POLL, Settings
+from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.events import RoundCommitted
+from gradientmail.node.settings import Settings
 from pretraining.numpy_model import Trainer, held_out_loss
 
 BATCH = 32

@@ -24,7 +24,7 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.node.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 from pretraining.stack import Stack
 

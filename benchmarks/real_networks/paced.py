@@ -12,7 +12,7 @@ import numpy as np
 
 import gradientmail as gm
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.node.records import RoundRecord
 from real_networks.network import publish
 
 STEP_SECONDS = 1.0

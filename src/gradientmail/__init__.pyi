@@ -12,8 +12,6 @@ from . import (
 from .features.options.diloco import DiLoCo as DiLoCo
 from .core.algorithm.merge_rules import (
     Rda as Rda,
-    Spectral as Spectral,
-    Sum as Sum,
     WeightedMean as WeightedMean,
 )
 from .core.algorithm.partition import ByBytes as ByBytes, Strided as Strided
@@ -32,6 +30,7 @@ from .errors import (
     SessionClosed as SessionClosed,
     TrainingIncomplete as TrainingIncomplete,
 )
+from .features.merging.rules import Spectral as Spectral, Sum as Sum
 from .mailbox.base import Mailbox as Mailbox
 from .mailbox.cloud.store import CloudMailbox as CloudMailbox
 from .mailbox.filesystem.store import FilesystemMailbox as FilesystemMailbox

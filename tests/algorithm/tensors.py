@@ -11,9 +11,8 @@ from tests.backend.arrays import blank as blank_array
 from tests.recordings import GOLDEN
 
 from gradientmail.backend.base import Array, Backend
-from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.algorithm.precision import Encoded
-from gradientmail.core.algorithm.tensor_deltas import Delta
+from gradientmail.features.merging.scaled import ScaledDelta, ScaledMerge
 from gradientmail.utils.schema import BITS, TensorSpec
 
 
@@ -38,14 +37,16 @@ def encoded(payload: Mapping[str, Placed], dtype: str | None = None) -> Encoded:
 
 def merge_of(backend, method, specs, deltas: Iterable[tuple[Encoded, float]], averaged=()):
     """The merged tensors by name, and the cosine."""
-    measured = [Delta(delta, delta.squares(backend, specs), weight) for delta, weight in deltas]
+    measured = [
+        ScaledDelta(delta, delta.squares(backend, specs), weight) for delta, weight in deltas
+    ]
     zeros = {
         x.name: backend.array(memoryview(bytearray(4 * x.count)), "F32", x.shape) for x in specs
     }
-    merge = Merge(method, measured, backend, take, averaged, zeros)
+    merge = ScaledMerge(method, measured, backend, take, averaged, zeros)
     tensors = {}
-    cosines = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
-    return tensors, None if cosines is None else cosines.whole
+    products = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
+    return tensors, merge.cosine(products)
 
 
 class RecordedRun:

@@ -11,7 +11,7 @@ from tests.lasting_runs import leave_lasting_run
 import gradientmail as gm
 from gradientmail.features.options.auto import for_size
 from gradientmail.features.options.diloco import shortest_period
-from gradientmail.features.recipes.resolved import read_options
+from gradientmail.features.options.resolved import read_options
 
 
 def chosen(parameters, width=4, **options):

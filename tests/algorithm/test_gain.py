@@ -12,12 +12,13 @@ from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
-from gradientmail.core.exchange.exchange import SEAL
-from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.features.job.seals import SEAL
 from gradientmail.features.merging.rate_factor import MEASURED, SQRT, effective_nodes
-from gradientmail.features.recipes.base import Choice, Measured, Round, Signal
+from gradientmail.features.options.resolved import read_options
+from gradientmail.features.recipes.base import Choice, Cosines, Measured, Round
 from gradientmail.features.recipes.node_rates import RateFactor
-from gradientmail.features.recipes.resolved import read_options
+from gradientmail.features.recipes.run import recipe_of
+from gradientmail.node.records import RoundRecord
 from gradientmail.verification import verify
 
 RUN = gm.DiLoCo.auto(rate_factor=MEASURED, sync_every=4, sync_warmup=0, fragments=2)
@@ -37,8 +38,8 @@ FOUR = [8] * 4
 )
 def test_the_gain_follows_the_agreement_within_its_limits(agreement, cosine, expected):
     merged = [SimpleNamespace(steps=10**9, tokens=8, rate_factor=1.0)] * 4
-    signal = Signal(agreement, cosine, momentum=0.5, repeats=False)
-    found = read_options(RUN.to_json()).recipe.measure(
+    signal = Cosines(agreement, cosine, momentum=0.5, repeats=False)
+    found = recipe_of(read_options(RUN.to_json()).options).measure(
         Round(9, merged, Choice()), Measured(1.5), signal
     )
     assert found.next_gain == pytest.approx(expected)
@@ -136,7 +137,9 @@ def test_verify_recomputes_the_commits_with_the_recorded_gain(gain, fault):
     ],
 )
 def test_the_optimizer_gets_few_values_however_the_nodes_vary(options, squares):
-    factor = RateFactor(read_options(gm.DiLoCo.auto(**options).to_json()).recipe, fragments=2)
+    factor = RateFactor(
+        recipe_of(read_options(gm.DiLoCo.auto(**options).to_json()).options), fragments=2
+    )
     draw = np.random.default_rng(0)
     seen = []
     for step in range(600):

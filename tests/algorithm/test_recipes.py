@@ -14,15 +14,16 @@ from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
-from gradientmail.core.exchange.exchange import SEAL
-from gradientmail.core.exchange.records import Manifest, RoundRecord
 from gradientmail.errors import ProtocolError
+from gradientmail.features.job.seals import SEAL
 from gradientmail.features.options.auto import JobKind, for_size
-from gradientmail.features.recipes.base import Choice, Measured, Norms, Round, Signal
+from gradientmail.features.options.resolved import read_options
+from gradientmail.features.recipes.base import Choice, Cosines, Measured, Norms, Round
 from gradientmail.features.recipes.classic import Classic
 from gradientmail.features.recipes.fine_tuning import FineTuning
 from gradientmail.features.recipes.pretraining import Pretraining
-from gradientmail.features.recipes.resolved import read_options
+from gradientmail.features.recipes.run import recipe_of
+from gradientmail.node.records import Manifest, RoundRecord
 from gradientmail.node.run import read_run
 from gradientmail.verification import verify
 
@@ -51,7 +52,7 @@ class Job:
 
     def _add_node(self, number, move, noise, passes, *, scales):
         def change(model, _):
-            node.shared_state.passes = passes
+            node.shared_state.job.passes = passes
             factor = node.learner.run_state().rate_factor if scales else 1.0
             if number == 0:
                 self.factors.append(factor)
@@ -129,7 +130,7 @@ def test_an_oscillating_run_backs_off_and_converges():
 
 
 def test_fragments_that_run_ahead_do_not_raise_the_rate_of_all():
-    recipe = created({}).recipe
+    recipe = recipe_of(created({}).options)
     assert recipe.rate_factor(8, [1, 1, 1, 1, 2.83, 2.83]) == 1
     assert recipe.rate_factor(8, [1.42] * 6) == 2**0.5
 
@@ -158,7 +159,7 @@ def test_adversaries_with_a_tuned_outer_step_still_train_a_new_model():
 @pytest.mark.parametrize(("commits", "cap"), [(60, 0.8), (80, 0.6), (300, 0.5)])
 def test_the_momentum_cap_falls_in_a_long_run(commits, cap):
     merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)] * 4
-    recipe = created({}).recipe
+    recipe = recipe_of(created({}).options)
     beta = recipe.momentum(Round(commits, merged, Choice()), lambda: Norms(momentum=2, deltas=1))
     assert beta == pytest.approx(0.9 * cap)
 
@@ -211,7 +212,7 @@ def test_fine_tuning_sums_the_steps_while_they_fall_short():
 )
 def test_fine_tuning_applies_less_than_the_sum_as_the_gain_falls(factor, gain, share):
     merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=factor)] * factor**2
-    recipe = created({}, is_fine_tuning=True).recipe
+    recipe = recipe_of(created({}, is_fine_tuning=True).options)
     beta = recipe.momentum(Round(9, merged, Choice(gain=gain)), norms=None)
     assert 1 / (1 - beta) == pytest.approx(factor * share)
 
@@ -219,8 +220,8 @@ def test_fine_tuning_applies_less_than_the_sum_as_the_gain_falls(factor, gain, s
 @pytest.mark.parametrize(("commits", "gain"), [(1, 1.0), (2, 0.5)])
 def test_an_overshoot_of_the_first_commit_does_not_back_fine_tuning_off(commits, gain):
     merged = [SimpleNamespace(steps=4, tokens=32, rate_factor=2.0)] * 4
-    signal = Signal(-0.5, 0.8, momentum=0.5, repeats=False)
-    recipe = created({}, is_fine_tuning=True).recipe
+    signal = Cosines(-0.5, 0.8, momentum=0.5, repeats=False)
+    recipe = recipe_of(created({}, is_fine_tuning=True).options)
     assert recipe.measure(Round(commits, merged, Choice()), Measured(), signal).next_gain == gain
 
 
@@ -293,7 +294,7 @@ def test_stating_what_the_run_would_choose_changes_nothing(
 ):
     job = {"is_fine_tuning": is_fine_tuning, "optimizer": optimizer}
     usual = created({}, **job)
-    assert (type(usual.recipe), usual.options.raises_rate) == (recipe, raises_rate)
+    assert (type(recipe_of(usual.options)), usual.options.raises_rate) == (recipe, raises_rate)
     names = ("outer_momentum", "momentum_warmup", "mixing", "weights", "merge")
     chosen = {name: getattr(usual.options, name) for name in (*names, "rate_factor")}
     for stated in (chosen, *({name: value} for name, value in chosen.items())):
@@ -331,14 +332,14 @@ def test_the_log_names_only_what_was_passed_and_differs(optimizer, is_fine_tunin
 
 
 def test_hand_tuned_options_have_no_recipe():
-    assert type(created({"outer_lr": 0.5}).recipe) is Classic
+    assert type(recipe_of(created({"outer_lr": 0.5}).options)) is Classic
 
 
 @pytest.mark.parametrize(("is_fine_tuning", "recipe"), [(False, Pretraining), (True, FineTuning)])
 def test_a_given_outer_lr_holds_even_if_it_is_the_default(is_fine_tuning, recipe):
     first = Round(0, [SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)] * 4, Choice())
-    usual = created({}, is_fine_tuning=is_fine_tuning).recipe
-    given = created({"outer_lr": 0.7}, is_fine_tuning=is_fine_tuning).recipe
+    usual = recipe_of(created({}, is_fine_tuning=is_fine_tuning).options)
+    given = recipe_of(created({"outer_lr": 0.7}, is_fine_tuning=is_fine_tuning).options)
     assert (type(usual), usual.outer_lr(first)) == (recipe, 1.0)
     assert (type(given), given.outer_lr(first)) == (recipe, 0.7)
 

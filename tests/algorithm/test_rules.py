@@ -9,8 +9,16 @@ from gradientmail import DiLoCo
 from gradientmail.backend import NumpyBackend
 from gradientmail.features.clipping import formulas as guard
 from gradientmail.features.clipping.formulas import Move
-from gradientmail.features.recipes.base import Choice, History, LateSteps, Measured, Norms, Round
-from gradientmail.features.recipes.resolved import read_options
+from gradientmail.features.options.resolved import read_options
+from gradientmail.features.recipes.base import (
+    Choice,
+    LateSteps,
+    Measured,
+    Norms,
+    RecentRounds,
+    Round,
+)
+from gradientmail.features.recipes.run import recipe_of
 
 NEW = DiLoCo(momentum_warmup=60)
 MEASURED = DiLoCo.auto(rate_factor="measured")
@@ -18,7 +26,7 @@ DELTA = SimpleNamespace(steps=4, tokens=32, rate_factor=1.0)
 
 
 def stored(options):
-    return read_options(options.to_json()).recipe
+    return recipe_of(read_options(options.to_json()).options)
 
 
 def after(commits, learners=4):
@@ -67,7 +75,7 @@ def test_the_momentum_counts_with_a_length_that_follows_the_deltas():
 )
 def test_a_fragments_gain_may_fall_behind_the_others_but_not_run_ahead(own, other, learners, gain):
     fragments = [Measured(own), Measured(other)]
-    history = History(is_alone=False, is_ending=False, own=fragments[0], fragments=fragments)
+    history = RecentRounds(is_alone=False, is_ending=False, own=fragments[0], fragments=fragments)
     assert stored(MEASURED).choose(history, [DELTA] * learners).gain == pytest.approx(gain)
 
 

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gradientmail.core.algorithm.schedule import Schedule
+from gradientmail.features.options.schedule import FlexibleSchedule
 from gradientmail.features.timing.fixed import steps_for_polls
 
 schedules = st.integers(1, 40).flatmap(
@@ -62,7 +63,7 @@ def test_bad_sizes_are_refused(sync_every: int, fragments: int) -> None:
 
 def test_a_small_warmup_has_the_expected_steps() -> None:
     """Periods of a tenth of the steps so far, from a step a fragment on."""
-    schedule = Schedule(sync_every=30, fragments=4, warmup=10)
+    schedule = FlexibleSchedule(sync_every=30, fragments=4, warmup=10)
     ends = [schedule.due_step(4 * turn + 3) for turn in range(37)]
     assert ends[:14] == [4, 8, 12, 16, 20, 24, 28, 32, 36, 40, 44, 48, 52, 57]
     assert ends[30:] == [267, 293, 322, 352, 382, 412, 442]
@@ -73,7 +74,7 @@ def test_a_small_warmup_has_the_expected_steps() -> None:
 
 
 warm = st.builds(
-    lambda schedule, warmup: Schedule(schedule.sync_every, schedule.fragments, warmup),
+    lambda schedule, warmup: FlexibleSchedule(schedule.sync_every, schedule.fragments, warmup),
     schedules,
     st.integers(1, 30),
 )
@@ -101,11 +102,11 @@ def test_a_least_gap_lengthens_a_warmup_round_up_to_the_steady_gap(
 def test_a_round_takes_three_polls() -> None:
     assert steps_for_polls(poll_interval=1.0, step_seconds=0.5) == 6.0
     assert steps_for_polls(poll_interval=1.0, step_seconds=None) == float("inf")
-    assert Schedule(100, 4, 10).gap(0, steps_for_polls(1.0, None)) == 25
+    assert FlexibleSchedule(100, 4, 10).gap(0, steps_for_polls(1.0, None)) == 25
 
 
 @pytest.mark.parametrize("sync_every", [2**53, 10**9])
 def test_a_long_period_has_a_short_table(sync_every: int) -> None:
-    schedule = Schedule(sync_every, 1, warmup=10)
+    schedule = FlexibleSchedule(sync_every, 1, warmup=10)
     assert schedule.due_step(10**6) > sync_every
     assert len(schedule._warmup_starts) < 500

@@ -14,9 +14,9 @@ from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.backend.torch.backend import TorchBackend
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.errors import ProtocolError
 from gradientmail.features.merging.summing import gain_of, momentum_for
+from gradientmail.node.records import RoundRecord
 from gradientmail.verification import verify
 
 SUM = gm.DiLoCo.auto(merge=gm.Sum(), rate_factor="sqrt", sync_every=6, sync_warmup=0, fragments=2)

@@ -8,15 +8,9 @@ import numpy as np
 
 import gradientmail as gm
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.records import (
-    Beat,
-    Estimates,
-    Manifest,
-    Participant,
-    Ref,
-    RoundRecord,
-)
+from gradientmail.core.exchange.records import Beat, Estimates, Ref
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
+from gradientmail.node.records import Manifest, Participant, RoundRecord
 
 STEPS = 10
 BATCH = 8
@@ -74,7 +68,7 @@ def history(
             step=(number + 1) * STEPS,
             fragment=number % fragments,
             version=number // fragments + 1,
-            participants=tuple(Participant(*x, BATCH * x[2], 1.0, metrics) for x in parts),
+            participants=tuple(Participant(*x, BATCH * x[2], 1.0, metrics=metrics) for x in parts),
             cosine=cosine(number),
             theta=ref,
             outer=ref,

@@ -13,11 +13,19 @@ from tests.session.test_departures import fail
 
 import gradientmail as gm
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import Beat, Manifest
+from gradientmail.core.exchange.records import Beat
+from gradientmail.features.admission.keys import SETTINGS
 from gradientmail.features.departures.causes import LEFT_LOOP
+from gradientmail.features.departures.keys import (
+    DEPARTURES,
+    DepartureKey,
+    JournalKey,
+    departure_key,
+)
 from gradientmail.features.departures.node_histories import histories_of, successors_of
 from gradientmail.features.departures.records import Departure, write_departure
+from gradientmail.features.job.keys import stop_key
+from gradientmail.node.records import Exchange, Manifest
 
 TOKEN = "0" * 16
 
@@ -96,7 +104,7 @@ def test_the_record_of_an_earlier_run_is_ignored_and_a_damaged_one_is_not(cli):
     history()
     depart("c", "failed", run_id="earlier")
     assert cli("status run").status == 0
-    plant(layout.departure_key(layout.DepartureKey(3, "d", TOKEN, "failed")), b"\xff")
+    plant(departure_key(DepartureKey(3, "d", TOKEN, "failed")), b"\xff")
     assert cli("status run --json").json["problems"][0].startswith("Node d failed. ")
 
 
@@ -110,12 +118,12 @@ def test_many_failures_take_few_lines_and_few_requests(cli, monkeypatch):
     lines = cli("status run").out.splitlines()
     assert "195 more nodes failed" in lines[11]
     assert len(lines) < 45
-    assert len([key for key in keys if key.startswith(layout.DEPARTURES)]) == 20
+    assert len([key for key in keys if key.startswith(DEPARTURES)]) == 20
 
 
 def test_list_and_status_agree_that_a_run_was_stopped(cli):
     history(live="", total=10**6)
-    plant(layout.stop_key("round", 38), b"{}")
+    plant(stop_key("round", 38), b"{}")
     assert "stopped early" in cli("status run").out
     assert cli("list --json").json[0]["state"] == "stopped early"
     lease("a")
@@ -125,7 +133,7 @@ def test_list_and_status_agree_that_a_run_was_stopped(cli):
 @pytest.mark.usefixtures("patient_sessions")
 def test_verify_fork_and_delete_know_the_records(cli):
     fail("run", "a", KeyError())
-    plant(f"{layout.SETTINGS}{'0' * 12}.json", b"{}")
+    plant(f"{SETTINGS}{'0' * 12}.json", b"{}")
     assert "ignores" not in cli("verify run").out
     assert cli("fork run fork --set total_samples=200k").status == 0
     forked = cli("status fork --json").json["status"]
@@ -139,29 +147,29 @@ def test_verify_fork_and_delete_know_the_records(cli):
 def test_a_run_without_a_length_is_paused_if_its_last_node_was_preempted(last, status, cli):
     history(live="")
     depart("a", "preempted")
-    plant(layout.departure_key(layout.DepartureKey(40, "b", TOKEN, last)), b"")
+    plant(departure_key(DepartureKey(40, "b", TOKEN, last)), b"")
     assert cli("status run").status == status
 
 
 def test_a_process_that_failed_before_recording_its_join_is_followed_by_the_next():
-    failure = layout.DepartureKey(0, "b", "1" * 16, "failed")
-    stop = layout.DepartureKey(0, "b", TOKEN, "stopped")
-    join = layout.JournalKey(0, 1, "b", "joined", TOKEN)
+    failure = DepartureKey(0, "b", "1" * 16, "failed")
+    stop = DepartureKey(0, "b", TOKEN, "stopped")
+    join = JournalKey(0, 1, "b", "joined", TOKEN)
     assert histories_of([join], [stop, failure], {})["b"].departure == stop
 
 
 @pytest.mark.parametrize("first", ["failed", "silent"])
 @pytest.mark.parametrize("later", ["preempted", "stopped"])
 def test_a_new_node_replaces_a_dead_one_before_one_that_has_left_since(first, later):
-    departures = [layout.DepartureKey(3, "b", TOKEN, "failed")] if first == "failed" else []
-    departures.append(layout.DepartureKey(5, "c", "1" * 16, later))
+    departures = [DepartureKey(3, "b", TOKEN, "failed")] if first == "failed" else []
+    departures.append(DepartureKey(5, "c", "1" * 16, later))
     silent = {"b": (3, 1)} if first == "silent" else {}
-    joins = [layout.JournalKey(8, 0, name, "joined", name * 16) for name in "de"]
+    joins = [JournalKey(8, 0, name, "joined", name * 16) for name in "de"]
     assert successors_of(joins[:1], departures, silent) == {"b": "d"}
     assert successors_of(joins, departures, silent).get("c") == {"preempted": "e"}.get(later)
 
 
 def test_a_new_node_replaces_the_last_of_the_nodes_that_have_failed_before_it():
-    failures = [layout.DepartureKey(n, f"pod-{n}", str(n) * 16, "failed") for n in (3, 5, 9)]
-    join = layout.JournalKey(8, 0, "new", "joined", TOKEN)
+    failures = [DepartureKey(n, f"pod-{n}", str(n) * 16, "failed") for n in (3, 5, 9)]
+    join = JournalKey(8, 0, "new", "joined", TOKEN)
     assert successors_of([join], failures, {}) == {"pod-5": "new"}

@@ -16,6 +16,22 @@ import gradientmail as gm
 from gradientmail.commands.runs import removal
 from gradientmail.core.exchange import layout
 from gradientmail.features.admission import liveness
+from gradientmail.features.admission.keys import JOBS, job_key
+from gradientmail.features.diagnostics.keys import STARTS, start_key
+from gradientmail.features.first_upload.keys import UPLOADS, WANTED
+from gradientmail.features.job.keys import END, SCALE, out_key, stop_key
+from gradientmail.features.queues.keys import (
+    Marker,
+    Note,
+    arrival_key,
+    done_key,
+    marker_key,
+    note_key,
+    unit_key,
+    unit_start_key,
+)
+from gradientmail.features.sharding.keys import catalog_key, cursor_key, seed_key
+from gradientmail.node.run_keys import FOLDERS
 
 SEED = 1_482_093_377
 """A node's seed has 31 random bits."""
@@ -60,26 +76,26 @@ def test_nothing_is_left_of_any_kind_of_object(cli):
     history(2, live="")
     evaluate({1: 2.0})
     lease("killed", ago=0)
-    marker = layout.Marker("a_1f", 1, "shard 1.tar")
+    marker = Marker("a_1f", 1, "shard 1.tar")
     keys = [
-        *(layout.END, layout.SCALE, layout.WANTED, f"{layout.UPLOADS}001", layout.JOBS + "a" * 32),
+        *(END, SCALE, WANTED, f"{UPLOADS}001", JOBS + "a" * 32),
         *(
-            layout.job_key("a" * 16, 1),
-            layout.start_key(0),
-            f"{layout.STARTS}samples/{'a' * 32}.json",
-            layout.seed_key(SEED, "a"),
+            job_key("a" * 16, 1),
+            start_key(0),
+            f"{STARTS}samples/{'a' * 32}.json",
+            seed_key(SEED, "a"),
         ),
-        *(layout.catalog_key(0), layout.cursor_key("a" * 32, 3, "past"), "gates/0000000002.json"),
-        *(layout.stop_key("round", 5), layout.out_key("a"), layout.swept_key(1)),
-        *(layout.unit_key("u", 1), layout.done_key("u")),
-        *(layout.marker_key(marker), layout.unit_start_key(marker), layout.arrival_key("go", "a")),
-        layout.note_key(layout.Note("a", "1f", "a_1f", "read", marker)),
+        *(catalog_key(0), cursor_key("a" * 32, 3, "past"), "gates/0000000002.json"),
+        *(stop_key("round", 5), out_key("a"), layout.swept_key(1)),
+        *(unit_key("u", 1), done_key("u")),
+        *(marker_key(marker), unit_start_key(marker), arrival_key("go", "a")),
+        note_key(Note("a", "1f", "a_1f", "read", marker)),
         f".tmp/elsewhere-1-{'a' * 16}",
     ]
     for key in keys:
         plant(key, b"")
-    plant(layout.unit_key("u"), b"a")
-    plant(layout.done_key("of a fork"), b"-1")
+    plant(unit_key("u"), b"a")
+    plant(done_key("of a fork"), b"-1")
     assert cli("delete run --yes").status == 0
     assert not Path("run").exists()
 
@@ -93,7 +109,7 @@ def test_nothing_is_left_of_a_node_that_resumed_and_trained_nothing(name, cli, m
         state = session.state_dict()
     with gm.Session(model, "run", learner_id=name) as session:
         session.load_state_dict(state)
-    assert layout.seed_key(SEED, session.learner_id) in files()
+    assert seed_key(SEED, session.learner_id) in files()
     assert cli("delete run --yes").status == 0
     assert not Path("run").exists()
 
@@ -105,7 +121,7 @@ def test_other_files_and_the_runs_below_stay(recorded, cli):
         shutil.copytree("original", f"run/{name}")
     for name in ("model.safetensors", ".tmp/mine", "rounds/notes.json", "seeds/0/checkpoint"):
         plant(name, b"my notes")
-    for folder in layout.FOLDERS:
+    for folder in FOLDERS:
         plant(f"{folder}readme.txt", b"my notes")
     for name in ("units/__init__.py", "seeds/42/done", "queue/done/job-17"):
         plant(name, b"")
@@ -128,7 +144,7 @@ def test_a_folder_without_a_run_is_left_alone(recorded, cli):
 def test_a_run_with_a_live_node_is_refused_whatever_its_clock_says(name, sign, cli, pauses):
     history(2, live="")
     lease(name, ago=10**5)
-    plant(layout.out_key(name), b"{}")
+    plant(out_key(name), b"{}")
     key = layout.beat_key(name, 2) if sign == "heartbeat" else layout.claim_key(3, 1)
     pauses += [lambda: None] * 100 + [lambda: plant(key, b"{}")]
     before = files() | {key}
@@ -169,7 +185,7 @@ def test_nodes_refuse_what_an_interruption_leaves_and_a_repetition_deletes_it(
     delete = gm.FilesystemMailbox.delete
     model = {name: np.zeros(3, np.float32) for name in "vw"}
     history(rounds, live="")
-    plant(layout.END, b"{}")
+    plant(END, b"{}")
     whole = files()
     monkeypatch.setattr(removal, "BATCH", 1)
 

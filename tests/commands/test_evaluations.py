@@ -17,6 +17,11 @@ from tests.simulator.virtual_time import run_virtual
 import gradientmail as gm
 from gradientmail.core.exchange import layout
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog, summarize
+from gradientmail.features.metrics.keys import (
+    EVALUATIONS_ALL,
+    EVALUATIONS_NEWEST,
+    new_evaluations_key,
+)
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
 MARKUP = "<img src=x onerror=labels=0>&"
@@ -68,7 +73,7 @@ def test_a_metric_arrives_although_its_snapshot_misses_the_round():
         training = asyncio.ensure_future(quick.train(600))
         await slow.join()
         await slow.train(20)
-        slow.learner.snapshots.note({"held_out": 1.5})
+        slow.learner.metrics.note({"held_out": 1.5})
         await asyncio.gather(slow.train(580), training)
         await asyncio.gather(quick.kill(), slow.kill())
         assert "held_out" not in str(records(world.archive))
@@ -110,8 +115,8 @@ def test_a_bad_argument_raises_and_a_refusing_store_only_warns(monkeypatch):
 def test_status_gives_the_age_and_passes_over_damage(cli):
     history()
     evaluate({3: 2.5}, ago=3 * 3600)
-    for prefix in (layout.EVALUATIONS_ALL, layout.EVALUATIONS_NEWEST):
-        plant(layout.new_evaluations_key(prefix), b'{"run":')
+    for prefix in (EVALUATIONS_ALL, EVALUATIONS_NEWEST):
+        plant(new_evaluations_key(prefix), b'{"run":')
     assert "eval_loss 2.5 (the global weights at round 3, 3.0 h ago)" in cli("status run").out
     assert cli("report run").status == 0
 

@@ -13,9 +13,10 @@ from safetensors.numpy import load_file
 from tests.patterns.waiting import until
 
 import gradientmail as gm
-from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.options.resolved import read_options
 from gradientmail.features.recipes.classic import Classic
-from gradientmail.features.recipes.resolved import read_options
+from gradientmail.features.recipes.run import recipe_of
+from gradientmail.node.records import Exchange
 
 PLAIN = {"sync_every": 2, "fragments": 2, "overlap_steps": 0, "outer_lr": 1.0, "outer_momentum": 0}
 THIN = {"commit_dtype": "BF16", "full_every": 4}
@@ -122,7 +123,7 @@ def test_a_fork_says_when_its_options_switch_the_recipe_off(change, is_off, cli)
     forked = cli(f"fork run new --set {change}")
     assert ("recipe off" in forked.err) is is_off
     stored = json.loads(Path("new/manifest.json").read_text())["algorithm"]
-    assert isinstance(read_options(stored).recipe, Classic) is is_off
+    assert isinstance(recipe_of(read_options(stored).options), Classic) is is_off
 
 
 @pytest.mark.full_size

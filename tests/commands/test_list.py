@@ -10,6 +10,7 @@ from tests.promises.test_recorded_programs import every_run
 
 import gradientmail as gm
 from gradientmail.core.exchange import layout
+from gradientmail.features.job.keys import END
 from gradientmail.mailbox.browsing import url_below
 
 
@@ -28,7 +29,7 @@ def test_each_run_has_its_state_and_progress(cli):
     lease("killed", ago=200)
     move_run("runs/deep/er/b")
     history(total=16_000, live="")
-    plant(layout.END, b"{}")
+    plant(END, b"{}")
     move_run("runs/ended")
     plant(layout.claim_key(None, 1), b'{"learner":"a"}')
     lease("a")

@@ -15,9 +15,9 @@ from gradientmail.commands.base import find_run
 from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
 from gradientmail.commands.runs.summary import read_summary
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.features.departures.causes import Cause
 from gradientmail.features.departures.reporting import DepartureReporter, DepartureWriter
+from gradientmail.node.records import Exchange
 
 NOTICED_SECONDS = 200
 """A lease lasts for 120 s after a heartbeat. Others see that heartbeat up to a minute late."""

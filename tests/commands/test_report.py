@@ -16,7 +16,7 @@ from tests.promises.test_recorded_programs import RECORDED
 
 import gradientmail as gm
 from gradientmail.commands.runs.charts import as_html
-from gradientmail.core.exchange import layout
+from gradientmail.features.departures.keys import DepartureKey, departure_key
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 FLAGS = [
@@ -204,10 +204,10 @@ def test_the_page_says_whether_the_run_is_finished(run, state, cli):
 
 def test_the_timeline_has_the_gaps_and_stays_small(cli):
     history(ago=lambda back: 1 + 10 * back + 290 * (back > 5))
-    plant(layout.departure_key(layout.DepartureKey(1, "c", "0" * 16, "failed")), b"")
+    plant(departure_key(DepartureKey(1, "c", "0" * 16, "failed")), b"")
     for number in range(1000):
-        name = layout.DepartureKey(2, "spot", f"{number:016x}", "preempted")
-        plant(layout.departure_key(name), b"")
+        name = DepartureKey(2, "spot", f"{number:016x}", "preempted")
+        plant(departure_key(name), b"")
     cli("report run")
     data = data_of(Path("run.html").read_text("utf-8"))
     assert len(data["timeline"]) == 300

@@ -16,8 +16,9 @@ from gradientmail.commands.base import find_run
 from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.job.keys import stop_key
 from gradientmail.features.sharding.catalog import Catalog, CatalogEntry, DataDescription
+from gradientmail.node.records import Exchange
 
 
 @pytest.fixture
@@ -227,7 +228,7 @@ def test_rates_count_the_pauses_of_a_job_but_not_the_time_between_jobs(joined_ag
 @pytest.mark.one_case
 def test_a_run_that_has_ended_on_request_is_fine(stop, counts, seen):
     history(live="", total=16_000)
-    plant(layout.stop_key(*stop), b"{}")
+    plant(stop_key(*stop), b"{}")
     status, _, problems = seen()
     assert (status["stop"], len(problems)) == ((stop, 0) if counts else (None, 1))
 

@@ -16,13 +16,15 @@ import gradientmail as gm
 from gradientmail.commands.base import find_run
 from gradientmail.commands.stop import TOO_NEAR, stop
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import Beat, Manifest
+from gradientmail.core.exchange.records import Beat
+from gradientmail.features.departures.keys import JournalKey, journal_key
+from gradientmail.features.job.keys import STOPS, parse_stop_key, stop_key
+from gradientmail.node.records import Exchange, Manifest
 
 
 def requests():
-    keys = (path.relative_to("run").as_posix() for path in Path("run", layout.STOPS).glob("*"))
-    return [layout.parse_stop_key(key) for key in keys]
+    keys = (path.relative_to("run").as_posix() for path in Path("run", STOPS).glob("*"))
+    return [parse_stop_key(key) for key in keys]
 
 
 @pytest.mark.parametrize("latency", [0.01, 0.4], ids=["commits in time", "commits a round late"])
@@ -30,7 +32,7 @@ def requests():
 @pytest.mark.one_case
 def test_all_learners_end_at_the_same_round(when, latency):
     async def life(node):
-        while node.learner.rounds_seen < (node.shared_state.stop_round or 10**9):
+        while node.learner.rounds_seen < (node.shared_state.job.stop_round or 10**9):
             await node.train(1)
         await node.train(3)
         await node.close()
@@ -142,10 +144,10 @@ def test_a_request_that_cannot_be_written_leaves_the_older_one(cli, monkeypatch)
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_only_a_loop_that_ignores_a_stop_is_said_to(is_restarted, cli):
     history()
-    plant(layout.stop_key("round", 5), b"{}")
+    plant(stop_key("round", 5), b"{}")
     run_id = Manifest.from_bytes(Path("run", layout.MANIFEST).read_bytes()).run_id
-    join = layout.JournalKey(8 if is_restarted else 0, 0, "a", "joined", "0" * 16)
-    plant(layout.journal_key(run_id, join), b"{}")
+    join = JournalKey(8 if is_restarted else 0, 0, "a", "joined", "0" * 16)
+    plant(journal_key(run_id, join), b"{}")
     plant(layout.beat_key("a", 1), Beat(join.token, at=time.time()).to_bytes())
     assert ("ignores session.stopping" in cli("status run").out) != is_restarted
 
@@ -155,7 +157,7 @@ def test_a_node_that_resumes_a_stopped_run_hears_of_no_stop():
         world = World(gm.DiLoCo(4, 2))
         first = world.node("a")
         await first.join()
-        world.archive.plant(layout.stop_key("round", 3), b"{}")
+        world.archive.plant(stop_key("round", 3), b"{}")
         await first.train(20)
         await first.close()
         again = world.node("a")

@@ -19,10 +19,10 @@ from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
 from gradientmail.commands.stop import stop_node
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.features.diagnostics.curves import mean_loss
+from gradientmail.features.job.keys import OUT
 from gradientmail.features.metrics.evaluations import EvaluationLog
+from gradientmail.features.metrics.fields import mean_loss
+from gradientmail.node.records import Exchange, RoundRecord
 
 RUNS = {
     "plain": gm.DiLoCo(8, 2),
@@ -47,7 +47,7 @@ def test_a_node_that_trains_on_is_not_merged_until_the_request_is_cancelled(role
         if is_old := "0.4.0" in role:
             poller = own.node.poller
             observe = own.node.poller.observe_leases
-            poller.observe_leases = lambda keys: observe([x for x in keys if layout.OUT not in x])
+            poller.observe_leases = lambda keys: observe([x for x in keys if OUT not in x])
         exchange = Exchange(world.store.view())
         name = own.settings.learner
         for cancel, expected in ((False, set("abc") - {name}), (True, set("abc"))):
@@ -107,7 +107,7 @@ def test_requests_for_nodes_and_for_the_run_leave_each_other_alone(cli):
 def test_an_unknown_name_lists_the_known_ones(name, cli):
     history(live="a")
     ended = cli(f"stop run --node {name}")
-    assert (ended.status, "a, b" in ended.err, Path("run", layout.OUT).exists()) == (2, True, False)
+    assert (ended.status, "a, b" in ended.err, Path("run", OUT).exists()) == (2, True, False)
 
 
 @pytest.mark.full_size
@@ -137,7 +137,7 @@ def test_the_evaluations_of_a_node_that_is_left_out_do_not_count_for_the_run():
     async def evaluating(node, steps):
         await node.join()
         await node.train(steps)
-        node.learner.snapshots.note({"held_out_loss": steps})
+        node.learner.metrics.note({"held_out_loss": steps})
         await node.train(300 - steps)
         await node.close()
 

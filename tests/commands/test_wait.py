@@ -12,8 +12,9 @@ from tests.session.models import QUICK
 
 import gradientmail as gm
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import SEAL
 from gradientmail.core.exchange.records import Beat
+from gradientmail.features.job.keys import END
+from gradientmail.features.job.seals import SEAL
 
 
 @pytest.fixture
@@ -42,7 +43,7 @@ def wait(cli, monkeypatch):
 
 
 def finish():
-    plant(layout.END, b"{}")
+    plant(END, b"{}")
     plant(layout.round_key(40), SEAL)
     for name in "ab":
         shutil.rmtree(f"run/leases/{name}", ignore_errors=True)

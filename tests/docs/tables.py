@@ -22,9 +22,11 @@ from gradientmail.commands.runs.bill import Workload
 from gradientmail.commands.runs.links import choices
 from gradientmail.core.exchange import records
 from gradientmail.events.base import shown_seconds
+from gradientmail.features.diagnostics.fields import Start
 from gradientmail.features.job import holdings
 from gradientmail.features.options.diloco import with_warmups
 from gradientmail.features.sharding import catalog, cursors
+from gradientmail.node.records import Manifest, Participant, RoundRecord, SnapshotRecord
 
 DOCS = Path(__file__).parents[2] / "docs"
 MARKED = re.compile(r"^(<!-- generated: (\w+) -->\n).*?(?=^<!-- end -->)", re.MULTILINE | re.DOTALL)
@@ -155,16 +157,16 @@ def command(module: ModuleType) -> str:
 
 def record_fields() -> str:
     kinds = {
-        "manifest": records.Manifest,
-        "round": records.RoundRecord,
-        "a round's participant": records.Participant,
+        "manifest": Manifest,
+        "round": RoundRecord,
+        "a round's participant": Participant,
         "a round's update": records.Update,
         "a round's estimates": records.Estimates,
-        "snapshot": records.SnapshotRecord,
+        "snapshot": SnapshotRecord,
         "reference to a payload": records.Ref,
         "claim": records.Claim,
         "beat": records.Beat,
-        "start": records.Start,
+        "start": Start,
         "a round's `holds`, and a snapshot's `adds`": holdings.Holding,
         "a data set in those": holdings.Positions,
         "its goal": holdings.Goal,

@@ -30,15 +30,10 @@ from tests.exchange.wire import RUNS, own_bytes, random_data
 from gradientmail.core.exchange import compression, layout
 from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
 from gradientmail.core.exchange.payload_cache import _open
-from gradientmail.core.exchange.records import (
-    Beat,
-    Claim,
-    Manifest,
-    Ref,
-    RoundRecord,
-    SnapshotRecord,
-)
+from gradientmail.core.exchange.records import Beat, Claim, Ref
 from gradientmail.errors import PayloadCorrupt, ProtocolError
+from gradientmail.features.queues.keys import arrival_key, parse_arrival_key
+from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
 from gradientmail.node.run import read_run
 from gradientmail.utils.schema import TensorSpec
 
@@ -146,8 +141,8 @@ def check_key_parsers(key: str) -> bool:
         made.append(layout.beat_key(*beat))
     if (blob := layout.parse_blob_key(key)) is not None:
         made.append(key_of(blob))
-    if (arrival := layout.parse_arrival_key(key)) is not None:
-        made.append(layout.arrival_key(*arrival))
+    if (arrival := parse_arrival_key(key)) is not None:
+        made.append(arrival_key(*arrival))
     assert made in ([], [key]), (key, made)
     return bool(made)
 

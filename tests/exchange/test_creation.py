@@ -8,12 +8,13 @@ from typing import override
 import pytest
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import CREATE_ATTEMPTS, Exchange
+from gradientmail.core.exchange.exchange import CREATE_ATTEMPTS
 from gradientmail.core.exchange.payload import PayloadLayout
-from gradientmail.core.exchange.records import Estimates, Manifest, Ref, RoundRecord
+from gradientmail.core.exchange.records import Estimates, Ref
 from gradientmail.core.exchange.sealing import PayloadBuffer
 from gradientmail.errors import ProtocolError
 from gradientmail.mailbox.memory import MemoryMailbox
+from gradientmail.node.records import Exchange, Manifest, RoundRecord
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import payloads_in
 
@@ -118,7 +119,7 @@ def test_a_manifest_that_nobody_could_read_is_not_written() -> None:
     mailbox = MemoryMailbox()
     init = layout.init_blob_key(0, SHA256, layout.RAW_EXT)
     plan = (tuple(spec.name for spec in many),)
-    manifest = Manifest(many, plan, {}, (Ref(init, SHA256, 1),), "a", ())
+    manifest = Manifest(many, plan, {}, (Ref(init, SHA256, 1),), "a")
     with pytest.raises(ValueError, match="70000 parameters are too many for a manifest"):
         asyncio.run(Exchange(mailbox).create_manifest(manifest))
     assert asyncio.run(mailbox.list("")) == ()

@@ -5,8 +5,8 @@ import asyncio
 from tests.simulator.store import Connection, SimulatedStore
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.core.exchange import layout
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
+from gradientmail.features.metrics.keys import EVALUATIONS_NEWEST
 
 
 def test_writers_at_once_lose_nothing_and_leave_one_summary():
@@ -26,6 +26,6 @@ def test_writers_at_once_lose_nothing_and_leave_one_summary():
         )
         assert {found.name: found.value for found in meanwhile} == dict.fromkeys("abc", 9)
         assert await log.summary() == meanwhile
-        assert len(await store.mailbox.list(layout.EVALUATIONS_NEWEST)) == 1
+        assert len(await store.mailbox.list(EVALUATIONS_NEWEST)) == 1
 
     run_virtual(main)

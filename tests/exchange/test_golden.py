@@ -8,7 +8,8 @@ from tests.recordings import GOLDEN, ROOT
 
 from gradientmail.core.exchange import compression, layout
 from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
-from gradientmail.core.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
+from gradientmail.core.exchange.records import Ref
+from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
 from gradientmail.utils.safetensors_file import Slot
 from gradientmail.utils.schema import TensorSpec, schema_digest
 

@@ -11,6 +11,12 @@ from tests.exchange.wire import RUNS, key_of, recorded
 
 from gradientmail.core.exchange import layout, node_ids
 from gradientmail.core.exchange.layout import RAW_EXT, ZSTD_EXT, BlobKey
+from gradientmail.features.queues.keys import (
+    arrival_key,
+    arrivals_prefix,
+    parse_arrival_key,
+    unit_key,
+)
 
 SHA = "0123456789abcdef" * 4
 ids = st.text(string.ascii_lowercase + string.digits + "-", min_size=1, max_size=64)
@@ -24,7 +30,7 @@ PARSERS: list[Callable[[str], object]] = [
     layout.parse_claim_key,
     layout.parse_beat_key,
     layout.parse_blob_key,
-    layout.parse_arrival_key,
+    parse_arrival_key,
 ]
 
 KEYS = [
@@ -44,9 +50,9 @@ KEYS = [
         f"blobs/snapshots/0000000003/b/{SHA}.safetensors",
     ),
     (layout.blobs_round_prefix(3), "blobs/rounds/0000000003/"),
-    (layout.unit_key("shard 1.tar"), "units/shard 1.tar"),
-    (layout.arrivals_prefix("épreuve"), "barriers/épreuve/"),
-    (layout.arrival_key("start", "a-1"), "barriers/start/a-1"),
+    (unit_key("shard 1.tar"), "units/shard 1.tar"),
+    (arrivals_prefix("épreuve"), "barriers/épreuve/"),
+    (arrival_key("start", "a-1"), "barriers/start/a-1"),
 ]
 
 
@@ -82,12 +88,12 @@ def test_ids_are_parsed_back_from_their_keys(
 def test_names_are_parsed_back_from_their_keys_or_refused(name: str, learner: str) -> None:
     composed = unicodedata.normalize("NFC", name)
     try:
-        assert layout.unit_key(name) == f"units/{composed}"
+        assert unit_key(name) == f"units/{composed}"
     except ValueError:
         with pytest.raises(ValueError, match="barrier name"):
-            layout.arrival_key(name, learner)
+            arrival_key(name, learner)
     else:
-        assert layout.parse_arrival_key(layout.arrival_key(name, learner)) == (composed, learner)
+        assert parse_arrival_key(arrival_key(name, learner)) == (composed, learner)
 
 
 def rebuilt(key: str) -> str | None:
@@ -102,8 +108,8 @@ def rebuilt(key: str) -> str | None:
         return layout.beat_key(*beat)
     if (blob := layout.parse_blob_key(key)) is not None:
         return key_of(blob)
-    if (arrival := layout.parse_arrival_key(key)) is not None:
-        return layout.arrival_key(*arrival)
+    if (arrival := parse_arrival_key(key)) is not None:
+        return arrival_key(*arrival)
     return None
 
 
@@ -193,17 +199,17 @@ def test_a_foreign_key_parses_to_none(key: str) -> None:
 )
 def test_bad_names_are_refused(name: str) -> None:
     with pytest.raises(ValueError):
-        layout.unit_key(name)
+        unit_key(name)
     with pytest.raises(ValueError):
-        layout.arrival_key(name, "a")
+        arrival_key(name, "a")
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "a\0"])
 def test_bad_barrier_names_have_no_prefix_either(name: str) -> None:
     with pytest.raises(ValueError, match="barrier name"):
-        layout.arrivals_prefix(name)
+        arrivals_prefix(name)
     with pytest.raises(TypeError, match="barrier name 7"):
-        layout.arrivals_prefix(7)  # type: ignore[arg-type]
+        arrivals_prefix(7)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("learner", ["", "A", "a_b", "a/b", "ä", "a" * 65, "a\n", "a b", "١"])
@@ -213,7 +219,7 @@ def test_bad_ids_are_refused_by_name(learner: str) -> None:
         lambda: layout.snapshot_key(0, learner),
         lambda: layout.beat_key(learner, 0),
         lambda: layout.snapshot_blob_key(0, learner, SHA, RAW_EXT),
-        lambda: layout.arrival_key("start", learner),
+        lambda: arrival_key("start", learner),
     ):
         with pytest.raises(ValueError) as caught:
             build()

@@ -9,7 +9,6 @@ from tests.exchange.wire import take
 from tests.simulator.faults import CountingMailbox
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.lease import Lease
 from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.payload_cache import PayloadCache
@@ -19,6 +18,7 @@ from gradientmail.mailbox.base import get_at_most
 from gradientmail.mailbox.filesystem.store import FilesystemMailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.node.records import Exchange
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec
 

@@ -17,13 +17,11 @@ from gradientmail.core.exchange.records import (
     SMALL_LIMIT,
     Beat,
     Claim,
-    Manifest,
     Ref,
-    RoundRecord,
-    SnapshotRecord,
     expect_key,
 )
 from gradientmail.errors import ProtocolError
+from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
 
 type Decode = Callable[[bytes], Claim | Beat | Manifest | SnapshotRecord | RoundRecord]
 

@@ -20,7 +20,7 @@ from tests.frameworks.kit import DTYPES, NEVER, QUICK, X, Y, same
 
 import gradientmail as gm
 from gradientmail.backend import JaxBackend
-from gradientmail.core.learner.learner import Learner
+from gradientmail.node.learner import Learner
 from gradientmail.testing.backend_contract import BackendContract
 from gradientmail.testing.backend_parameters import BackendParameters
 
@@ -139,7 +139,7 @@ def test_queued_steps_do_not_count_as_the_cost_of_copies(monkeypatch):
             results.append(step(tree.value))
             tree.value = results[-1]
             session.step(samples=1)
-        assert session._worker.shared_state.loop_load.copy_seconds == 0
+        assert session._worker.shared_state.costs.load.copy_seconds == 0
 
 
 def test_a_snapshot_outlives_a_donation():

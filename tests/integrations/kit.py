@@ -13,7 +13,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
 import gradientmail as gm
-from gradientmail.core.exchange import layout
+from gradientmail.features.job.keys import stop_key
 
 ROOT = Path(__file__).parents[2]
 RUN = "runs/example"
@@ -89,7 +89,7 @@ def participants():
 
 
 def ask_to_stop(after_round):
-    path = Path(RUN, layout.stop_key("round", after_round))
+    path = Path(RUN, stop_key("round", after_round))
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("{}")
 

@@ -29,7 +29,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.core.exchange import layout
+from gradientmail.features.model_state.keys import MODEL_FILES
 from gradientmail.integrations.transformers import GradientMailCallback
 
 OPTIONS = {"total_samples": "trainer", "algorithm": EVERY_STEP, "poll_interval": 0.01}
@@ -154,7 +154,7 @@ def test_the_address_alone_gives_a_folder_that_loads(kind):
     assert command(f"export {RUN} export") == 0
     assert_same(loader.from_pretrained("export"), model)
     assert hf.AutoTokenizer.from_pretrained("export")("a b").input_ids == [3, 4]
-    with zipfile.ZipFile(Path(RUN, layout.MODEL_FILES)) as files:
+    with zipfile.ZipFile(Path(RUN, MODEL_FILES)) as files:
         assert "README.md" not in files.namelist()
 
 
@@ -174,14 +174,14 @@ def test_files_with_a_credential_stay_out_of_the_run(name, caplog):
     model = kit.language_model()
     setattr(model.config, name, "hunter2")
     fine_tune(model)
-    assert not Path(RUN, layout.MODEL_FILES).exists()
+    assert not Path(RUN, MODEL_FILES).exists()
     assert name in caplog.text
     assert "hunter2" not in caplog.text
 
 
 def test_the_files_stay_out_of_the_run_on_request():
     fine_tune(kit.language_model(), model_files=False)
-    assert not Path(RUN, layout.MODEL_FILES).exists()
+    assert not Path(RUN, MODEL_FILES).exists()
 
 
 @pytest.mark.filterwarnings("ignore")

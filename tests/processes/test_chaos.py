@@ -17,7 +17,7 @@ from tests.processes.chaos_bucket import Bucket
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.commands.verify import check
 from gradientmail.core.exchange.layout import parse_round_key
-from gradientmail.core.exchange.records import Manifest
+from gradientmail.node.records import Manifest
 from gradientmail.node.run import read_run
 from gradientmail.verification import Violation, verify
 

@@ -3,7 +3,7 @@
 import asyncio
 
 import gradientmail as gm
-from gradientmail.core.exchange.layout import BARRIERS, UNITS
+from gradientmail.features.queues.keys import BARRIERS, UNITS
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 

@@ -12,11 +12,11 @@ from torch import nn
 
 import gradientmail as gm
 from gradientmail import commands
-from gradientmail.core.exchange import layout
 from gradientmail.features.admission import frozen
+from gradientmail.features.model_state.keys import CONSTANTS
 
 WAITING = gm.DiLoCo.auto(sync_every=2, sync_warmup=0, fragments=1, overlap_steps=0)
-HELD = Path("run", layout.CONSTANTS)
+HELD = Path("run", CONSTANTS)
 
 
 @pytest.fixture(autouse=True)

@@ -21,9 +21,9 @@ from gradientmail import events
 from gradientmail.commands import main
 from gradientmail.commands.runs.learners import read_fleet
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import Manifest
+from gradientmail.features.departures.keys import DEPARTURES, JOURNAL
 from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.node.records import Exchange, Manifest
 from gradientmail.session import main_worker
 
 RUN = gm.DiLoCo(2, 1, overlap_steps=0, flush_on_close=True, total_samples=10**6)
@@ -207,7 +207,7 @@ def test_a_replaced_process_does_not_blame_its_successor(tmp_path):
 def test_a_store_that_takes_no_record_changes_nothing_else(how, monkeypatch):
     class Choosy(WrappedMailbox):
         async def around(self, call, act):
-            if call.key.startswith(layout.DEPARTURES):
+            if call.key.startswith(DEPARTURES):
                 if how == "hangs":
                     await asyncio.Event().wait()
                 raise gm.MailboxRefused("denied")
@@ -298,7 +298,7 @@ def test_a_program_without_a_with_block_records_its_failure(how, detail, tmp_pat
 def test_the_journal_costs_no_request_per_round():
     class Noting(WrappedMailbox):
         async def around(self, call, act):
-            if call.key.startswith(layout.JOURNAL):
+            if call.key.startswith(JOURNAL):
                 calls.append(call.operation)
             return await act()
 

@@ -17,14 +17,11 @@ from tests.simulator.store import Connection
 
 from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.exchange import layout, payload_cache
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.lease import Lease
 from gradientmail.core.exchange.lease_book import LeaseBook
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.learner.aligner import Aligner
-from gradientmail.core.learner.learner import Learner
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer import deltas
 from gradientmail.core.syncer import round as round_module
@@ -34,18 +31,21 @@ from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import Election
 from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
 from gradientmail.core.syncer.aggregation.sweeper import Sweeper
-from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.polling import roster
 from gradientmail.core.syncer.polling.roster import Roster
 from gradientmail.core.syncer.publisher import Publisher
-from gradientmail.core.syncer.whole import WholeCommits
 from gradientmail.errors import LearnerReplaced
-from gradientmail.features.history.retention import Retention
+from gradientmail.features.history.retention import KeptVersions
 from gradientmail.features.job.run_end import RunEnd
+from gradientmail.features.merging.scaled import ScaledMerge
 from gradientmail.features.metrics import best
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.controller import capacity_of
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.learner import Learner
+from gradientmail.node.records import Exchange, RoundRecord, SnapshotRecord
 from gradientmail.node.run import Run
 from gradientmail.node.running_node import RunningNode
 from gradientmail.verification.reading import memory
@@ -90,10 +90,8 @@ def commits_over_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def sweeps_a_round_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    def early(run: Run, last: int, read: Any) -> Retention:
-        return Retention(run, last + 1, read)
-
-    monkeypatch.setattr(sweeper, "Retention", early)
+    original = Sweeper._retention
+    monkeypatch.setattr(Sweeper, "_retention", lambda self, last: original(self, last + 1))
 
 
 def sweeps_the_version_before(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,26 +147,34 @@ def counts_zero_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def counts_late_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     compute = round_module.compute
-    store = WholeCommits.store
+    store = Commits.store
     collectors: dict[tuple[str, int], Collector] = {}
 
-    def note_collector(node: Context, collector: Collector, *rest: Any) -> Any:
-        collectors[node.learner, collector.round] = collector
-        return compute(node, collector, *rest)
+    def note_collector(collector: Collector, *rest: Any) -> Any:
+        collectors[collector.context.learner, collector.round] = collector
+        return compute(collector, *rest)
 
-    async def add_late_snapshots(self: WholeCommits, round_number: int, step: Any) -> Any:
+    async def add_late_snapshots(self: Commits, round_number: int, step: Any) -> Any:
         exchange = self._context.exchange
         collector = collectors[self._context.learner, round_number]
         for number, learner in await exchange.snapshots():
             if number == round_number and learner not in collector.accepted:
                 raw = await exchange.snapshot(number, learner)
                 if raw is not None:
-                    collector.accepted[learner] = collecting.SnapshotRecord.from_bytes(raw)
-                    collector._lengths[learner] = 1.0
+                    collector.accepted[learner] = late = SnapshotRecord.from_bytes(raw)
+                    listed = replace(
+                        collector.participants[0],
+                        learner=learner,
+                        steps=late.steps,
+                        tokens=late.tokens,
+                        local_step=late.local_step,
+                    )
+                    both = (*collector.participants, listed)
+                    collector.participants = tuple(sorted(both, key=lambda part: part.learner))
         return await store(self, round_number, step)
 
     monkeypatch.setattr(round_module, "compute", note_collector)
-    monkeypatch.setattr(WholeCommits, "store", add_late_snapshots)
+    monkeypatch.setattr(Commits, "store", add_late_snapshots)
 
 
 def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,15 +190,14 @@ def skips_the_hash(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def merges_what_is_not_finite(monkeypatch: pytest.MonkeyPatch) -> None:
     def measure(self: Collector, payload: Payload) -> Any:
-        squares = self._context.run.encoded(payload).squares(
-            self._context.backend, self.fragment.specs
+        squares = self.context.run.encoded(payload).squares(
+            self.context.backend, self.fragment.specs
         )
         return {name: total if math.isfinite(total) else 1.0 for name, total in squares.items()}
 
     monkeypatch.setattr(Collector, "_measure", measure)
-    monkeypatch.setattr(Merge, "_is_direct", lambda *_: True)  # else no factor is finite
-    run = Merge.run
-    monkeypatch.setattr(Merge, "run", lambda *arguments: run(*arguments) and None)  # nor the cosine
+    monkeypatch.setattr(ScaledMerge, "_is_direct", lambda *_: True)  # else no factor is finite
+    monkeypatch.setattr(Merge, "cosine", lambda *_: None)  # nor the cosine
 
 
 def applies_a_delta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -399,12 +404,12 @@ def blocks_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def weighs_by_tokens_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Collector.participants
+    original = RecipeRule.weigh
 
-    def participants(self: Collector) -> tuple[Any, ...]:
-        return tuple(replace(part, weight=float(part.tokens)) for part in original(self))
+    async def weigh(self: RecipeRule, parts: Any) -> list[Any]:
+        return [replace(part, weight=float(part.tokens)) for part in await original(self, parts)]
 
-    monkeypatch.setattr(Collector, "participants", participants)
+    monkeypatch.setattr(RecipeRule, "weigh", weigh)
 
 
 def _commits(change: Callable[[RoundRecord], RoundRecord]) -> Patch:
@@ -449,7 +454,7 @@ def sweeps_the_best_state(monkeypatch: pytest.MonkeyPatch) -> None:
     async def no_round(*_: object) -> int:
         return -1
 
-    monkeypatch.setattr(Retention, "_best_round", no_round)
+    monkeypatch.setattr(KeptVersions, "_best_round", no_round)
 
 
 def at(seconds: float, kind: Any, node: int, lasting: float = 10.0, **options: Any) -> Fault:

@@ -15,9 +15,9 @@ from gradientmail.core.exchange.payload import sha256_hex
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.sealing import Payload, Sealed
 from gradientmail.core.syncer import deltas, versions
-from gradientmail.core.syncer.aggregation import collector
-from gradientmail.core.syncer.aggregation import update_rule as merge_step
+from gradientmail.core.syncer.aggregation import collector, update_rule
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.recipes import rule
 from gradientmail.node.joiner import Joiner
 from gradientmail.verification import arithmetic
 from gradientmail.verification.reading import memory
@@ -122,13 +122,13 @@ def keeps_nothing_that_rounding_lost(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def steps_from_theta(monkeypatch: pytest.MonkeyPatch) -> None:
     """Instead of the master."""
-    original = merge_step.Transition
+    original = update_rule.Transition
 
     def transition(old: FragmentState, *rest: Any) -> Any:
         outer = {n: x for n, x in old.outer.items() if not n.startswith("master.")}
         return original(FragmentState(old.theta, outer), *rest)
 
-    monkeypatch.setattr(merge_step, "Transition", transition)
+    monkeypatch.setattr(update_rule, "Transition", transition)
 
 
 def rounds_theta_twice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -189,7 +189,7 @@ def swaps_two_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def gives_buffers_momentum(monkeypatch: pytest.MonkeyPatch) -> None:
     """In the verification's outer step, too."""
-    for module in (merge_step, arithmetic):
+    for module in (rule, arithmetic):
         monkeypatch.setattr(module, "step_of", lambda trained, *_: trained)
 
 

@@ -7,8 +7,10 @@ from tests.simulation.breakages import FAST, Breakage, at, scenario
 from tests.simulator.store import SimulatedMailbox
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.features.metrics.keys import EVALUATIONS_ALL
 from gradientmail.features.sharding import claims
+from gradientmail.features.sharding.keys import CURSORS
+from gradientmail.node.records import Exchange
 
 FAULTY = scenario(
     FAST, 2, at(5.0, "partition", 1, 2.0), seconds=15.0, deals_data=True, evaluate_every=2
@@ -52,8 +54,8 @@ UNREADABLE = {
     "a round that readers correct": stores(layout.ROUNDS, quorum_seconds=-1.0),
     "a snapshot with a bad measurement": stores(layout.SNAPSHOTS, uplink=-1.0),
     "a beat with a bad time": stores(layout.LEASES, at="now"),
-    "a cursor with an empty span": stores(layout.CURSORS, returned=[[2, 2]]),
-    "evaluations of another run": stores(layout.EVALUATIONS_ALL, run="other"),
+    "a cursor with an empty span": stores(CURSORS, returned=[[2, 2]]),
+    "evaluations of another run": stores(EVALUATIONS_ALL, run="other"),
 }
 SILENT_BREAKAGES = [
     *(Breakage(f"stores {what}", patch, "readable", FAULTY) for what, patch in UNREADABLE.items()),

@@ -11,13 +11,13 @@ from tests.simulator.recording_mailbox import RecordingMailbox
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.core.algorithm.precision import encode_tensors, scale_name
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import Manifest, SnapshotRecord
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.run import arrays_over
 from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.node.run import arrays_over, cut_into_fragments
+from gradientmail.features.options.run import cut_into_fragments
+from gradientmail.node.records import Exchange, Manifest, SnapshotRecord
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import TensorSpec, schema_digest
 from gradientmail.verification.reading import memory

@@ -32,8 +32,9 @@ from tests.simulator.simulator import Simulation, simulate
 from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.core.exchange import layout
+from gradientmail.features.metrics.keys import is_evaluations_key
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.sharding.keys import parse_cursor_key
 from gradientmail.verification import Violation
 
 SHORT = Scenario(
@@ -253,8 +254,8 @@ def test_the_features_of_a_plan_reach_the_store_and_repeat():
     outcome = run_virtual(simulation.run)
     assert outcome.violations == ()
     assert outcome.history == simulate(scenario).history
-    assert any(map(layout.parse_cursor_key, simulation.recording.objects))
-    assert any(map(layout.is_evaluations_key, simulation.recording.objects))
+    assert any(map(parse_cursor_key, simulation.recording.objects))
+    assert any(map(is_evaluations_key, simulation.recording.objects))
     parts = filter(None, (record.part_of("n1") for record in simulation.recording.records))
     rounds_by_step = Counter(part.local_step for part in parts)
     last_step = max(rounds_by_step)

@@ -9,12 +9,13 @@ from collections.abc import Iterator, Mapping
 
 from gradientmail.backend.base import Array, Backend
 from gradientmail.core.algorithm.precision import encode_tensors, fp32_array
-from gradientmail.core.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.run import Fragment, arrays_over
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.features.sharding.cursors import Cursor
-from gradientmail.node.run import Fragment, Run, arrays_over
+from gradientmail.node.records import RoundRecord, SnapshotRecord
+from gradientmail.node.run import Run
 from gradientmail.verification.reading import memory
 
 LENGTHENING = {"F8_E4M3": 1.0 + 2.0**-4, "F4": 1.2}

@@ -25,18 +25,18 @@ from tests.simulator.vector_formats import Packed
 from tests.simulator.virtual_time import VirtualClock
 from tests.simulator.world import SimulatedNode, Training
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.lease_book import kept_seconds
 from gradientmail.errors import LearnerReplaced, MailboxUnavailable
 from gradientmail.events import Event, LearnerLost, RoundCommitted, TaskFailed, TookOver
+from gradientmail.features.job.keys import END, out_key
 from gradientmail.features.metrics.evaluations import Evaluation
 from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.features.sharding.grant_queue import GrantQueue, Source
+from gradientmail.features.sharding.grant_queue import GrantQueue, GrantSource
 from gradientmail.utils.spans import union
 
 SHAPES = {"a.weight": 3, "b.weight": 2, "c.embed": 4}
 BUFFERS = {"d.mean": 2, "d.variance": 2}
-DATA = Source(name="0" * 32, length=1000, per_batch=8)
+DATA = GrantSource(name="0" * 32, length=1000, per_batch=8)
 PAUSE_SECONDS = 30.0
 """A node stays paused for this many seconds after an injected "pause after" failure."""
 
@@ -205,11 +205,11 @@ class Life:
         """Take the node out of the run, as ``gradientmail stop --node`` does."""
         self._is_taken_out = True
         self.healthy_since = None
-        self.recording.plant(layout.out_key(self.own.name), b"{}")
+        self.recording.plant(out_key(self.own.name), b"{}")
 
     async def let_in(self) -> None:
         """Undo ``take_out``."""
-        await self.recording.delete([layout.out_key(self.own.name)])
+        await self.recording.delete([out_key(self.own.name)])
         self._is_taken_out = False
         self._mark_healthy()
 
@@ -322,7 +322,7 @@ class Life:
             await node.clock.sleep(self.idle_seconds)
         overrun = 0
         while process > self._told_to_leave:
-            overrun += node.shared_state.length.is_reached
+            overrun += node.shared_state.job.length.is_reached
             if overrun > self.own.overrun_steps:
                 break
             if self.is_training:
@@ -339,8 +339,8 @@ class Life:
         if missed and self.fault_free:
             self._report("progress", f"left with rounds {missed} in flight")
         self._check_settled(node, missed)
-        was_signalled = node.learner.signal or node.shared_state.is_out
-        if node.shared_state.length.is_reached and not (
+        was_signalled = node.learner.signal or node.shared_state.job.is_out
+        if node.shared_state.job.length.is_reached and not (
             missed or was_signalled or process in self._warned
         ):
             self.recording.results.append((self.own.name, node.learner.rounds_seen))
@@ -352,7 +352,7 @@ class Life:
         with suppress(MailboxUnavailable):  # it tries again after the next step
             await node.life.end_run()
             self._ends_run_after = None
-            if layout.END not in self.recording.objects:
+            if END not in self.recording.objects:
                 self._report("end", "end_run has returned, but the request is not stored")
 
     async def _stay_busy(self, node: SimulatedNode, seconds: float) -> None:
@@ -372,7 +372,7 @@ class Life:
                 at=node.clock.wall(),
             )
             await self._stay_busy(node, self.own.evaluation_seconds)
-            node.node.evaluations.add([evaluation])
+            node.life.evaluations.add([evaluation])
 
     # Checks
 

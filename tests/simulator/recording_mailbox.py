@@ -21,19 +21,22 @@ from tests.simulator.strict_reader import read_back
 
 from gradientmail.backend.base import Backend
 from gradientmail.core.exchange import compression, layout
-from gradientmail.core.exchange.exchange import SEAL, Exchange
 from gradientmail.core.exchange.layout import BlobKey
 from gradientmail.core.exchange.payload import sha256_hex
-from gradientmail.core.exchange.records import Manifest, Ref, RoundRecord, SnapshotRecord
+from gradientmail.core.exchange.records import Ref
 from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer.aggregation.collector import judge
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.features.history.retention import Retention
+from gradientmail.features.job.keys import END
+from gradientmail.features.job.seals import SEAL
+from gradientmail.features.metrics.keys import is_evaluations_key
 from gradientmail.features.sharding.cursors import Cursor, read_cursor
+from gradientmail.features.sharding.keys import parse_cursor_key
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
+from gradientmail.node.records import Exchange, Manifest, RoundRecord, SnapshotRecord
 from gradientmail.node.run import Run, read_run
 from gradientmail.utils.clock import at_once
 from gradientmail.verification import INVARIANTS, Violation
@@ -162,7 +165,7 @@ class RecordingMailbox(MemoryMailbox):
 
     def is_finished(self) -> bool:
         """Whether the commits hold the run's ``total_samples``, or a node has requested the end."""
-        if layout.END in self._objects:
+        if END in self._objects:
             return True
         total = self.run.algorithm.total_samples if self.run else None
         return bool(total and self.records and self.records[-1].samples_so_far >= total)
@@ -175,7 +178,7 @@ class RecordingMailbox(MemoryMailbox):
 
     @override
     async def put_if_absent(self, key: str, data: Buffer, /) -> bool:
-        if layout.is_evaluations_key(key):
+        if is_evaluations_key(key):
             key = self._numbered(key)
         created = await super().put_if_absent(key, data)
         if created:
@@ -229,7 +232,7 @@ class RecordingMailbox(MemoryMailbox):
         elif (beat := layout.parse_beat_key(key)) is not None:
             learner, _ = beat
             self._check_beat(learner, key)
-        elif (cursor := layout.parse_cursor_key(key)) is not None:
+        elif (cursor := parse_cursor_key(key)) is not None:
             self._check_cursor(*cursor, key)
         elif key == layout.MANIFEST:
             self._check_manifest(data)
@@ -420,7 +423,7 @@ class RecordingMailbox(MemoryMailbox):
         async def read(number: int) -> RoundRecord:
             return self.records[number]
 
-        return at_once(Retention(self.run, len(self.records) - 1, read).stale(self._objects))
+        return at_once(self.run.retention(len(self.records) - 1, read).stale(self._objects))
 
     def _payloads_of(self, record: RoundRecord, *, is_newest: bool) -> set[str]:
         """The keys that it takes to read a version, and to go on from one of the two newest."""

@@ -11,8 +11,8 @@ from typing import Literal, get_args
 
 from tests.simulator.store import Connection
 
-from gradientmail.core.syncer.settings import Settings
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.node.settings import Settings
 
 type BasicFault = Literal[
     "crash", "pause", "partition", "outage", "leave", "twin", "vandal", "not_finite"

@@ -21,9 +21,9 @@ from tests.simulator.virtual_time import VirtualClock, run_virtual
 
 from gradientmail.core.algorithm.schedule import Schedule
 from gradientmail.core.exchange.lease_book import kept_seconds
+from gradientmail.core.running_node import Executors
 from gradientmail.events import Event, TaskFailed
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.running_node import Executors
 from gradientmail.utils.clock import inline
 from gradientmail.verification import Violation
 

@@ -5,20 +5,17 @@ hide a writer's mistake. So here an object must decode, and then encode to the s
 """
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import SEAL
 from gradientmail.core.exchange.fields import canonical
-from gradientmail.core.exchange.records import (
-    Beat,
-    Claim,
-    Manifest,
-    RoundRecord,
-    SnapshotRecord,
-    expect_key,
-)
+from gradientmail.core.exchange.records import Beat, Claim, expect_key
 from gradientmail.errors import ProtocolError
+from gradientmail.features.job.keys import END
+from gradientmail.features.job.seals import SEAL
 from gradientmail.features.metrics.evaluations import EvaluationLog
+from gradientmail.features.metrics.keys import is_evaluations_key
 from gradientmail.features.sharding.cursors import read_cursor
+from gradientmail.features.sharding.keys import parse_cursor_key
 from gradientmail.mailbox.memory import MemoryMailbox
+from gradientmail.node.records import Manifest, RoundRecord, SnapshotRecord
 from gradientmail.utils.clock import at_once
 
 
@@ -39,11 +36,11 @@ def _as_understood(store: MemoryMailbox, key: str, data: bytes, run_id: str) -> 
         return Claim.from_bytes(data).to_bytes()
     if layout.parse_beat_key(key) is not None:
         return Beat.from_bytes(data).to_bytes()
-    if layout.parse_swept_key(key) is not None or key == layout.END:
+    if layout.parse_swept_key(key) is not None or key == END:
         return b"{}"
-    if layout.parse_cursor_key(key) is not None:
+    if parse_cursor_key(key) is not None:
         return canonical(at_once(read_cursor(store, key)))
-    if layout.is_evaluations_key(key):
+    if is_evaluations_key(key):
         evaluations = at_once(EvaluationLog(store, run_id).read(key))
         return canonical({"run": run_id, "evaluations": evaluations})
     if key == layout.MANIFEST:

@@ -15,10 +15,11 @@ from tests.simulator.scenarios import CALL_STRIKES, WORK_STRIKES, Counted, Strik
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.payload import PayloadLayout
-from gradientmail.core.exchange.records import Ref, SnapshotRecord
+from gradientmail.core.exchange.records import Ref
 from gradientmail.errors import MailboxUnavailable
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
+from gradientmail.node.records import SnapshotRecord
 from gradientmail.node.run import Run
 from gradientmail.utils.clock import Inline
 

@@ -20,22 +20,24 @@ from tests.simulator.virtual_time import VirtualClock
 
 from gradientmail.backend import backend_for
 from gradientmail.backend.base import Backend
-from gradientmail.core.learner.learner import Learner
-from gradientmail.core.learner.shared_state import Outgoing, SharedState
+from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.connection import NodeConnection
-from gradientmail.core.syncer.run_creation import Counting
-from gradientmail.core.syncer.settings import Settings
 from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.events import Event
+from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.options.auto import OptimizerKind
 from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.features.sharding.grant_queue import GrantQueue, Source
+from gradientmail.features.sharding.grant_queue import GrantQueue, GrantSource
 from gradientmail.features.sharding.shard_coordinator import ShardCoordinator
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.arguments import Binding, bound
-from gradientmail.node.joiner import Joiner
-from gradientmail.node.running_node import Executors, RunningNode
-from gradientmail.node.states import StopReason
+from gradientmail.node.counting import Counting
+from gradientmail.node.joiner import Joiner, Request
+from gradientmail.node.learner import Learner
+from gradientmail.node.running_node import RunningNode
+from gradientmail.node.settings import Settings
+from gradientmail.node.shared_state import SharedState
 from gradientmail.session.main_worker import LEAVE_SECONDS
 from gradientmail.utils.clock import Offload, Signal, inline, wait_or_sleep
 
@@ -135,25 +137,21 @@ class SimulatedNode:
         self._connection = joiner.connection
         # A learner that blocks would stop the only thread, so ``train`` waits instead.
         learner = partial(Learner, now=self._now, cpu_time=lambda: 0.0, blocks=False)
-        self.life = await joiner.join(
-            bound(backend, model, binding),
-            self.algorithm,
-            binding=binding,
-            counting=Counting(optimizer=self.training.optimizer),
-            make_learner=learner,
-        )
+        counting = Counting(optimizer=self.training.optimizer)
+        request = Request(binding, counting, make_learner=learner)
+        self.life = await joiner.join_job(bound(backend, model, binding), self.algorithm, request)
         self.node = self.life.syncer
         self.learner = self.life.learner
         # Its digits are in each snapshot, whose size decides how long an upload takes.
-        self.learner.snapshots._process = Random(self.seed).getrandbits(24)
-        self.learner.snapshots.rate_factor.is_applied = self.training.scales_rate
+        self.shared_state.job.process = Random(self.seed).getrandbits(24)
+        self.learner.rates.factor.is_applied = self.training.scales_rate
 
-    def deal(self, source: Source) -> GrantQueue:
+    def deal(self, source: GrantSource) -> GrantQueue:
         """Begin to claim positions in ``source``, as ``Session.batches`` does."""
         if self._coordinator is None:
             random = Random(self.seed)
             self._coordinator = ShardCoordinator(
-                self.node, self.shared_state, random, operator.call
+                self.node, self.shared_state.job, random, operator.call
             )
             self._dealing = asyncio.ensure_future(self._coordinator.run())
         return self._coordinator.open(source)
@@ -238,7 +236,7 @@ class SimulatedNode:
             self._dealing.cancel()
 
     def _wake(self) -> None:
-        self.node.woken.set()
+        self.node.context.woken.set()
 
 
 async def train_together(nodes: list[SimulatedNode], steps: int) -> None:

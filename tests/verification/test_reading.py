@@ -16,10 +16,10 @@ from gradientmail.commands.runs.history import read_history
 from gradientmail.commands.runs.state import read_status
 from gradientmail.commands.verify import check
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.node.records import Exchange
 from gradientmail.verification import verify
 from gradientmail.verification.reading import AT_ONCE, FrozenMailbox
 

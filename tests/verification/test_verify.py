@@ -17,8 +17,8 @@ from gradientmail.backend.base import Backend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.core.algorithm import merge
 from gradientmail.core.exchange.compression import compress, decompress
-from gradientmail.core.exchange.records import Manifest
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.node.records import Manifest
 from gradientmail.node.run import read_run
 from gradientmail.verification import INVARIANTS, Report, verify
 from gradientmail.verification.reading import memory

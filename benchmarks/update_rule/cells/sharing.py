@@ -10,7 +10,7 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import SimulatedNode, Training
 
 import gradientmail as gm
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.node.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
 from update_rule.cells.scripts import SETUPS, Script, Trainer
 
@@ -57,7 +57,9 @@ def train_together(
             )
         await node.join()
         for step in steps:
-            node.shared_state.passes = step * batch / examples  # as a sharded loader reports them
+            node.shared_state.job.passes = (
+                step * batch / examples
+            )  # as a sharded loader reports them
             await node.train(1)
         await node.close()
         return node, trainer

@@ -22,10 +22,10 @@ from gradientmail.commands.runs.summary import (
     holds_run,
     read_summary,
 )
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.errors import GradientMailError
 from gradientmail.events.base import shown_learners
 from gradientmail.features.admission.liveness import Liveness
+from gradientmail.node.records import Exchange
 
 
 def add_to(subcommands: Subcommands) -> argparse.ArgumentParser:

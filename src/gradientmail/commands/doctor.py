@@ -42,10 +42,10 @@ from gradientmail.commands.stores.examination import (
     finding_of,
     no_answer,
 )
-from gradientmail.core.syncer.settings import scratch_of
+from gradientmail.core.algorithm.options import PAYLOAD_DTYPES
 from gradientmail.errors import GradientMailError
 from gradientmail.events import MemoryPlanned
-from gradientmail.features.options.diloco import PAYLOAD_DTYPES, DiLoCo
+from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.scratch.budget import Budget, Where, default_folder, estimate
 from gradientmail.features.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.features.scratch.mapped_files import MappedFiles
@@ -59,6 +59,7 @@ from gradientmail.mailbox.urls import (
     open_with_key,
     path_of,
 )
+from gradientmail.node.settings import scratch_of
 from gradientmail.utils.safetensors_file import tensors_in
 from gradientmail.utils.schema import PARAMETER_DTYPES, Schema, TensorSpec
 

@@ -17,9 +17,7 @@ from gradientmail.commands.base import (
     option_value,
     run_option,
 )
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.syncer.run_discovery import find_manifest
-from gradientmail.core.syncer.settings import Settings
 from gradientmail.events.reporting import STORY
 from gradientmail.features.admission.admission import LATE
 from gradientmail.features.options.diloco import DiLoCo
@@ -28,7 +26,9 @@ from gradientmail.integrations.common.sweep import is_sweep_unfinished
 from gradientmail.mailbox.description import description_of
 from gradientmail.mailbox.urls import open_with_key, path_of, with_few_retries
 from gradientmail.node.failed_attempt import may_be_failed_attempt
+from gradientmail.node.records import Exchange
 from gradientmail.node.run import matching_run, read_run
+from gradientmail.node.settings import Settings
 from gradientmail.session.lateness import is_unfinished
 from gradientmail.session.session import Session
 

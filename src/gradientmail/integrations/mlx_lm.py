@@ -20,6 +20,7 @@ from mlx_lm.tuner.trainer import evaluate
 
 from gradientmail.events.reporting import STORY, logger
 from gradientmail.features.admission.jobs import Job
+from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.sharding.catalog import DataDescription
 from gradientmail.features.sharding.contents import digest
 from gradientmail.features.sharding.fingerprint import of_examples
@@ -35,7 +36,6 @@ from gradientmail.integrations.common.planned_session import (
 from gradientmail.integrations.common.sweep import Sweep
 from gradientmail.integrations.common.trainer_reports import pass_evaluation
 from gradientmail.integrations.launch import trainings
-from gradientmail.node.states import StopReason
 from gradientmail.session.job.plan import JobPlan
 
 FACTOR = "gradientmail_rate_factor"

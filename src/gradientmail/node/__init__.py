@@ -1,5 +1,5 @@
-"""One node of a run: how it joins, trains, synchronizes and leaves.
+"""One node of a run, with all features.
 
-A node has two halves. The *learner* runs on the training thread, and the *syncer* runs on a
-background thread. ``Joiner`` creates both, and returns them as a ``RunningNode``.
+A class here extends the core's class of the same name, and plugs the features into it. ``Joiner``
+creates both halves of a node, and returns them as a ``RunningNode``.
 """

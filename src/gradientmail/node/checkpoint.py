@@ -17,12 +17,13 @@ from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import HostTensors
 from gradientmail.backend.state import State, array_over
 from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.core.learner.counts import SavedCounts
-from gradientmail.core.learner.learner import Learner
 from gradientmail.core.learner.shared_state import Version
+from gradientmail.core.run import Fragment, arrays_over
 from gradientmail.events import CheckpointOutdated, StateRestored
+from gradientmail.features.job.counts import SavedCounts
 from gradientmail.features.job.trail import Footprint
-from gradientmail.node.run import Fragment, Run, arrays_over
+from gradientmail.node.learner import Learner
+from gradientmail.node.run import Run
 from gradientmail.upgrade import checkpoints as upgrade
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import locate, whole_of

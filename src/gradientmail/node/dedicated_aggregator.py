@@ -2,16 +2,18 @@
 
 from gradientmail.backend.base import Backend
 from gradientmail.core.exchange import node_ids
-from gradientmail.core.learner.shared_state import SharedState
+from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.run_discovery import find_manifest
-from gradientmail.core.syncer.settings import QUICK_POLL, Settings
+from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.errors import GradientMailError
 from gradientmail.events import Callback, Closed, Event, RoundClaimed, RoundSeen, TookOver
+from gradientmail.features.timing.fields import TimedRound
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.joiner import Joiner
 from gradientmail.node.run import read_run
-from gradientmail.node.running_node import Executors
+from gradientmail.node.settings import Settings
+from gradientmail.node.shared_state import SharedState
 from gradientmail.utils.pool import Pool
 
 BEAT_SECONDS = 10.0
@@ -53,7 +55,7 @@ class DedicatedAggregator:
         latest = self._syncer.poller.commit_log.latest if self._syncer else None
         if isinstance(event, RoundClaimed | TookOver):
             self._has_turn = True
-        elif isinstance(event, RoundSeen) and latest and latest.merger:
+        elif isinstance(event, RoundSeen) and latest and TimedRound.of(latest).merger:
             self._has_turn = False
             self._missed = list[float]()
         elif isinstance(event, RoundSeen) and is_later and self._has_turn:

@@ -16,7 +16,13 @@ from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import Manifest
 from gradientmail.errors import ProtocolError
 from gradientmail.events.reporting import inform
+from gradientmail.features.admission.keys import FORK_DRAFT, job_mark_key
 from gradientmail.features.admission.liveness import Liveness, read_beats, timeout_of
+from gradientmail.features.job.fields import JobManifest
+from gradientmail.features.job.keys import END
+from gradientmail.features.queues.keys import BARRIERS, QUEUE, UNITS
+from gradientmail.features.sharding.keys import SEEDS
+from gradientmail.node.run_keys import FOLDERS, is_run_key
 from gradientmail.utils.clock import Clock
 
 CHECKPOINTED = "checkpointed"
@@ -25,16 +31,17 @@ _REMOVING = "removing-"
 STALLED_SECONDS = 60.0
 """After this long, the node that was to remove a run is considered dead."""
 POLL_SECONDS = 0.2
-_KEPT = (layout.LEASES, layout.QUEUE, layout.UNITS, layout.BARRIERS, layout.SEEDS)
+_KEPT = (layout.LEASES, QUEUE, UNITS, BARRIERS, SEEDS)
 """These hold requests to the run's nodes, and objects that a script may use before it joins."""
 
 
 async def may_be_failed_attempt(exchange: Exchange, manifest: Manifest) -> bool:
     """Whether the run holds no training, whatever its nodes do."""
-    if manifest.parent is not None and manifest.parent.lineage:
+    parent = JobManifest.of(manifest).parent
+    if parent is not None and parent.lineage:
         return False
-    checkpointed = layout.job_mark_key(manifest.run_id, CHECKPOINTED)
-    for key in (layout.round_key(0), layout.END, layout.FORK_DRAFT, checkpointed):
+    checkpointed = job_mark_key(manifest.run_id, CHECKPOINTED)
+    for key in (layout.round_key(0), END, FORK_DRAFT, checkpointed):
         if await exchange.mailbox.get(key) is not None:
             return False
     return not await exchange.rounds_from(0)
@@ -52,7 +59,7 @@ async def remove_if_failed(
     if await _has_live_node(exchange, liveness, clock):
         return False
     for turn in itertools.count():
-        mark = layout.job_mark_key(manifest.run_id, f"{_REMOVING}{turn}")
+        mark = job_mark_key(manifest.run_id, f"{_REMOVING}{turn}")
         if await exchange.mailbox.put_if_absent(mark, b""):
             break
         if await _await_removal(exchange, manifest, clock):
@@ -61,12 +68,12 @@ async def remove_if_failed(
     is_replaced = not await _is_stored(exchange, manifest)
     is_joined = await liveness.newly_alive() or not await may_be_failed_attempt(exchange, manifest)
     if not (is_replaced or is_joined):
-        marks = layout.job_mark_key(manifest.run_id, _REMOVING)
-        folders = [folder for folder in layout.FOLDERS if folder not in _KEPT]
+        marks = job_mark_key(manifest.run_id, _REMOVING)
+        folders = [folder for folder in FOLDERS if folder not in _KEPT]
         keys = [key for folder in folders for key in await exchange.keys(folder)]
         # A process that was only paused notices the removal by its heartbeats.
         beats = filter(layout.parse_beat_key, await exchange.keys(layout.LEASES))
-        written = (key for key in keys if layout.is_run_key(key) and not key.startswith(marks))
+        written = (key for key in keys if is_run_key(key) and not key.startswith(marks))
         await exchange.delete([*written, *beats])
         await exchange.delete([layout.MANIFEST])  # last, since other nodes then create the next run
         inform("the run's earlier attempt has ended before its first commit, so it is created anew")
@@ -104,7 +111,7 @@ async def _await_removal(exchange: Exchange, manifest: Manifest, clock: Clock) -
 
 
 async def _removal_marks(exchange: Exchange, manifest: Manifest) -> Sequence[str]:
-    return await exchange.keys(layout.job_mark_key(manifest.run_id, _REMOVING))
+    return await exchange.keys(job_mark_key(manifest.run_id, _REMOVING))
 
 
 async def _is_stored(exchange: Exchange, manifest: Manifest) -> bool:

@@ -6,19 +6,20 @@ only the job's first node knows its length, so that node completes the draft.
 
 from dataclasses import replace
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import MANIFEST_LIMIT, Manifest
-from gradientmail.core.syncer.run_creation import Counting
+from gradientmail.core.exchange.records import MANIFEST_LIMIT
 from gradientmail.core.syncer.run_discovery import find_manifest
+from gradientmail.features.admission.keys import FORK_DRAFT
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import get_at_most
+from gradientmail.node.counting import Counting
+from gradientmail.node.records import Manifest
 from gradientmail.node.run import read_run
 
 
 async def read_draft(exchange: Exchange) -> Manifest | None:
     """Return the draft; None if the mailbox has none."""
-    data = await get_at_most(exchange.mailbox, layout.FORK_DRAFT, MANIFEST_LIMIT)
+    data = await get_at_most(exchange.mailbox, FORK_DRAFT, MANIFEST_LIMIT)
     return None if data is None else Manifest.from_bytes(bytes(data))
 
 
@@ -30,7 +31,7 @@ async def completed_draft(
     if draft is None:
         return None
     if manifest := await find_manifest(exchange):
-        return manifest
+        return Manifest.of(manifest)
     options = read_run(draft).algorithm
     wanted = wanted or DiLoCo.auto()
     total = options.total_samples or wanted.total_samples or counting.total

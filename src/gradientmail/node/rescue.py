@@ -14,13 +14,13 @@ from pathlib import Path
 
 from gradientmail.backend.fingerprints import ALIAS, of_kind
 from gradientmail.backend.state import State
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.core.run import arrays_over
 from gradientmail.errors import RunLost, TrainingIncomplete
 from gradientmail.events import Callback, WeightsRescued
 from gradientmail.events.reporting import in_words
 from gradientmail.features.job.outcome import Holdings, Outcome
 from gradientmail.node.checkpoint import Checkpoint
-from gradientmail.node.run import arrays_over
+from gradientmail.node.settings import Settings
 from gradientmail.utils.safetensors_file import TensorEntry, writing
 from gradientmail.utils.schema import STATE_DTYPES
 from gradientmail.utils.slices import byte_offset, whole_of

@@ -8,12 +8,12 @@ import sys
 from contextlib import suppress
 from random import Random
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import Manifest
-from gradientmail.core.learner.learner import SEED_BITS
 from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.errors import GradientMailError
+from gradientmail.features.sharding.keys import SEEDS, parse_seed_key, seed_key
+from gradientmail.node.learner import SEED_BITS
 
 
 def seed_of_creator(manifest: Manifest) -> int:
@@ -31,16 +31,16 @@ async def claim_seed(
     Each node writes its claim before it lists the others, so if two claim at once, at least one
     backs off.
     """
-    own_key = layout.seed_key(seed, learner)
+    own_key = seed_key(seed, learner)
     if saved_by in poller.roster.others:
         return False
     await exchange.mailbox.put_if_absent(own_key, b"")
-    keys = await exchange.keys(layout.SEEDS)
+    keys = await exchange.keys(SEEDS)
     await poller.refresh_leases()  # after the listing, so that it shows the lease of each claimant
     is_free = True
     unneeded: list[str] = []
     for key in keys:
-        claim = layout.parse_seed_key(key)
+        claim = parse_seed_key(key)
         if claim is None or key == own_key:
             continue
         claimed_seed, claimant = claim

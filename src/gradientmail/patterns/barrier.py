@@ -10,9 +10,15 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from gradientmail.core.exchange import layout, node_ids
+from gradientmail.core.exchange import node_ids
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger, shown_address
+from gradientmail.features.queues.keys import (
+    BARRIERS,
+    arrival_key,
+    arrivals_prefix,
+    parse_arrival_key,
+)
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
@@ -59,12 +65,12 @@ class Meeting:
             if self.learner not in self.arrived:  # at first, or if the mailbox was cleared
                 # The result does not matter. False means that this node has already arrived: in
                 # a retried request, an earlier wait or an earlier process.
-                await self.mailbox.put_if_absent(layout.arrival_key(self.name, self.learner), b"")
+                await self.mailbox.put_if_absent(arrival_key(self.name, self.learner), b"")
                 self.present = True
             self.is_listing = True
             keys = await self._arrivals()
             self.is_listing = False
-            arrivals = filter(None, map(layout.parse_arrival_key, keys))
+            arrivals = filter(None, map(parse_arrival_key, keys))
             self.arrived = frozenset(learner for _, learner in arrivals)
             if len(self.arrived) >= self.parties:
                 return True
@@ -75,8 +81,8 @@ class Meeting:
 
     async def _arrivals(self) -> list[str]:
         """List the arrivals. Also meet published nodes, which do not normalize the name."""
-        prefix = layout.arrivals_prefix(self.name)
-        raw_prefix = f"{layout.BARRIERS}{self.name}/"
+        prefix = arrivals_prefix(self.name)
+        raw_prefix = f"{BARRIERS}{self.name}/"
         keys = list(await self.mailbox.list(prefix))
         if raw_prefix != prefix:
             with if_storable(self.name):
@@ -124,7 +130,7 @@ class Barrier:
                 below 1, or ``timeout`` below 0.
 
         """
-        layout.arrival_key(name, self._learner)  # raises for a wrong name
+        arrival_key(name, self._learner)  # raises for a wrong name
         wanted = count_of("parties", parties)
         seconds = math.inf if timeout is None else _checked_timeout(timeout)
         store = BlockingMailbox(self._mailbox, f"gradientmail-barrier-{self._learner}")

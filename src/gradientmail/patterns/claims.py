@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from gradientmail.core.exchange import layout
 from gradientmail.errors import ProtocolError
+from gradientmail.features.queues.keys import UNITS, unit_key
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.patterns.spelling import if_storable
 from gradientmail.utils.clock import Clock
@@ -28,8 +28,8 @@ async def claim_unit(
     learner's own. It may come from a request whose answer was lost, or from an earlier process with
     this id.
     """
-    key = layout.unit_key(unit, generation)
-    raw_key = layout.UNITS + unit
+    key = unit_key(unit, generation)
+    raw_key = UNITS + unit
     if generation == 0 and raw_key != key:  # published nodes do not normalize ids: claim both
         is_ours = await is_held_by(mailbox, key, learner)
         if is_ours is not None:
@@ -60,7 +60,7 @@ async def claim_next(
 
     async def is_taken(unit: str) -> bool:
         with suppress(ValueError):  # an id that the store cannot hold is reported in its turn
-            return await is_held_by(mailbox, layout.unit_key(unit), learner) is False
+            return await is_held_by(mailbox, unit_key(unit), learner) is False
         return False
 
     while pending:

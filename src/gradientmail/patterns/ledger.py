@@ -26,10 +26,20 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.layout import Marker, Note
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
+from gradientmail.features.queues.keys import (
+    QUEUE_DONE,
+    QUEUE_OPEN,
+    Marker,
+    Note,
+    done_key,
+    marker_key,
+    note_key,
+    unit_key,
+    unit_name,
+    unit_start_key,
+)
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.patterns.claims import claim_next, claim_unit, is_held_by
 from gradientmail.patterns.fleet import Fleet, NodeIdentity
@@ -62,7 +72,7 @@ class Ledger:
         self._learner = learner
         self._fleet = fleet
         self.reader = f"{learner}_{os.urandom(6).hex()}"
-        self._untaken = {layout.unit_name(unit): unit for unit in units}
+        self._untaken = {unit_name(unit): unit for unit in units}
         """By their names in keys, the units that this reader may yet take."""
         self._pending: deque[str] | None = None
         """The units whose first claim this reader has not tried."""
@@ -88,11 +98,11 @@ class Ledger:
         if self._fleet.node and self._clock.now() - self._surveyed_at > self._fleet.timeout / 4:
             await self._renew_survey()
         if self._pending is None:
-            listed = await self._mailbox.list(layout.QUEUE_DONE)
+            listed = await self._mailbox.list(QUEUE_DONE)
             taken = {unicodedata.normalize("NFC", key) for key in listed}
-            taken |= {layout.done_key(marker.unit) for marker in self._survey.resting}
+            taken |= {done_key(marker.unit) for marker in self._survey.resting}
             units = self._untaken.values()
-            self._pending = deque(unit for unit in units if layout.done_key(unit) not in taken)
+            self._pending = deque(unit for unit in units if done_key(unit) not in taken)
         orphan = await self._take_over(self._survey.orphans)
         if orphan is not None:
             return orphan
@@ -146,7 +156,7 @@ class Ledger:
                 if node:
                     await self._put_note("read", self._unreported[0])
                 elif not self._noted_node:
-                    await self._mailbox.delete([layout.marker_key(self._unreported[0])])
+                    await self._mailbox.delete([marker_key(self._unreported[0])])
                 self._unreported.popleft()
 
     async def seek_node(self) -> None:
@@ -166,21 +176,21 @@ class Ledger:
         await self.report()  # it waits for a claim that is under way
         markers = [*self._own.values(), *self._unreported]
         if self._noted_node:
-            keys = [layout.marker_key(marker, free=True) for marker in markers]
+            keys = [marker_key(marker, free=True) for marker in markers]
             await asyncio.gather(*(self._mailbox.put_if_absent(key, b"") for key in keys))
             await self._put_note("left")
         elif markers and not failed:  # after a failure, a session may have been about to open
-            await self._mailbox.delete(list(map(layout.marker_key, markers)))
+            await self._mailbox.delete(list(map(marker_key, markers)))
 
     async def _put_note(self, state: str, marker: Marker | None = None) -> None:
         node = self._fleet.node
         if node is not None:
-            key = layout.note_key(Note(*node, self.reader, state, marker))
+            key = note_key(Note(*node, self.reader, state, marker))
             await self._mailbox.put_if_absent(key, b"")
 
     async def _put_start(self, marker: Marker, learner: str) -> bool:
         """Create a start; return whether it holds ``learner``. An empty one withdraws the unit."""
-        key = layout.unit_start_key(marker)
+        key = unit_start_key(marker)
         is_new = await self._mailbox.put_if_absent(key, learner.encode())
         return is_new or bool(await is_held_by(self._mailbox, key, learner))
 
@@ -188,21 +198,21 @@ class Ledger:
         """Claim a generation of a unit; return whether this reader is to work on it."""
         mailbox = self._mailbox
         learner = self._learner
-        name = layout.unit_name(unit)
+        name = unit_name(unit)
         async with self._writing:
             if self._has_left or name not in self._untaken:
                 return False
             marker = Marker(self.reader, generation, name)
             self._own[unit] = marker
-            await mailbox.put_if_absent(layout.marker_key(marker), b"")
+            await mailbox.put_if_absent(marker_key(marker), b"")
             # The claim may be an earlier process's, and the unit finished or taken over since.
             if await claim_unit(mailbox, self._clock, unit, learner, generation):
-                later = (layout.done_key(unit), layout.unit_key(unit, generation + 1))
+                later = (done_key(unit), unit_key(unit, generation + 1))
                 found = await asyncio.gather(*(is_held_by(mailbox, key, learner) for key in later))
                 if all(is_ours is None for is_ours in found):
                     del self._untaken[name]
                     return True
-            await mailbox.delete([layout.marker_key(marker)])
+            await mailbox.delete([marker_key(marker)])
             del self._own[unit]
             return False
 
@@ -225,7 +235,7 @@ class Ledger:
         try:
             unit = await self._wait(node.learner, patient=patient)
             if unit is not None:
-                await self._mailbox.delete([layout.note_key(Note(*node, self.reader, "idle"))])
+                await self._mailbox.delete([note_key(Note(*node, self.reader, "idle"))])
             return unit
         finally:
             self.is_waiting = False
@@ -267,7 +277,7 @@ class Ledger:
         """List the markers and then the leases, so that each holder has joined before."""
         async with self._writing:
             self._surveyed_at = self._clock.now()
-            keys = await self._mailbox.list(layout.QUEUE_OPEN)
+            keys = await self._mailbox.list(QUEUE_OPEN)
             await self._fleet.refresh()
             self._survey = survey(keys, self._untaken, self.reader, self._fleet.lives)
             if self._survey.garbage:
@@ -315,7 +325,7 @@ class Ledger:
                     continue
                 is_taken = await self._take(unit, generation + 1)
             if not self._has_left:  # else ``_take`` may not have tried
-                keys = [layout.marker_key(marker, free=free) for free in (False, True)]
+                keys = [marker_key(marker, free=free) for free in (False, True)]
                 await self._mailbox.delete(keys)
             if is_taken:
                 return unit

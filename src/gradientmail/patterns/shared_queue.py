@@ -17,7 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn, Self, override
 
-from gradientmail.core.exchange import layout, node_ids
+from gradientmail.core.exchange import node_ids
+from gradientmail.features.queues.keys import unit_key
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import STOP_SECONDS, BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at, store_in_use
@@ -83,7 +84,7 @@ def shared_queue[V, T](
             f"{type(units).__name__}"
         )
     for unit in units:
-        layout.unit_key(unit)  # raises for a wrong id
+        unit_key(unit)  # raises for a wrong id
     if not callable(load):
         raise TypeError(f"load must be a function of one unit's value, not {load!r}")
     learner = node_ids.learner_id_of(learner_id)

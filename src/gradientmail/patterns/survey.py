@@ -9,8 +9,7 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.layout import Marker
+from gradientmail.features.queues.keys import Marker, note_key, parse_marker_key, parse_note_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +41,14 @@ def survey(
 
     ``lives`` takes a node's id and the token of its lease.
     """
-    listed = list(filter(None, map(layout.parse_marker_key, keys)))
-    notes = list(filter(None, map(layout.parse_note_key, keys)))
+    listed = list(filter(None, map(parse_marker_key, keys)))
+    notes = list(filter(None, map(parse_note_key, keys)))
     live_nodes = {note.reader: note.node for note in notes if lives(note.node, note.token)}
 
     known_readers = {note.reader for note in notes}
     resting_readers = {note.reader for note in notes if note.state in ("idle", "left")}
     needed_readers = live_nodes.keys() | {marker.holder for marker, _ in listed}
-    garbage = [layout.note_key(note) for note in notes if note.reader not in needed_readers]
+    garbage = [note_key(note) for note in notes if note.reader not in needed_readers]
     result = QueueSurvey(garbage=garbage, knows_reader=reader in live_nodes)
 
     markers = {marker for marker, _ in listed if marker.unit in units}

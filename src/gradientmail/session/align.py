@@ -8,10 +8,10 @@ from gradientmail.backend import backend_for
 from gradientmail.backend.base import Array, Backend, Parameters
 from gradientmail.backend.slicing import taking_slices
 from gradientmail.backend.state import State
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.layout import BLOBS
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.learner.shared_state import Version, rounds_held
+from gradientmail.core.run import payload_arrays
 from gradientmail.core.syncer.commit_reader import CommitReader
 from gradientmail.core.syncer.memory import Memory
 from gradientmail.core.syncer.polling.commit_log import CommitLog
@@ -20,9 +20,9 @@ from gradientmail.errors import ProtocolError, RunConfigMismatch
 from gradientmail.events import log_events
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import shown_address
-from gradientmail.features.admission import upgrade
 from gradientmail.features.admission.frozen import describe_frozen, refused
 from gradientmail.features.admission.jobs import Job, JobLog
+from gradientmail.features.admission.upgrade import jobs as upgrade
 from gradientmail.features.diagnostics.model import model_warnings
 from gradientmail.features.diagnostics.nearby import other_runs
 from gradientmail.features.model_state.stored_constants import read_constants
@@ -39,7 +39,8 @@ from gradientmail.node.arguments import (
     store_at,
     store_in_use,
 )
-from gradientmail.node.run import matching_run, payload_arrays
+from gradientmail.node.records import Exchange, Manifest
+from gradientmail.node.run import matching_run
 from gradientmail.session.constants import to_load
 from gradientmail.session.ranks.process_group import connect
 from gradientmail.utils import open_sessions
@@ -121,7 +122,7 @@ def _load(
     store = BlockingMailbox(mailbox, "gradientmail-align", slow_prefixes=(BLOBS,))
     try:
         exchange = Exchange(store.mailbox)
-        manifest = store.call(find_manifest(exchange))
+        manifest = Manifest.of_optional(store.call(find_manifest(exchange)))
         if manifest is None:
             raise _no_run(mailbox)
         outside = [spec for spec in manifest.model_schema if spec.name.startswith(OUTSIDE)]

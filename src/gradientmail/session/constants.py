@@ -11,11 +11,11 @@ from gradientmail.backend.base import Parameters
 from gradientmail.backend.constants import Constant, is_float
 from gradientmail.backend.fingerprints import differing
 from gradientmail.backend.state import State, Values
-from gradientmail.core.exchange import layout
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import inform, logger
 from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
 from gradientmail.features.admission.frozen import ROUNDING, to_hold
+from gradientmail.features.model_state.keys import CONSTANTS
 from gradientmail.features.model_state.stored_constants import read_constants, store_constants
 from gradientmail.node.running_node import RunningNode
 
@@ -31,7 +31,7 @@ def share_constants(node: RunningNode, call: Call, *, states_change: bool) -> No
 
     A node that ``states_change`` replaces the run's values, except in newly drawn layers.
     """
-    if node.shared_state.keeps_state_local:
+    if node.shared_state.model_state.is_local:
         return
     parameters = node.checkpoint.parameters
     model_state = node.learner.model_state
@@ -43,14 +43,14 @@ def share_constants(node: RunningNode, call: Call, *, states_change: bool) -> No
     }
     held: State | None = call(read_constants(mailbox)) if constants else None
     names = sorted(to_hold(constants, parameters))
-    is_unfinished = not node.shared_state.length.is_reached
+    is_unfinished = not node.job.length.is_reached
     if held is not None and states_change:
         drawn = {_layer_of(name) for name, constant in constants.items() if constant.is_random}
         others = _differing(parameters, constants, held)
         edited = [name for name in others if _layer_of(name) not in drawn]
         held = {**held, **parameters.read_state(edited)}
         if edited and is_unfinished:
-            call(mailbox.delete([layout.CONSTANTS]))
+            call(mailbox.delete([CONSTANTS]))
             call(store_constants(mailbox, held))
             inform(f"this node has changed the run's values of {shown_names(edited)}")
     if held is None and names and is_unfinished:
@@ -66,7 +66,7 @@ def share_constants(node: RunningNode, call: Call, *, states_change: bool) -> No
 
     # Quantized weights depend on the precision that they were loaded in, and are compared already.
     codes = (name for name, constant in constants.items() if constant.is_quantized)
-    manifest = node.syncer.context.run.manifest
+    manifest = node.run.manifest
     _tell_of_own(parameters, dict(manifest.untrained), {*model_state.names, *(held or ()), *codes})
 
 

@@ -62,13 +62,13 @@ class DataServices:
         units = PendingUnits(node, thread.notify)
         random = Random(node.learner.seed)
         coordinator = ShardCoordinator(
-            node.syncer, node.shared_state, random, thread.notify, changes_data=changes_data
+            node.syncer, node.job, random, thread.notify, changes_data=changes_data
         )
         for task in (units, coordinator):
             thread.submit(task.run())
         comparison = StartComparison(node.syncer, thread, own, emit, has_resumed)
         idle = None if has_ranks else units.idle
-        peers = Peers(is_ending=node.shared_state.will_stop, has_read=units.add, idle=idle)
+        peers = Peers(is_ending=node.job.will_stop, has_read=units.add, idle=idle)
         return cls(comparison.first_batches, coordinator, peers, (units, coordinator, comparison))
 
     async def settle(self) -> None:

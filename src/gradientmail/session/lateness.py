@@ -11,9 +11,10 @@ from contextlib import suppress
 from typing import Any
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.features.admission.admission import LATE
+from gradientmail.features.job.keys import END, early_stop_key
 from gradientmail.node.arguments import reopened, store_at
+from gradientmail.node.records import Exchange
 from gradientmail.node.run import read_run
 from gradientmail.session.lookup import commit_log
 from gradientmail.utils.loop_thread import LoopThread
@@ -28,7 +29,7 @@ async def is_unfinished(exchange: Exchange) -> bool:
         return True
     run = read_run(manifest)
     commits = await commit_log(exchange, run)
-    marks = {layout.END, layout.early_stop_key(commits.next_round)}
+    marks = {END, early_stop_key(commits.next_round)}
     is_marked = not marks.isdisjoint(await exchange.keys(layout.LEASES))
     return not (is_marked or run.ledger(commits.history.values()).is_finished)
 

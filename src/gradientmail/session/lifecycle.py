@@ -22,9 +22,10 @@ from gradientmail.features.departures.causes import (
     Cause,
     is_effect_of_signal,
 )
+from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.options.auto import OptimizerKind
 from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.node.states import CLOSED, REFUSALS, SessionState, StopReason
+from gradientmail.node.states import CLOSED, REFUSALS, SessionState
 from gradientmail.session import exit_status
 from gradientmail.session.exit_hook import ExitHook
 from gradientmail.session.job.checks import check_plan

@@ -5,10 +5,10 @@ from contextlib import closing
 from dataclasses import replace
 from weakref import WeakKeyDictionary
 
-from gradientmail.core.learner.learner import RunState
 from gradientmail.events import LoopCaution
 from gradientmail.features.admission.admission import Statement
 from gradientmail.features.admission.jobs import Job
+from gradientmail.features.job.state import RunState
 from gradientmail.features.sharding.assignments import Assignments, StepCounter
 from gradientmail.features.sharding.contents import example_hashes
 from gradientmail.features.sharding.fingerprint import fingerprints_of

@@ -4,12 +4,12 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.features.job.ledger import Ledger
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import reopened, store_at
+from gradientmail.node.records import Exchange
 from gradientmail.node.run import Run
 
 

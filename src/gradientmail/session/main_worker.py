@@ -10,11 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gradientmail.backend import backend_for
-from gradientmail.core.exchange.node_ids import array_task_id
-from gradientmail.core.exchange.records import LoopState
-from gradientmail.core.learner.learner import Learner, RunState
-from gradientmail.core.learner.shared_state import SharedState
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.errors import SessionClosed, TrainingIncomplete
 from gradientmail.events import Callback, Closed, Event, HungUp, NeverClosed, TaskFailed
@@ -35,10 +31,14 @@ from gradientmail.features.diagnostics.lost_steps import lost_steps, run_unfinis
 from gradientmail.features.diagnostics.model import model_warnings
 from gradientmail.features.diagnostics.optimizers import OptimizerWatch, StepCheck
 from gradientmail.features.diagnostics.progress import MeanSpeeds
-from gradientmail.features.diagnostics.skipped_steps import SkippedSteps
+from gradientmail.features.diagnostics.skipped_steps import SkippedSteps, StepReporter
 from gradientmail.features.diagnostics.speedups import speedup_of
+from gradientmail.features.job.fields import LoopState
 from gradientmail.features.job.holdings import CountReason
+from gradientmail.features.job.last_round import request_end
 from gradientmail.features.job.outcome import Outcome, outcome_of
+from gradientmail.features.job.state import RunState
+from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
 from gradientmail.features.scratch.machine import cores, spare_cores
 from gradientmail.mailbox.blocking import BlockingMailbox
@@ -50,11 +50,14 @@ from gradientmail.node.arguments import (
     store_at,
 )
 from gradientmail.node.failed_attempt import CHECKPOINTED
-from gradientmail.node.joiner import Joiner
+from gradientmail.node.joiner import Joiner, Request
+from gradientmail.node.learner import Learner
 from gradientmail.node.rescue import Rescue
-from gradientmail.node.running_node import Executors
 from gradientmail.node.seeds import claim_seed, seed_of_creator
-from gradientmail.node.states import CLOSED, StopReason
+from gradientmail.node.settings import Settings
+from gradientmail.node.shared_state import SharedState
+from gradientmail.node.slurm import array_task_id
+from gradientmail.node.states import CLOSED
 from gradientmail.session.constants import share_constants
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JoinResult, StoreRequest
@@ -128,24 +131,22 @@ class MainWorker(Worker):
             learner=self._learner_id,
             ranks=1 if self.broadcast is None else self.broadcast.ranks,
         )
-        joining = joiner.join(
-            self.parameters,
-            arguments.algorithm,
+        request = Request(
             binding=arguments.binding,
             counting=arguments.counting,
             gate=self._admission,
             close_other_sessions=partial(open_sessions.give_way_to, self.identity),
         )
-        node = at_once(joining)
+        node = at_once(joiner.join_job(self.parameters, arguments.algorithm, request))
         self._node = node
         share_constants(node, self.thread.call, states_change="frozen" in arguments.intent.changes)
         self._watch_rates(arguments.statement)
-        run = node.syncer.context.run
+        run = node.run
         if joiner.has_created:
             node.learner.keep_seeds(seed_of_creator(run.manifest))
-        self._speeds = MeanSpeeds(node.shared_state)
+        self._speeds = MeanSpeeds(node.job)
         self._departure_writer = DepartureWriter(node.syncer, node.shared_state)
-        self._rescue = Rescue(node.checkpoint, node.syncer.settings, self._emit.unless_blocked)
+        self._rescue = Rescue(node.checkpoint, self._checked_settings, self._emit.unless_blocked)
         node.learner.before_failing = self._before_failing
         self._has_joined = True
         self._news.syncer = node.syncer
@@ -169,7 +170,7 @@ class MainWorker(Worker):
             SkippedSteps(arguments.model),
             self._replica_check(),
         )
-        node.learner.note_steps = self.note_batches
+        node.learner.hooks.listeners.append(StepReporter(node.job.counts, self.note_batches))
         settings = node.syncer.settings
         manifest = run.manifest
         return JoinResult(
@@ -219,6 +220,7 @@ class MainWorker(Worker):
         store = reopened(store_at(arguments.mailbox, emit=emit), emit=emit)
         self.store = store
         self._learner_id = settings.learner
+        self._checked_settings = settings
         if leader is None:
             backend = backend_for(arguments.model)
             self.parameters = bound(backend, arguments.model, arguments.binding)
@@ -236,10 +238,10 @@ class MainWorker(Worker):
             emit_here = NanCounter(
                 emit_here,
                 reset=self.parameters.reset_optimizers,
-                merged_steps=lambda: self.shared_state.counts.merged(),  # noqa: PLW0108
+                merged_steps=lambda: self.shared_state.job.counts.merged(),  # noqa: PLW0108
                 give_up=lambda: self.shared_state.fail(self._fail(Outcome.DIVERGED)),
             )
-        shared_state = SharedState(lambda: thread.notify(self.syncer.woken.set), emit_here)
+        shared_state = SharedState(lambda: thread.notify(self.syncer.context.woken.set), emit_here)
         self.thread = thread
         self.shared_state = shared_state
         thread.gives_way = lambda: shared_state.is_copying
@@ -298,7 +300,7 @@ class MainWorker(Worker):
     @property
     def note(self) -> Callable[[Mapping[str, object]], None]:
         """The function that adds metrics to the next step."""
-        return self.learner.snapshots.note
+        return self.learner.metrics.note
 
     def note_batches(self, batches: int) -> None:
         """Note that the script has trained on some batches, with or without optimizer steps."""
@@ -307,7 +309,7 @@ class MainWorker(Worker):
 
     def count_steps(self) -> int:
         """The learner's steps."""
-        return self.shared_state.counts.step
+        return self.shared_state.job.counts.step
 
     @property
     def run_state(self) -> RunState:
@@ -325,7 +327,7 @@ class MainWorker(Worker):
         """Store evaluations in the background. After leaving, wait for the store."""
         if self._is_running:
             is_ahead = any(self.learner.counts.mean_unmerged())
-            self.thread.notify(partial(self.syncer.evaluations.add, evaluations, is_ahead=is_ahead))
+            self.thread.notify(partial(self._node.evaluations.add, evaluations, is_ahead=is_ahead))
         else:
             run_id = self.syncer.exchange.run_id
             self._after_leaving(
@@ -361,7 +363,7 @@ class MainWorker(Worker):
                 adopted = {**adopted, "seed": self.learner.seed}
             self.shared_state.emit(checkpoint.restore(adopted, history))
             self._has_resumed = True
-            self._speeds = MeanSpeeds(self.shared_state)  # the count of samples has jumped
+            self._speeds = MeanSpeeds(self.shared_state.job)  # the count of samples has jumped
             if warning := checkpoint.outdated(adopted):
                 self.shared_state.emit(warning)
 
@@ -388,7 +390,7 @@ class MainWorker(Worker):
 
     def note_rate_applied(self, *, is_applied: bool = True) -> None:
         """Set whether each snapshot reports the ``rate_factor``."""
-        self.learner.snapshots.rate_factor.is_applied = is_applied
+        self.learner.rates.factor.is_applied = is_applied
 
     def note_stop_signal(self, signal: int) -> None:
         """Record a ``stop_on`` signal."""
@@ -415,13 +417,13 @@ class MainWorker(Worker):
         if waits and not is_background_thread():  # a callback would wait for its own thread
             at_once(self._node.end_run())
         else:
-            self.shared_state.length.is_cut_short = True
-            self.thread.notify(self.syncer.end_run)
+            self.shared_state.job.length.is_cut_short = True
+            self.thread.notify(partial(request_end, self.syncer))
 
     def compare(self, statement: Statement) -> None:
         """Raise ``RunConfigMismatch`` unless the run's job has this part too."""
-        job = self._admission.job_of(statement, self.syncer.context.run.algorithm)
-        counts = self.shared_state.counts
+        job = self._admission.job_of(statement, self._node.run.algorithm)
+        counts = self.shared_state.job.counts
         has_stepped = counts.step > counts.resumed_at
         self.thread.call(self._admission.compare_more(job, statement, has_stepped=has_stepped))
         self._watch_rates(statement)
@@ -446,7 +448,7 @@ class MainWorker(Worker):
 
     def report_loop(self, state: LoopState) -> None:
         """Let the next snapshots tell the other nodes of this state of the training loop."""
-        self.shared_state.loop = state
+        self.shared_state.job.loop = state
 
     def await_elder(self) -> bool:
         """Return whether a node that was in the run before this one is alive. It may wait."""
@@ -454,7 +456,7 @@ class MainWorker(Worker):
 
     def end_by_count(self) -> None:
         """Let the run end by its samples, since the script does not read whole, equal epochs."""
-        self.shared_state.counts.trail.end_by_count(CountReason.UNEVEN_EPOCHS)
+        self.shared_state.job.counts.trail.end_by_count(CountReason.UNEVEN_EPOCHS)
 
     def await_end(self) -> bool:
         """After a loop's last step, wait for the run's end. Return True if the run lacks steps."""
@@ -467,7 +469,7 @@ class MainWorker(Worker):
     def close(self, reason: StopReason, cause: Cause | None = None) -> Ending:
         """Wait for the rounds in flight, write the newest commits into the model, and leave.
 
-        If the model's weights are far ahead of the commits, it keeps them: see ``node/outcome.py``.
+        If the model's weights are far ahead of the commits, it keeps them: see ``Outcome``.
         """
         if not self._is_running:  # a signal handler has closed the session just now
             return Ending(holds_commit=True, failure=None)
@@ -495,7 +497,7 @@ class MainWorker(Worker):
         with suppress(Exception):  # at worst, some data is trained on twice
             max_wait = ABANDON_SECONDS if learner.signal or given_up else SETTLE_DATA_SECONDS
             self.thread.call(self.data_services.settle(), max_wait)
-        reason = self.shared_state.stop_reason() or reason
+        reason = self.shared_state.job.stop_reason() or reason
         self._stop(self._cause(self._failure, cause, reason), reason)
         return Ending(holds_commit=not outcome.keeps_weights, failure=self._failure)
 
@@ -519,7 +521,7 @@ class MainWorker(Worker):
 
     def _warn_of_lost_steps(self, reason: StopReason, *, moved_unseen: bool) -> None:
         learner = self.learner
-        run = self.syncer.context.run
+        run = self._node.run
         event = lost_steps(learner.name, run, learner.counts, moved_unseen=moved_unseen)
         if event and not learner.run_state().is_finished and not self._is_left_out():
             self._emit.unless_blocked(event)
@@ -529,9 +531,9 @@ class MainWorker(Worker):
 
     def _is_left_out(self) -> bool:
         """Whether ``stop --node`` or outlier clipping drops this node's steps. Both warn too."""
-        records = self.shared_state.records
+        records = self.shared_state.job.records
         parts = filter(None, (record.part_of(self.learner.name) for record in records))
-        return self.shared_state.is_out or any(part.scale == 0 for part in parts)
+        return self.shared_state.job.is_out or any(not part.merged_share for part in parts)
 
     def abort(self, error: BaseException | None, *, unclosed: Cause | None = None) -> None:
         """Leave at once, without publishing or waiting for a round."""
@@ -543,7 +545,7 @@ class MainWorker(Worker):
             self.shared_state.events.append(NeverClosed(learner=self.learner.name))
         elif self._has_joined and isinstance(error, SystemExit | GeneratorExit):
             learner = self.learner
-            run = self.syncer.context.run
+            run = self._node.run
             self.shared_state.events.extend(skipped_flush(learner.name, run, learner.counts))
         try:
             self._rescue_in_outage()
@@ -573,9 +575,9 @@ class MainWorker(Worker):
         stop_signal = self.shared_state.signal
         if cause is not None and not (stop_signal and is_effect_of_signal(error)):
             return cause
-        if of_script is not None and self.shared_state.stop_reason() is None:
+        if of_script is not None and self.shared_state.job.stop_reason() is None:
             return of_script
-        return cause_of_stop(self.shared_state.stop_reason() or reason, stop_signal)
+        return cause_of_stop(self.shared_state.job.stop_reason() or reason, stop_signal)
 
     def withdraw(self, error: SessionClosed) -> None:
         """Make ``step`` raise ``error``, and start to delete the lease. Safe on any thread."""
@@ -638,11 +640,11 @@ class MainWorker(Worker):
     def _closed(self, reason: StopReason | None) -> Closed:
         clean = reason is not None
         shared_state = self.shared_state
-        counts = shared_state.counts
+        counts = shared_state.job.counts
         speed, own_speed = self._speeds.read()
-        run = self.syncer.context.run
+        run = self._node.run
         steps = counts.step - counts.resumed_at
-        speedup = speedup_of(shared_state.records, run.manifest, run.algorithm.total_samples)
+        speedup = speedup_of(shared_state.job.records, run.manifest, run.algorithm.total_samples)
         said = "" if reason is None else reason.value
         return Closed(
             learner=self.syncer.settings.learner,
@@ -651,7 +653,7 @@ class MainWorker(Worker):
             merged_share=counts.merged_share(),
             steps=steps,
             reason=said if self._failure is None else "incomplete",
-            progress=shared_state.length.committed_share(),
+            progress=shared_state.job.length.committed_share(),
             samples_per_second=speed,
             own_samples_per_second=own_speed,
             unit=run.manifest.unit_name,

@@ -11,8 +11,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.layout import Marker, Note
+from gradientmail.features.queues.keys import (
+    Marker,
+    Note,
+    done_key,
+    marker_key,
+    note_key,
+    notes_prefix,
+    parse_note_key,
+)
 from gradientmail.node.running_node import RunningNode
 
 LOOKAHEAD_STEPS = 2
@@ -40,10 +47,11 @@ class PendingUnits:
         self._settings = syncer.settings
         self._clock = syncer.context.clock
         self._shared_state = node.shared_state
-        self._counts = node.shared_state.counts
+        self._job = node.job
+        self._counts = node.job.counts
         self._notify = notify
         self._joined_at = node.shared_state.rounds_seen
-        self._prefix = layout.notes_prefix(syncer.settings.learner, syncer.token)
+        self._prefix = notes_prefix(syncer.settings.learner, syncer.token)
         self._last_steps: dict[Marker, int] = {}
         """For each unit, the last step that may train on it."""
         self._steps: dict[Marker, tuple[int, int]] = {}
@@ -55,8 +63,8 @@ class PendingUnits:
 
     def _note_queue(self) -> None:
         """Record that a queue feeds this node, so that all its steps must be committed."""
-        self._shared_state.needs_all_steps = True
-        self._shared_state.shares_data = True
+        self._job.needs_all_steps = True
+        self._job.shares_data = True
 
     def add(self, marker: Marker) -> None:
         """Record that the training thread has finished reading a unit."""
@@ -80,7 +88,7 @@ class PendingUnits:
 
     def idle(self, reader: str | None) -> None:
         """Publish all steps while ``reader`` waits at its queue's end. None ends the wait."""
-        self._shared_state.is_idle = reader is not None
+        self._job.is_idle = reader is not None
         if reader is not None and not self._node.learner.has_left:
             self._note_queue()
             self._notify(partial(self._end_units, reader, self._counts.step))
@@ -100,9 +108,7 @@ class PendingUnits:
         listed_step = counts.step
         due = 0.0
         while True:
-            await clock.sleep(
-                max(settings.steady_poll, 0 if self._shared_state.needs_all_steps else 0.1)
-            )
+            await clock.sleep(max(settings.steady_poll, 0 if self._job.needs_all_steps else 0.1))
             if self._shared_state.failure is not None:  # the mailbox may hold another run
                 return
             with suppress(Exception):  # the next turn retries, and other tasks report the store
@@ -110,9 +116,7 @@ class PendingUnits:
                 if counts.step != listed_step and now >= due:
                     began = began or now
                     listed_step = counts.step
-                    pause = (now - began) * (
-                        LISTING_SHARE if self._shared_state.needs_all_steps else 1
-                    )
+                    pause = (now - began) * (LISTING_SHARE if self._job.needs_all_steps else 1)
                     due = now + min(pause, settings.lease_every)
                     await self._list()
                 await self._settle()
@@ -128,7 +132,7 @@ class PendingUnits:
             for marker, last_step in self._last_steps.items()
             if last_step == just_now and marker not in noted
         }
-        if not self._shared_state.is_stopping():
+        if not self._job.is_stopping():
             ended |= {note.reader for note in self._notes if note.state == "idle"}
         for reader in ended:
             self._end_units(reader, self._counts.step)
@@ -137,7 +141,7 @@ class PendingUnits:
     async def _list(self) -> None:
         async with self._lock:
             keys = await self._mailbox.list(self._prefix)
-            notes = list(filter(None, map(layout.parse_note_key, keys)))
+            notes = list(filter(None, map(parse_note_key, keys)))
             self._notes = notes
             if notes:
                 self._note_queue()
@@ -152,7 +156,7 @@ class PendingUnits:
         A fork continues counting from its round's samples. If it reread that step's unit, it would
         reach its length before the last units.
         """
-        for record in self._shared_state.records:
+        for record in self._job.records:
             part = record.part_of(self._settings.learner)
             if part and record.round > self._joined_at and part.local_step >= step:
                 return record.round
@@ -169,16 +173,14 @@ class PendingUnits:
             bodies = {marker: str(self._round_counting(read[marker])).encode() for marker in done}
             settled = done | dropped
             await asyncio.gather(
-                *(put(layout.done_key(marker.unit), bodies[marker]) for marker in done),
-                *(put(layout.marker_key(marker, free=True), b"") for marker in dropped),
+                *(put(done_key(marker.unit), bodies[marker]) for marker in done),
+                *(put(marker_key(marker, free=True), b"") for marker in dropped),
             )
             gone = {note.reader for note in self._notes if note.state == "left"}
             gone -= {marker.holder for marker in self._last_steps.keys() - settled}
             served = {note for note in self._notes if note.marker in settled or note.reader in gone}
             if done or served:
-                await self._mailbox.delete(
-                    [*map(layout.marker_key, done), *map(layout.note_key, served)]
-                )
+                await self._mailbox.delete([*map(marker_key, done), *map(note_key, served)])
             self._notes = [note for note in self._notes if note not in served]
             for marker in settled:
                 del self._last_steps[marker], self._steps[marker]

@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from gradientmail.core.learner.learner import RunState
 from gradientmail.features.departures.causes import HUNG_UP, Cause
 from gradientmail.features.diagnostics.same_batches import FirstBatches
-from gradientmail.node.states import StopReason
+from gradientmail.features.job.state import RunState
+from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JoinResult
 from gradientmail.session.main_worker import MainWorker

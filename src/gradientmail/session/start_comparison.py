@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import partial
 
 from gradientmail.backend.base import Parameters
-from gradientmail.core.exchange.records import Start
 from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.events import Callback, SameBatches
+from gradientmail.features.diagnostics.fields import Start
 from gradientmail.features.diagnostics.same_batches import (
     FEW_LOSSES,
     Description,

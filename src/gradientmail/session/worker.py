@@ -11,16 +11,16 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from gradientmail.core.syncer.run_creation import Counting
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import Callback
 from gradientmail.features.admission.admission import Intent, Statement
 from gradientmail.features.departures.causes import Cause
+from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.metrics.evaluations import Evaluation
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.node.arguments import Binding
-from gradientmail.node.states import StopReason
+from gradientmail.node.counting import Counting
 from gradientmail.session.data_services import DataServices
 from gradientmail.session.job.job_worker import JobWorker, JoinResult
 

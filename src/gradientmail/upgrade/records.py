@@ -4,8 +4,6 @@ import re
 from fractions import Fraction
 from typing import Any
 
-from gradientmail.mailbox.base import Mailbox, get_at_most
-
 GATES = "gates/"
 """Releases 0.7.0 to 0.10.0 ended a run by shutting the *gate* of its next round."""
 PACE = ("since", "round", "step", "trained", "per_step")
@@ -17,10 +15,9 @@ def is_gate(key: str) -> bool:
     return re.fullmatch(rf"{GATES}[0-9]{{10}}\.json", key) is not None
 
 
-async def has_ended_before(mailbox: Mailbox, round_number: int) -> bool:
-    """Whether an earlier release has ended the run before this round, without sealing it."""
-    data = await get_at_most(mailbox, f"{GATES}{round_number:010d}.json", len(SHUT_GATE))
-    return data is not None and bytes(data) == SHUT_GATE
+def gate_key(round_number: int) -> str:
+    """The key that holds ``SHUT_GATE`` if the run has ended before this round."""
+    return f"{GATES}{round_number:010d}.json"
 
 
 def round_record(members: Any) -> Any:

@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 BITS = {
     **dict.fromkeys(("U64", "I64", "F64", "C64"), 64),
@@ -44,6 +45,8 @@ class TensorSpec:
     name: str
     dtype: str
     shape: tuple[int, ...]
+    is_exact: ClassVar[bool] = False
+    """Whether its pseudo-gradients and updates stay F32, even if the run rounds the others."""
 
     @property
     def count(self) -> int:

@@ -12,13 +12,7 @@ from typing import NamedTuple
 
 from gradientmail.backend.base import Array, Backend, Combination
 from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
-from gradientmail.core.algorithm.outer import (
-    FragmentState,
-    OuterStep,
-    Transition,
-    apply_update,
-    step_of,
-)
+from gradientmail.core.algorithm.outer import FragmentState, OuterStep, Transition, apply_update
 from gradientmail.core.algorithm.precision import (
     LARGEST,
     encode_tensors,
@@ -28,12 +22,15 @@ from gradientmail.core.algorithm.precision import (
     update_specs,
 )
 from gradientmail.core.exchange.payload import PayloadLayout, sha256_hex
-from gradientmail.core.exchange.records import Participant, RoundRecord
 from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.run import Fragment, arrays_over, payload_arrays
 from gradientmail.core.syncer.aggregation.outer_state import CommittedState
+from gradientmail.features.merging.buffers import MeanStep, step_of
 from gradientmail.features.merging.rate_factor import LARGEST as LARGEST_GAIN
 from gradientmail.features.merging.rate_factor import MEASURED
-from gradientmail.node.run import Fragment, Run, arrays_over, payload_arrays, round_of
+from gradientmail.features.recipes.run import facts_of
+from gradientmail.node.records import Participant, RoundRecord
+from gradientmail.node.run import Run
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.verification.reading import memory
 
@@ -100,14 +97,14 @@ class Arithmetic:
             self._backend,
             zip(record.participants, deltas, strict=True),
             memory,
-            round_of(record),
+            facts_of(record),
             theta=old.arrays(self._backend).theta if old else {},
         )
         if old is None:  # the cosine is the same under every rule
             merge = replace(merge, rule=WeightedMean())
         specs = run.fragments[run.schedule.fragment(record.round)].specs
-        cosines = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
-        return Merged(tensors, None if cosines is None else cosines.whole, final)
+        products = merge.run(specs, lambda spec, delta: tensors.update({spec.name: delta}))
+        return Merged(tensors, merge.cosine(products), final)
 
     def step_faults(
         self, record: RoundRecord, old: CommittedState, new: CommittedState, merged: Merged
@@ -135,8 +132,8 @@ class Arithmetic:
             if spec.count == 1 and isinstance(self._run.algorithm.merge, Rda):
                 continue  # published nodes merge these otherwise; ``trace_faults`` checks them
             mismatch = recompute(step, spec)
-            if mismatch and step.is_mean:
-                from_master = replace(step, is_mean=False)
+            if mismatch and isinstance(step, MeanStep):
+                from_master = OuterStep(step.lr, step.momentum, step.commit_dtype)
                 if recompute(from_master, spec) is None:
                     continue
             if mismatch:
@@ -147,7 +144,7 @@ class Arithmetic:
         return buffer, arrays_over(self._backend, buffer, layout)
 
     def _steps(self, fragment: Fragment, record: RoundRecord) -> list[tuple[OuterStep, TensorSpec]]:
-        trained = self._run.outer_step(round_of(record), record.momentum)
+        trained = self._run.outer_step(facts_of(record), record.momentum)
         return [(step_of(trained, spec, self._run.averaged), spec) for spec in fragment.specs]
 
     # Old and new state, compared without the pseudo-gradients
@@ -166,7 +163,7 @@ class Arithmetic:
         fragment = run.fragments[run.schedule.fragment(record.round)]
         before = old.arrays(backend)
         after = new.arrays(backend)
-        facts = round_of(record)
+        facts = facts_of(record)
         beta = run.momentum(backend, fragment, facts, before, record.participants)
         if not math.isclose(beta or 0.0, record.momentum or 0.0, rel_tol=MERGE_TOLERANCE):
             yield f"the recorded momentum is {record.momentum!r}, but the lengths give {beta!r}"

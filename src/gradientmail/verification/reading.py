@@ -6,17 +6,12 @@ from collections.abc import AsyncGenerator, Awaitable, Buffer, Callable, Iterabl
 from contextlib import suppress
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import (
-    MANIFEST_LIMIT,
-    RoundRecord,
-    SnapshotRecord,
-    expect_key,
-)
+from gradientmail.core.exchange.records import MANIFEST_LIMIT, expect_key
 from gradientmail.errors import ProtocolError
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
+from gradientmail.node.records import Exchange, RoundRecord, SnapshotRecord
 from gradientmail.utils.clock import inline
 
 AT_ONCE = 64

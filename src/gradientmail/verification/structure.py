@@ -5,8 +5,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.features.history.retention import round_of
+from gradientmail.core.syncer.retention import round_of
+from gradientmail.node.records import RoundRecord
 from gradientmail.node.run import Run
 from gradientmail.verification.report import Violation
 

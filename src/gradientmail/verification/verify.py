@@ -15,14 +15,18 @@ from contextlib import aclosing
 
 from gradientmail.backend.base import Backend
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import RoundRecord, StateRecord, expect_key
+from gradientmail.core.exchange.records import expect_key
 from gradientmail.errors import PayloadCorrupt, ProtocolError
-from gradientmail.features.history.retention import Retention
+from gradientmail.features.job.keys import END
+from gradientmail.features.model_state.fields import StateRecord
+from gradientmail.features.model_state.keys import BLOBS_STATES, CONSTANTS, parse_state_key
 from gradientmail.features.model_state.stored_constants import read_constants
 from gradientmail.features.model_state.stored_state import read_state
+from gradientmail.features.model_state.versions import kept_states
 from gradientmail.mailbox.base import Mailbox
+from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.node.run import Run, read_run
+from gradientmail.node.run_keys import is_run_key
 from gradientmail.verification.commits import CommitChecker
 from gradientmail.verification.reading import (
     FrozenMailbox,
@@ -111,7 +115,7 @@ class Verification:
         self, keys: Sequence[str], since: int, on_progress: Callable[[int, int], object] | None
     ) -> Report:
         """Make the pass over the listed ``keys``. Call it once."""
-        self._strays += [key for key in keys if not layout.is_run_key(key)]
+        self._strays += [key for key in keys if not is_run_key(key)]
         self._violations += copy_violations(self._strays)
         self._violations += lease_violations(keys)
         run = await self._run(keys)
@@ -240,7 +244,9 @@ class Verification:
     ) -> Counter[str]:
         """Check the payloads of the newest ``records``. Return the counts for the report."""
         doubtful: list[Violation] = []  # garbage collection meanwhile may explain some of them
-        listed = sum(1 for key in keys if layout.parse_blob_key(key))
+        listed = sum(
+            1 for key in keys if layout.parse_blob_key(key) or parse_state_key(key) is not None
+        )
         commits = CommitChecker(
             run,
             self._exchange,
@@ -275,7 +281,7 @@ class Verification:
             )
             self._violations.append(Violation("records", layout.round_key(last + 1), text))
         if self._swept:
-            retention = Retention(run, last, self._exchange.readable_round)
+            retention = run.retention(last, self._exchange.readable_round)
             stale = await retention.stale(keys)
             gone = set(stale)
             gone.update(await retention.stale(violation.key for violation in doubtful))
@@ -283,7 +289,7 @@ class Verification:
             doubtful += leftover_violations(stale, last, len(run.fragments))
         self._violations += doubtful
         if damaged_states:
-            kept = await Retention(run, last, self._exchange.readable_round).states() or ()
+            kept = await kept_states(run, run.retention(last, self._exchange.readable_round)) or ()
             self._violations += [damaged_states[state] for state in kept if state in damaged_states]
         return commits.counts
 
@@ -291,12 +297,12 @@ class Verification:
         """Return the kept versions of the model's state that cannot be read."""
         damaged: dict[StateRecord, Violation] = {}
         suspects = self._only
-        if suspects is not None and not any(
-            key.startswith(layout.BLOBS_STATES) for key in suspects
-        ):
+        if suspects is not None and not any(key.startswith(BLOBS_STATES) for key in suspects):
             return damaged
         payloads = payloads_in(self._exchange.mailbox)
-        for state in await Retention(run, last, self._exchange.readable_round).states() or ():
+        for state in (
+            await kept_states(run, run.retention(last, self._exchange.readable_round)) or ()
+        ):
             try:
                 if suspects is None or state.payload.key in suspects:
                     await read_state(payloads, state)
@@ -306,12 +312,12 @@ class Verification:
 
     async def _check_constants(self, keys: Sequence[str]) -> None:
         """Report damage to the frozen tensors and buffers that the run holds."""
-        if layout.CONSTANTS not in keys:
+        if CONSTANTS not in keys:
             return
         try:
             await read_constants(self._exchange.mailbox)
         except PayloadCorrupt as error:
-            self._violations.append(Violation("payloads", layout.CONSTANTS, str(error)))
+            self._violations.append(Violation("payloads", CONSTANTS, str(error)))
 
     async def _check_end(
         self, run: Run, keys: Sequence[str], records: Mapping[int, RoundRecord], last: int
@@ -320,7 +326,7 @@ class Verification:
         fragments = len(run.fragments)
         is_readable = all(number in records for number in range(last + 1)[-fragments:])
         ledger = run.ledger(record for record in records.values() if record.fragment < fragments)
-        has_ended = ledger.is_finished or layout.END in keys
+        has_ended = ledger.is_finished or END in keys
         if has_ended and last in records and records[last].lacks_state:
             text = "the run has ended with outdated buffers: the mailbox has refused newer ones"
             self._violations.append(Violation("end", layout.round_key(last), text))

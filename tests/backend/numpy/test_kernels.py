@@ -14,7 +14,7 @@ import pytest
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend, compiler
 from gradientmail.backend.compiler import ENOUGH, LARGE, Compiler, arithmetic_line
-from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.node.records import RoundRecord
 from gradientmail.testing.backend_formats import BackendFormats
 from gradientmail.testing.backend_range import BackendRange
 from gradientmail.testing.backend_values import blank, draw, put

@@ -15,7 +15,7 @@ import gradientmail as gm
 from gradientmail import commands
 from gradientmail.backend.numpy import NumpyBackend
 from gradientmail.backend.torch.module import ModuleParameters
-from gradientmail.core.algorithm.outer import OuterStep
+from gradientmail.features.merging.buffers import MeanStep
 from gradientmail.node import joiner
 from gradientmail.verification import verify
 
@@ -163,7 +163,7 @@ def test_verify_accepts_the_mean_of_this_and_of_earlier_versions(is_mean, monkey
     model = torch.nn.BatchNorm1d(32).bfloat16()
     with monkeypatch.context() as patch:
         if not is_mean:
-            patch.setattr(OuterStep, "_starts_from_theta", lambda *_: False)
+            patch.setattr(MeanStep, "_starts_from_theta", lambda *_: False)
         with join(model, box) as session:
             for scale in (300, 0.7, 0.5):  # the second delta is rounded, the third is small
                 model.running_var.copy_(torch.linspace(1, 2, 32) * scale)

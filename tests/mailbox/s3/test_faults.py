@@ -9,10 +9,10 @@ from tests.mailbox.s3.boxes import always, delete, first, get, keys, mailbox, pu
 from tests.mailbox.s3.fault_proxy import TRANSIENT, Fault
 
 from gradientmail import MailboxRefused, MailboxUnavailable
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.mailbox import bucket
 from gradientmail.mailbox.base import Throttled, Unreadable
 from gradientmail.mailbox.retrying import RetryingMailbox
+from gradientmail.node.records import Exchange
 from gradientmail.utils.clock import MonotonicClock
 
 APART_SECONDS = bucket.APART_SECONDS

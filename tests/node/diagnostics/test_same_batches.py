@@ -6,10 +6,9 @@ from itertools import combinations
 from random import Random
 
 import gradientmail as gm
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import FIRST_LOSSES, Start
 from gradientmail.events import SameBatches
+from gradientmail.features.diagnostics.fields import FIRST_LOSSES, Start
+from gradientmail.features.diagnostics.keys import start_key
 from gradientmail.features.diagnostics.same_batches import (
     FEW_LOSSES,
     SLOTS,
@@ -17,6 +16,7 @@ from gradientmail.features.diagnostics.same_batches import (
     compare,
     histogram,
 )
+from gradientmail.node.records import Exchange
 
 
 def start(curve, noise, seed):
@@ -48,7 +48,7 @@ def test_nor_is_it_in_a_short_job():
 def test_the_mailbox_keeps_few_starts_and_a_damaged_one_is_passed_over():
     async def main():
         exchange = Exchange(store := gm.MemoryMailbox())
-        await store.put_if_absent(layout.start_key(0), b"{")
+        await store.put_if_absent(start_key(0), b"{")
         for n in (*range(2 * SLOTS), 3):
             assert await compare(exchange, Start(f"n{n}", str(n))) is None
         assert len(await store.list("")) == SLOTS

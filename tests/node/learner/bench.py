@@ -8,13 +8,17 @@ from tests.node.syncer.worlds import Tiny
 
 from gradientmail.backend import backend_for
 from gradientmail.core.algorithm.schedule import Schedule
-from gradientmail.core.exchange.records import Manifest, Participant, Ref
+from gradientmail.core.exchange.records import Ref
 from gradientmail.core.exchange.sealing import Payload
-from gradientmail.core.learner.learner import Learner
-from gradientmail.core.learner.shared_state import Arrival, SharedState, SnapshotBuffer, Version
+from gradientmail.core.learner.shared_state import Arrival, SnapshotBuffer, Version
+from gradientmail.core.run import arrays_over
 from gradientmail.features.job.ledger import Ledger
 from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.node.run import arrays_over, cut_into_fragments, read_run
+from gradientmail.features.options.run import cut_into_fragments
+from gradientmail.node.learner import Learner
+from gradientmail.node.records import Manifest, Participant
+from gradientmail.node.run import read_run
+from gradientmail.node.shared_state import SharedState
 from gradientmail.utils.buffers import BufferPool
 
 
@@ -33,7 +37,8 @@ class Bench:
         self.shared_state = SharedState(wake=self._wake)
         self.now = 0.0
         anchors = [self.version(p, 0, 0.0) for p in range(len(self.fragments))]
-        self.shared_state.begin(anchors, Ledger((), len(anchors), 0, algorithm.total_samples))
+        self.shared_state.begin(anchors)
+        self.shared_state.job.begin(Ledger((), len(anchors), 0, algorithm.total_samples))
         manifest = Manifest(
             schema=self.parameters.schema,
             plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in self.fragments),

@@ -29,10 +29,10 @@ def not_finite(bench):
 
 
 def stop_withdrawn(bench):
-    bench.shared_state.stop_round = 0
+    bench.shared_state.job.stop_round = 0
     commit(bench)
     bench.steps(1)
-    bench.shared_state.stop_round = None
+    bench.shared_state.job.stop_round = None
     return 1
 
 

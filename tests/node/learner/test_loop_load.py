@@ -5,7 +5,7 @@ import time
 import pytest
 from tests.node.timing.test_period import Fleet, link
 
-from gradientmail.core.learner.step_time import LoopMeter
+from gradientmail.features.timing.loop_load import LoopCosts, LoopMeter
 from gradientmail.utils.lanes import Lanes
 
 
@@ -34,10 +34,10 @@ def test_the_cpu_time_of_requests_counts_as_background_work():
 
     fleet = Fleet(link())
     fleet.run(0.1)
-    measurements = fleet.nodes[0].node.context.measurements
-    measurements.began_snapshot()
+    costs = LoopCosts()
+    costs.began_snapshot(fragments=1)
     lanes = Lanes(1, "store")
     lanes.submit(compute)
     lanes.submit(lanes.shutdown).result()
-    measurements.began_snapshot()
-    assert measurements.background_seconds >= 0.05
+    costs.began_snapshot(fragments=1)
+    assert costs.background_seconds >= 0.05

@@ -11,7 +11,7 @@ import torch
 from tests.session.models import QUICK, net
 
 import gradientmail as gm
-from gradientmail.core.exchange.records import RoundRecord, SnapshotRecord
+from gradientmail.node.records import RoundRecord, SnapshotRecord
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 
@@ -77,7 +77,7 @@ def test_a_loss_keeps_no_graph() -> None:
         net(), algorithm=gm.DiLoCo(100, 1), mailbox=gm.MemoryMailbox(), callbacks=()
     ) as session:
         session.step(samples=1, loss=torch.ones(1, requires_grad=True).sum())
-        total, count = session._worker.learner.snapshots._metrics["loss"]
+        total, count = session._worker.learner.metrics._sums["loss"]
         assert count == 1
         assert isinstance(total, torch.Tensor)
         assert not total.requires_grad

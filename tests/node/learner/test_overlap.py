@@ -3,9 +3,9 @@
 import pytest
 from tests.node.learner.bench import Bench
 
-from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.events import Aligned
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.node.shared_state import SharedState
 
 
 class Waits:

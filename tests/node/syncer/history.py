@@ -11,7 +11,8 @@ from safetensors.numpy import load
 from tests.node.syncer.worlds import Archive, World, model_of, train_until, values
 from tests.simulator.world import SimulatedNode
 
-from gradientmail.core.exchange.records import Estimates, Manifest, Participant, Ref, RoundRecord
+from gradientmail.core.exchange.records import Estimates, Ref
+from gradientmail.node.records import Manifest, Participant, RoundRecord
 from gradientmail.node.run import read_run
 
 type Arrays = dict[str, np.ndarray[Any, Any]]

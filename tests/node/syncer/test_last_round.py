@@ -12,9 +12,9 @@ from tests.simulator.simulator import simulate
 from tests.simulator.virtual_time import run_virtual
 
 import gradientmail as gm
-from gradientmail.core.exchange import layout
 from gradientmail.events import EndNotStored, StopIgnored
-from gradientmail.node.states import StopReason
+from gradientmail.features.job.keys import END, early_stop_key, stop_key
+from gradientmail.features.job.stop_reasons import StopReason
 
 
 def is_stopping(node):
@@ -128,14 +128,14 @@ def test_an_early_stop_ends_neither_the_other_nodes_nor_the_run():
     async def main():
         world = World(gm.DiLoCo.auto(total_samples=10**6))
         first, second = await joined(world, "ab")
-        request = layout.stop_key("round", 1000)
+        request = stop_key("round", 1000)
         world.archive.plant(request, b"{}")
         await asyncio.gather(first.train(20), second.train(20))
         await asyncio.gather(first.close(StopReason.EARLY), second.train(20))
         assert not second.learner.run_state().stopping
 
         await second.close(StopReason.EARLY)
-        mark = layout.early_stop_key(world.archive.rounds())
+        mark = early_stop_key(world.archive.rounds())
         assert world.archive.now("leases/_") == [mark, request]
         (again,) = await joined(world, "a")
         assert not again.learner.run_state().stopping
@@ -150,7 +150,7 @@ def test_end_run_warns_in_an_outage_and_otherwise_returns_once_the_request_is_st
         (node,) = await joined(world, "a")
         node.mailbox.connected = False
         await node.life.end_run()
-        assert not world.archive.now(layout.END)
+        assert not world.archive.now(END)
         node.mailbox.connected = True
         await node.life.end_run()
         assert len(happened(node, EndNotStored)) == 1

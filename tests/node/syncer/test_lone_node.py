@@ -11,7 +11,7 @@ from tests.simulator.world import train_together
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
-from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.node.records import RoundRecord
 from gradientmail.verification import verify
 
 STEPS = 60

@@ -6,8 +6,8 @@ import pytest
 from tests.node.learner.bench import Bench
 
 import gradientmail as gm
-from gradientmail.core.exchange.records import Participant
-from gradientmail.features.carry.pending_snapshots import PendingSnapshots
+from gradientmail.features.carry.loader import Carry
+from gradientmail.node.records import Participant
 
 
 @pytest.mark.parametrize("resumed_at", [0, 40])
@@ -16,11 +16,13 @@ def test_the_new_process_keeps_its_steps_unless_a_checkpoint_may_repeat_them(res
     state = bench.shared_state
     state.counts.resumed_at = resumed_at
     (anchor,) = state.anchors
-    pending = PendingSnapshots(bench.run, state, SimpleNamespace(history={}), "me", 0.5)
-    pending.hold(SimpleNamespace(fragment=0, round=0, local_step=4, anchor=anchor, counter=(2, 4)))
+    state.job.process = 2
+    context = SimpleNamespace(run=bench.run, memory=None, learner="me")
+    pending = Carry(context, state.job, state.outage, 0.5)
+    pending.hold(SimpleNamespace(fragment=0, round=0, local_step=4, anchor=anchor))
     left_behind = Participant("me", 60, 3, 3, 3.0, counter=(1, 60))
     commit = SimpleNamespace(fragment=0, round=0, part_of=lambda _: left_behind)
-    origin = pending.stage(commit, lambda arrays: arrays)
+    origin = pending.stage([commit], lambda arrays: arrays)
     if resumed_at:
         assert origin is None
     else:

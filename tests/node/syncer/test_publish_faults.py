@@ -13,7 +13,8 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.core.exchange import compression
-from gradientmail.core.learner.shared_state import Outgoing, SharedState
+from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.node.shared_state import SharedState
 
 pytestmark = pytest.mark.usefixtures("patient_sessions")
 

@@ -13,10 +13,9 @@ from gradientmail import events
 from gradientmail.commands.base import find_run
 from gradientmail.commands.runs.problems import problems_of
 from gradientmail.commands.runs.state import read_status
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import SnapshotRecord
-from gradientmail.core.learner.step_time import LoopLoad
 from gradientmail.core.syncer.publisher import Publisher
+from gradientmail.features.timing.loop_load import LoopLoad
+from gradientmail.node.records import Exchange, SnapshotRecord
 
 BATCH = 8
 

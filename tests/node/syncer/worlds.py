@@ -17,12 +17,12 @@ from tests.simulator.store import Connection, SimulatedStore
 from tests.simulator.virtual_time import VirtualClock
 from tests.simulator.world import SimulatedNode, Training
 
-from gradientmail.core.syncer.settings import Settings
 from gradientmail.events import Event
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
+from gradientmail.node.settings import Settings
 from gradientmail.utils.clock import at_once
 
 SHAPES = {"a.weight": (3, 4), "b.weight": (5,), "c.bias": (2, 2), "embed.weight": (4, 3)}

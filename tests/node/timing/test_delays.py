@@ -5,24 +5,24 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradientmail.core.algorithm.schedule import Schedule
-from gradientmail.core.exchange.records import Period
-from gradientmail.core.learner.due import SnapshotTimer
+from gradientmail.features.options.schedule import FlexibleSchedule
 from gradientmail.features.timing.adaptive import AdaptivePolicy
+from gradientmail.features.timing.fields import Period
 from gradientmail.features.timing.period import Capacity, Traffic, choose, limits
+from gradientmail.features.timing.timer import PeriodTimer
 
 STEP = 0.01
 FOUR = Traffic(deltas=4, read=4, stored=4, fragments=4, largest=1 / 4)
 
 
 def test_rounds_return_to_the_plan_after_a_delay():
-    schedule = Schedule(sync_every=16, fragments=4, warmup=0, adaptive=True, is_open=True)
+    schedule = FlexibleSchedule(sync_every=16, fragments=4, warmup=0, adaptive=True, is_open=True)
     now = 0.0
-    timer = SnapshotTimer(AdaptivePolicy(schedule, FOUR, (1, 1, 1, 1)), 0.1, lambda: now)
+    timer = PeriodTimer(AdaptivePolicy(schedule, FOUR, (1, 1, 1, 1)), 0.1, lambda: now)
     timer.aligned(SimpleNamespace(period=Period(even=0.0, sized=40.0, wait=0.0)), delay=None)
     times = []
     for number in range(8):
-        while timer.least_gap(number, 0, STEP):
+        while timer.gap(number, 0, STEP) > 1:
             now += STEP
         now += 6 if number == 1 else 0
         timer.published(number, STEP)

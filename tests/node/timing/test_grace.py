@@ -10,7 +10,6 @@ from tests.simulator.virtual_time import run_virtual
 from tests.simulator.world import train_together
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.events import (
     RoundCommitted,
     RoundSeen,
@@ -18,6 +17,7 @@ from gradientmail.events import (
 )
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.node.records import Exchange
 
 
 def slowed(store, seconds):

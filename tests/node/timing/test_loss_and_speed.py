@@ -9,15 +9,15 @@ from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 
 from gradientmail import DiLoCo
-from gradientmail.core.exchange.records import Participant
 from gradientmail.core.syncer.polling.run_poller import seen
 from gradientmail.events import TrainingProgress
 from gradientmail.features.diagnostics.curves import samples_per_second
+from gradientmail.node.records import Participant
 
 
 def test_a_seen_round_has_the_mean_loss_by_samples():
-    a = Participant("a", 1, 1, 1, 1.0, (("loss", 1.0),))
-    b = Participant("b", 1, 1, 3, 9.0, (("loss", 5.0),))
+    a = Participant("a", 1, 1, 1, 1.0, metrics=(("loss", 1.0),))
+    b = Participant("b", 1, 1, 3, 9.0, metrics=(("loss", 5.0),))
     assert seen(replace(record(0, "a"), participants=(a, b))).loss == 4.0
     assert seen(record(0, "a")).loss is None
 

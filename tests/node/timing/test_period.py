@@ -16,19 +16,15 @@ from gradientmail import DiLoCo, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.runs import links
 from gradientmail.commands.runs.bill import Workload
-from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.aggregation.update_rule import compute
-from gradientmail.core.syncer.settings import Settings
-from gradientmail.features.diagnostics.curves import (
-    mean_loss,
-    mean_speed,
-    period_limit,
-    period_steps,
-)
+from gradientmail.features.diagnostics.curves import mean_speed, period_limit, period_steps
 from gradientmail.features.diagnostics.lost_steps import lost_steps
+from gradientmail.features.metrics.fields import mean_loss
 from gradientmail.features.timing.period import MOST_OVERHEAD, Capacity, Traffic, choose
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.running_node import Executors
+from gradientmail.node.records import RoundRecord
+from gradientmail.node.settings import Settings
 from gradientmail.utils.clock import at_once, inline
 from gradientmail.verification import verify
 
@@ -124,7 +120,7 @@ def test_slow_steps_take_as_many_rounds_as_polls_and_options_allow(options, poll
 
     async def train(node):
         while True:
-            node.learner.snapshots.note({"loss": 3.0})
+            node.learner.metrics.note({"loss": 3.0})
             await node.train(1)
             assert len(node.learner.snapshots.in_flight()) <= options.in_flight
 

@@ -7,11 +7,12 @@ import pytest
 from tests.node.timing.test_period import OPEN, Fleet, link
 
 from gradientmail.core.syncer.aggregation.update_rule import compute
-from gradientmail.core.syncer.settings import QUICK_POLL, Settings
+from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.events import SnapshotPublished
 from gradientmail.features.diagnostics.curves import period_limit
 from gradientmail.features.timing.period import Capacity, Traffic, choose, limits
 from gradientmail.node.arguments import for_store
+from gradientmail.node.settings import Settings
 
 PIPELINED = replace(OPEN, in_flight=3, full_every=1000)
 EIGHT = Traffic(deltas=1, read=1, stored=1, fragments=8, largest=1 / 8, in_flight=3)

@@ -16,8 +16,9 @@ from torch.utils import data
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from gradientmail.core.exchange import layout
 from gradientmail.events import SameBatches
+from gradientmail.features.admission.keys import JOBS
+from gradientmail.features.sharding.keys import CATALOG
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning"),
@@ -273,8 +274,8 @@ def test_named_data_stores_nothing_of_its_content(kind, tmp_path):
         table = kind([{"row": draw(10**4), "sex": draw(2)} for _ in range(2400)])
         folder = Path(tmp_path, f"{seed}-{deal}")
         job(folder, lambda: DataLoader(table, 600), epochs=1, deal=deal)
-        jobs = [json.loads(path.read_bytes())["job"] for path in folder.glob(f"{layout.JOBS}*/*")]
-        others = [*folder.glob(f"{layout.CATALOG}*"), *folder.glob("starts/0*")]
+        jobs = [json.loads(path.read_bytes())["job"] for path in folder.glob(f"{JOBS}*/*")]
+        others = [*folder.glob(f"{CATALOG}*"), *folder.glob("starts/0*")]
         return [each["data"] for each in jobs], sorted(path.read_bytes() for path in others)
 
     assert stored(0, "site") == stored(1, "site")

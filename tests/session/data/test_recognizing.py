@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.core.exchange import layout
+from gradientmail.features.sharding.keys import catalog_key
 from gradientmail.features.sharding.probe import probe, stable_sketches
 
 INPUTS = torch.randn(120, 8, generator=torch.Generator().manual_seed(0))
@@ -137,8 +137,8 @@ def test_a_fork_still_recognizes_the_data(tmp_path):
 
 def test_a_damaged_entry_is_passed_over(tmp_path):
     life(tmp_path, DataLoader(table(), 2), 2)
-    (tmp_path / layout.catalog_key(0)).unlink()
-    (tmp_path / layout.catalog_key(0)).write_text("{")
+    (tmp_path / catalog_key(0)).unlink()
+    (tmp_path / catalog_key(0)).write_text("{")
     assert life(tmp_path, DataLoader(table(), 2), 1) == [4, 5]
 
 

@@ -13,13 +13,14 @@ from tests.simulator.store import Connection
 from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.commands.runs.positions import cursors_at
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.events import CursorDamaged, TaskFailed, TrainsWithout
+from gradientmail.features.job.keys import out_key
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.features.sharding.cursors import RETAINED, read_cursor
-from gradientmail.features.sharding.grant_queue import TIMEOUT_SECONDS, Source
+from gradientmail.features.sharding.grant_queue import TIMEOUT_SECONDS, GrantSource
+from gradientmail.features.sharding.keys import CURSORS, cursor_prefix
 from gradientmail.features.sharding.order import shuffled
+from gradientmail.node.records import Exchange
 from gradientmail.utils.spans import union
 
 NAME = "0" * 32
@@ -52,7 +53,7 @@ class Loop:
             change=move,
         )
         self.view = fleet.world.store.views[-1]
-        self.source = Source(data, fleet.length, batch)
+        self.source = GrantSource(data, fleet.length, batch)
         self.read = []
         self.ungranted = 0
         self.is_reading = True
@@ -121,7 +122,7 @@ class Fleet:
 
     def on_request(self, operation, key):
         """Count it. With ``loses_answers``, every third record of a cursor gets no answer."""
-        is_cursor = key.startswith(layout.CURSORS)
+        is_cursor = key.startswith(CURSORS)
         self.requests[is_cursor] += 1
         is_first_put = operation == "put_if_absent" and key not in self.written
         if self.loses_answers and is_cursor and is_first_put:
@@ -133,7 +134,7 @@ class Fleet:
     async def unread_by(self, loop, name):
         """The examples that the newest cursor grants to a loop, and that it has not read yet."""
         archive = self.world.archive
-        cursor = await read_cursor(archive, archive.now(layout.cursor_prefix(NAME))[-1])
+        cursor = await read_cursor(archive, archive.now(cursor_prefix(NAME))[-1])
         (spans,) = (grant.spans for grant in cursor.grants if grant.learner == name)
         granted = {shuffled(position, self.length) for span in spans for position in range(*span)}
         return granted - set(loop.read)
@@ -169,7 +170,7 @@ def test_unequal_nodes_read_each_example_once_though_answers_are_lost(seed):
 
     covered, repeats = (fleet := Fleet(8000, seed)).run(story)
     assert (covered >= 0.99, repeats < 0.03) == (True, True)
-    assert len(fleet.world.archive.now(layout.cursor_prefix(NAME))) <= 2 * RETAINED + 1
+    assert len(fleet.world.archive.now(cursor_prefix(NAME))) <= 2 * RETAINED + 1
 
 
 @pytest.mark.parametrize(
@@ -207,7 +208,7 @@ def test_the_others_take_over_the_data_of_a_node_that_is_taken_out():
         for name in "abc":
             fleet.start(name)
         await asyncio.sleep(30)
-        fleet.world.archive.plant(layout.out_key("b"), b"{}")
+        fleet.world.archive.plant(out_key("b"), b"{}")
 
     shares = []
     for seed in range(4):  # how much the last grants leave unread is a matter of chance
@@ -309,7 +310,7 @@ def test_a_damaged_record_is_reported_and_costs_only_repeats(damage):
             fleet.start(name)
         await asyncio.sleep(60)
         archive = fleet.world.archive
-        await archive.delete([newest := archive.now(layout.cursor_prefix(NAME))[-1]])
+        await archive.delete([newest := archive.now(cursor_prefix(NAME))[-1]])
         archive.plant(newest, damage)
 
     covered, repeats = (fleet := Fleet(2000, total_samples=2200)).run(story)

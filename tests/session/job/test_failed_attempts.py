@@ -15,6 +15,8 @@ from tests.session.job.test_one_job import Job
 import gradientmail as gm
 from gradientmail.commands import main
 from gradientmail.core.exchange import layout
+from gradientmail.features.admission.keys import job_mark_key
+from gradientmail.features.model_state.keys import MODEL_FILES
 from gradientmail.node import failed_attempt
 
 RARE_ROUNDS = gm.DiLoCo(sync_every=1000, fragments=1)
@@ -46,11 +48,11 @@ def held(value, **options):
 
 def test_the_next_attempt_has_its_own_weights_shapes_and_options():
     fail(1)
-    Path("run", layout.MODEL_FILES).write_bytes(b"the first attempt's")
+    Path("run", MODEL_FILES).write_bytes(b"the first attempt's")
     Path("run/starts/notes.txt").write_text("the user's")
     assert held(2) == [2, 2]
     assert held(3, size=3, algorithm=gm.DiLoCo(sync_every=7, fragments=1)) == [3, 3, 3]
-    assert not Path("run", layout.MODEL_FILES).exists()
+    assert not Path("run", MODEL_FILES).exists()
     assert Path("run/starts/notes.txt").exists()
     assert main(["verify", "run"]) == 0
 
@@ -126,6 +128,6 @@ def test_a_node_that_dies_while_it_removes_the_run_blocks_no_other(monkeypatch):
     fail(1)
     store = gm.open_mailbox("run")
     run_id = asyncio.run(failed_attempt.Exchange(store).manifest()).run_id
-    asyncio.run(store.put_if_absent(layout.job_mark_key(run_id, "removing-0"), b""))
+    asyncio.run(store.put_if_absent(job_mark_key(run_id, "removing-0"), b""))
     monkeypatch.setattr(failed_attempt, "STALLED_SECONDS", 0.1)
     assert held(2) == [2, 2]

@@ -21,9 +21,9 @@ from torch.utils.data import DataLoader, Dataset
 
 import gradientmail as gm
 from gradientmail.commands import main
-from gradientmail.core.exchange import layout
 from gradientmail.features.admission.comparison import differences
 from gradientmail.features.admission.jobs import Job as Description
+from gradientmail.features.admission.keys import JOBS
 from gradientmail.features.admission.settings import declared_by, settings_of
 
 INPUTS = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
@@ -236,7 +236,7 @@ def test_of_two_jobs_that_start_together_the_creators_goes_on():
         refused, admitted = sorted(threads.map(start, (2, 5)))
     manifest = json.loads(Path("run/manifest.json").read_text())
     assert (refused, manifest["algorithm"]["total_samples"]) == (0, 96 * admitted)
-    assert len(list(Path("run", layout.JOBS).glob("*/0000000000.json"))) == 1
+    assert len(list(Path("run", JOBS).glob("*/0000000000.json"))) == 1
 
 
 def test_a_stated_change_becomes_the_runs_and_is_in_its_timeline(capsys):
@@ -391,7 +391,7 @@ def test_no_machine_is_refused_its_own_job(seed):
     for job in draw.choices(machines, k=7):  # one that comes again loads its checkpoint
         print(seed, replace(job, checkpoint=bool(job.checkpoint)))
         job.run(2)
-    paths = sorted(Path("run", layout.JOBS).glob("*/*.json"))
+    paths = sorted(Path("run", JOBS).glob("*/*.json"))
     first, *later = (json.loads(path.read_text())["job"] for path in paths)
     assert all(job | {"variations": {}} == first | {"variations": {}} for job in later)
 
@@ -438,11 +438,11 @@ def test_the_description_holds_no_secret_and_no_path():
 )
 def test_a_run_without_a_description_is_compared_by_its_records(edit):
     Job().run(4)
-    for path in Path("run", layout.JOBS).glob("*/*.json"):
+    for path in Path("run", JOBS).glob("*/*.json"):
         path.unlink()
     settings = {"optimizer.0": "Adam", "optimizer.0.lr": "0.01", "loop.epochs": "2"}
     record = {"settings": settings, "weights": {}, "batching": [8], "steps": 24, "stopped_at": None}
-    Path("run", layout.JOBS, "a" * 32).write_text(json.dumps(record))
+    Path("run", JOBS, "a" * 32).write_text(json.dumps(record))
     with pytest.raises(gm.RunConfigMismatch, match="another job"):
         Job(**edit).run()
     Job(batch_size=4, rate=0.005).run()
@@ -450,7 +450,7 @@ def test_a_run_without_a_description_is_compared_by_its_records(edit):
 
 def test_a_description_without_code_is_still_compared():
     Job().run(4)
-    [path] = Path("run", layout.JOBS).glob("*/*.json")
+    [path] = Path("run", JOBS).glob("*/*.json")
     revision = json.loads(path.read_text())
     del revision["job"]["code"], revision["job"]["variations"]
     revision["job"]["stride"] = 1

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 import gradientmail as gm
-from gradientmail.core.learner.learner import RunState
+from gradientmail.features.job.state import RunState
 from gradientmail.session.job.job_worker import JoinResult
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress

@@ -236,7 +236,7 @@ def test_snapshots_claim_no_rate_factor_once_the_steps_are_replayed():
             else:
                 script.step()
             session.step()
-            applied.append(worker_of(session).learner.snapshots.rate_factor.is_applied)
+            applied.append(worker_of(session).learner.rates.factor.is_applied)
     assert (applied[0], applied[-1]) == (True, False)
 
 

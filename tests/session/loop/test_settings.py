@@ -9,7 +9,8 @@ from tests.session.loop.scripts import ROWS, Script, run_at, together
 import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
-from gradientmail.core.exchange import layout
+from gradientmail.features.admission.keys import JOBS
+from gradientmail.features.departures.keys import DEPARTURES
 from gradientmail.features.diagnostics import progress
 from gradientmail.mailbox.wrapped import WrappedMailbox
 
@@ -26,7 +27,7 @@ class NotesRequests(WrappedMailbox):
         self.operations = []
 
     async def around(self, call, act):
-        if call.key.startswith((layout.JOBS, layout.DEPARTURES)):
+        if call.key.startswith((JOBS, DEPARTURES)):
             self.operations.append(call.operation)
         return await act()
 

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import gradientmail as gm
-from gradientmail.core.exchange import layout
+from gradientmail.features.admission.keys import JOBS
 
 
 def limited(script, session, meet=lambda: None, *, limit=30, breaks=False, **shard):
@@ -274,7 +274,7 @@ def test_a_finished_trial_on_a_subset_refuses_the_full_data():
 
 def test_a_finished_loop_of_a_version_that_recorded_no_job_takes_any_length(tmp_path):
     result = finish_with(tmp_path, ROWS[:48])
-    for record in (tmp_path / layout.JOBS).glob("*/*"):
+    for record in (tmp_path / JOBS).glob("*/*"):
         record.unlink()
     assert torch.equal(finish_with(tmp_path, ROWS[:48], epochs=5), result)
 

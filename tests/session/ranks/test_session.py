@@ -32,8 +32,8 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 import gradientmail as gm
 from gradientmail import events
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.records import Period
+from gradientmail.features.job.keys import stop_key
+from gradientmail.features.timing.fields import Period
 from gradientmail.patterns.barrier import Barrier
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.session.ranks.leader import steps_to_collective
@@ -148,7 +148,7 @@ def warming_up_until_stopped(folder):
     steps = 0
     mine = {"algorithm": gm.DiLoCo(10_000, 2, sync_warmup=10)} if dist.get_rank() == 0 else {}
     with gm.Session(model, folder, lease_every=0.1, **mine, **QUICK) as session:
-        asyncio.run(gm.FilesystemMailbox(folder).put_if_absent(layout.stop_key("round", 7), b"{}"))
+        asyncio.run(gm.FilesystemMailbox(folder).put_if_absent(stop_key("round", 7), b"{}"))
         while not session.stopping:
             count_up(model, session)
             steps += 1

@@ -14,10 +14,10 @@ from gradientmail.backend.torch.chunks import Tensor, torch
 from gradientmail.backend.torch.device import TorchDeviceBackend
 from gradientmail.commands.devices.base import DeviceFault, Sessions, Workload
 from gradientmail.commands.runs.records import read_records
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.features.diagnostics.curves import LOSS
+from gradientmail.features.metrics.fields import LOSS
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.memory import MemoryMailbox
+from gradientmail.node.records import Exchange
 from gradientmail.session.session import Session
 
 ALGORITHM = DiLoCo(

@@ -5,14 +5,17 @@ from collections.abc import AsyncGenerator, Callable
 
 from gradientmail import backend as backends
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import REPAIR, Exchange
+from gradientmail.core.exchange.exchange import REPAIR
 from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.commit_reader import CommitReader, Missing
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.errors import PayloadCorrupt, ProtocolError
+from gradientmail.features.metrics.best import best_of
 from gradientmail.features.model_state.stored_state import StoredState, state_at
 from gradientmail.features.model_state.transfers import download_state
-from gradientmail.node.run import Fragment, Run
+from gradientmail.node.records import Exchange
+from gradientmail.node.run import Run
 from gradientmail.utils.clock import inline
 from gradientmail.utils.schema import OUTSIDE, TensorSpec, is_spectral
 from gradientmail.utils.slices import byte_offset, whole_of
@@ -66,8 +69,9 @@ class CommittedModel:
         last = self._commit_log.next_round - 1
         latest = self._commit_log.latest
         kept = set(self._run.kept_rounds(last))
-        if latest and latest.best and latest.best.round < last - len(self._run.fragments):
-            kept.add(latest.best.round)
+        best = best_of(latest)
+        if best and best.round < last - len(self._run.fragments):
+            kept.add(best.round)
         return sorted(kept)
 
     async def fragments(self) -> AsyncGenerator[tuple[Fragment, Payload]]:

@@ -3,8 +3,8 @@
 from typing import NamedTuple, Self
 
 from gradientmail.backend.fingerprints import ALIAS
-from gradientmail.core.exchange.records import Manifest
 from gradientmail.features.model_state.stored_state import StoredState
+from gradientmail.node.records import Manifest
 from gradientmail.utils.schema import OUTSIDE, Schema
 
 

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 
 from gradientmail.commands.runs.records import newest_round, shown_value
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import Best, RoundRecord
 from gradientmail.features.metrics.best import best_after, recent_offers
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog
+from gradientmail.features.metrics.fields import Best
+from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.node.run import Run
 
 BEST_HELP = "use the model with the best evaluation, as shown by status -v"

@@ -12,7 +12,6 @@ from functools import cached_property
 from statistics import fmean, harmonic_mean
 from typing import Any
 
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.syncer.polling.polls import (
     LEASE_POLLS,
     LEASE_ROUNDS,
@@ -23,10 +22,12 @@ from gradientmail.core.syncer.settings import REMOTE_POLL
 from gradientmail.features.diagnostics.curves import period_steps
 from gradientmail.features.options.auto import for_size, resolve
 from gradientmail.features.options.diloco import DiLoCo, shortest_period
+from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.timing import period
-from gradientmail.features.timing.costs import GB, Costs, Sizes
+from gradientmail.features.timing.costs import GB, Costs, Sizes, costs_of
 from gradientmail.mailbox.parts import WHOLE_BYTES, cut
-from gradientmail.node.run import Run, costs_of, cut_into_fragments
+from gradientmail.node.records import RoundRecord
+from gradientmail.node.run import Run
 from gradientmail.utils.schema import BITS, Schema, TensorSpec
 from gradientmail.utils.slices import whole_schema
 

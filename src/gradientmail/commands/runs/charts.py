@@ -27,15 +27,16 @@ from gradientmail.commands.runs.records import (
     shown_value,
 )
 from gradientmail.commands.runs.timeline import GAP
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.events.base import counted, shown_bytes, shown_seconds
 from gradientmail.events.units import in_speed_unit, in_unit, speed_unit
 from gradientmail.features.departures.node_states import FEW_ROUNDS
-from gradientmail.features.diagnostics.curves import LOSS, mean_loss, samples_per_second
+from gradientmail.features.diagnostics.curves import samples_per_second
 from gradientmail.features.diagnostics.speedups import speedup_of
 from gradientmail.features.metrics.evaluations import Evaluation
+from gradientmail.features.metrics.fields import LOSS, mean_loss
 from gradientmail.features.timing.costs import EGRESS, GB
 from gradientmail.mailbox.urls import is_on_a_disk
+from gradientmail.node.records import RoundRecord
 
 MOST_METRICS = 8
 """Up to this many regular metrics get a chart, and as many rare ones."""

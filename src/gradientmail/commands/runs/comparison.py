@@ -8,11 +8,11 @@ from statistics import fmean
 from typing import NamedTuple
 
 from gradientmail.commands.runs.history import History
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.events.base import shown_seconds
 from gradientmail.events.units import EPOCHS, in_unit
-from gradientmail.features.diagnostics.curves import LOSS, mean_loss
 from gradientmail.features.metrics.evaluations import Evaluation, is_held_out_loss, loss_rank
+from gradientmail.features.metrics.fields import LOSS, mean_loss
+from gradientmail.node.records import RoundRecord
 
 LOSS_MEANS = 20
 """The training loss is noisy, so a run gets at most this many means of it."""

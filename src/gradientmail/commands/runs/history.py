@@ -12,9 +12,6 @@ from gradientmail.commands.runs.best import best_of
 from gradientmail.commands.runs.overview import Phase, observe
 from gradientmail.commands.runs.records import step_metrics
 from gradientmail.commands.runs.timeline import Happening, read_timeline
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import Best, RoundRecord
 from gradientmail.features.admission.jobs import Job, JobLog
 from gradientmail.features.metrics.evaluations import (
     Evaluation,
@@ -22,6 +19,9 @@ from gradientmail.features.metrics.evaluations import (
     is_held_out_loss,
     newest,
 )
+from gradientmail.features.metrics.fields import Best
+from gradientmail.features.metrics.keys import EVALUATIONS_ALL
+from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.node.run import Run
 from gradientmail.verification.reading import read_concurrently, sound_round
 
@@ -103,7 +103,7 @@ class History:
 async def read_history(exchange: Exchange, run: Run, url: str) -> History:
     """Read up to ``MOST_RECORDS`` records and ``MOST_BATCHES`` batches of evaluations."""
     # Evaluations come first, so that none of a live run is newer than the last record.
-    batch_keys = await exchange.keys(layout.EVALUATIONS_ALL)
+    batch_keys = await exchange.keys(EVALUATIONS_ALL)
     stored = await _read_evaluations(exchange, batch_keys)
     overview = await observe(exchange, run, time.time())
     rounds = overview.newest + 1

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from gradientmail.commands.runs.records import read_records, step_metrics
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.features.diagnostics.curves import LOSS, mean_loss
 from gradientmail.features.metrics.evaluations import Evaluation, held_out_losses, is_held_out_loss
+from gradientmail.features.metrics.fields import LOSS, mean_loss
+from gradientmail.node.records import Exchange
 from gradientmail.node.run import Run
 
 MOST_KEPT = 20

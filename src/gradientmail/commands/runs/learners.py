@@ -6,11 +6,10 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from gradientmail.core.exchange import layout, node_ids
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.layout import DepartureKey, JournalKey
-from gradientmail.core.exchange.records import Beat, Participant, RoundRecord
+from gradientmail.core.exchange.records import Beat
 from gradientmail.features.admission.liveness import read_beats, timeout_of
 from gradientmail.features.departures.causes import LEFT_LOOP
+from gradientmail.features.departures.keys import DepartureKey, JournalKey
 from gradientmail.features.departures.node_histories import (
     Moment,
     NodeHistory,
@@ -33,7 +32,9 @@ from gradientmail.features.departures.records import (
     list_journal,
     read_departures,
 )
-from gradientmail.node.run import is_outlier
+from gradientmail.features.diagnostics.model import is_outlier
+from gradientmail.features.job.keys import out_among
+from gradientmail.node.records import Exchange, Participant, RoundRecord
 
 type Contributions = Sequence[tuple[RoundRecord, Participant]]
 
@@ -63,7 +64,7 @@ class LearnerStatus:
     departure: Departure | None
     """Why it has left, if it has recorded that."""
     case: Case
-    """Why it is in its ``state``: see ``exchange/node_states.py``."""
+    """Why it is in its ``state``: see ``features/departures/node_states.py``."""
 
     @property
     def is_training(self) -> bool:
@@ -151,7 +152,7 @@ async def read_fleet(exchange: Exchange, leases: Sequence[str]) -> Fleet:
     histories = histories_of(journal, departures, holders)
     last = filter(None, (history.departure for history in histories.values()))
     absences = await read_departures(exchange, last)
-    return Fleet(beats, layout.out_among(leases), journal, departures, histories, absences)
+    return Fleet(beats, out_among(leases), journal, departures, histories, absences)
 
 
 def learners_of(fleet: Fleet, rounds: Rounds, now: float) -> tuple[LearnerStatus, ...]:

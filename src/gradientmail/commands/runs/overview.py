@@ -20,13 +20,13 @@ from gradientmail.commands.runs.learners import (
 )
 from gradientmail.commands.runs.records import RECENT, newest_round, read_records
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.node_ids import is_merger
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.features.departures.node_histories import MERGES
 from gradientmail.features.departures.node_states import PAUSE_SECONDS
 from gradientmail.features.job.holdings import CountReason
+from gradientmail.features.job.keys import END, early_stop_key, parse_stop_key
 from gradientmail.features.job.ledger import Ledger
+from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.node.run import Run
 from gradientmail.verification.reading import sound_round
 
@@ -153,12 +153,12 @@ async def read_overview(
         ledger = await _ledger(exchange, run, records)
         progress = 1.0 if ledger.is_finished else min(samples / total, 0.999)
         count_reason = ledger.count_reason
-    request = next(filter(None, map(layout.parse_stop_key, leases)), None)
+    request = next(filter(None, map(parse_stop_key, leases)), None)
     stop = await _pending_stop(exchange, run, request, records)
-    has_stopped = layout.early_stop_key(newest + 1) in leases or is_reached(stop, newest, samples)
+    has_stopped = early_stop_key(newest + 1) in leases or is_reached(stop, newest, samples)
 
     phase: Phase
-    if progress == 1 or layout.END in leases:
+    if progress == 1 or END in leases:
         phase = "finished"
     elif any(node.is_expected and not node.absence for node in learners):
         phase = "training" if newest >= 0 else "starting"

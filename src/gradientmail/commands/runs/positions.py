@@ -4,11 +4,11 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from gradientmail.commands.runs.records import read_records
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.errors import ProtocolError
 from gradientmail.features.sharding.cursors import Cursor, read_cursor
+from gradientmail.features.sharding.keys import CURSORS, cursor_key, parse_cursor_key
 from gradientmail.features.sharding.upgrade.grants import uncommitted
+from gradientmail.node.records import Exchange
 from gradientmail.node.run import Run
 
 
@@ -22,12 +22,12 @@ async def cursors_at(
     fragments = len(run.fragments)
     ledger = run.ledger(await read_records(exchange, range(last + 1)[-fragments:]))
     found = dict[str, Cursor]()
-    keys = filter(None, map(layout.parse_cursor_key, await exchange.keys(layout.CURSORS)))
+    keys = filter(None, map(parse_cursor_key, await exchange.keys(CURSORS)))
     for name, kind, number in sorted(keys, key=lambda key: (key[1] == "past", -key[2])):
         if name in found or (kind == "past" and number > last + 1):
             continue
         try:
-            cursor = await read_cursor(exchange.mailbox, layout.cursor_key(name, number, kind))
+            cursor = await read_cursor(exchange.mailbox, cursor_key(name, number, kind))
         except ProtocolError as error:
             on_damage(error)
             continue

@@ -4,13 +4,12 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.errors import ProtocolError
-from gradientmail.features.diagnostics.curves import LOSS
 from gradientmail.features.metrics import evaluations as stored
 from gradientmail.features.metrics.evaluations import Evaluation, is_held_out_loss
+from gradientmail.features.metrics.fields import LOSS
+from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.node.run import Run
 from gradientmail.verification.reading import sound_round
 

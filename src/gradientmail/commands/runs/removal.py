@@ -10,22 +10,25 @@ from pathlib import Path
 
 from gradientmail.core.exchange import layout
 from gradientmail.errors import GradientMailError, ProtocolError
+from gradientmail.features.queues.keys import BARRIERS, QUEUE, QUEUE_DONE, UNITS
+from gradientmail.features.sharding.keys import SEEDS, parse_seed_key
 from gradientmail.mailbox.base import RESERVED, Mailbox, get_at_most
 from gradientmail.mailbox.filesystem.cautions import RUN_FOLDERS
 from gradientmail.mailbox.filesystem.staging import NO_LINKS, OWN_NAME
 from gradientmail.mailbox.ssh.store import SshMailbox
 from gradientmail.mailbox.urls import path_of
 from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.node.run_keys import FOLDERS, is_run_key
 from gradientmail.verification.reading import read_concurrently
 
 BATCH = 1000
 """Keys in one call of ``delete``. A call that fails is repeated whole."""
 CONTENTS = {
-    layout.QUEUE_DONE: re.compile(rb"-?[0-9]*"),
-    layout.QUEUE: re.compile(rb"[a-z0-9-]*"),
-    layout.UNITS: re.compile(rb"[a-z0-9-]+"),
-    layout.SEEDS: re.compile(rb""),
-    layout.BARRIERS: re.compile(rb""),
+    QUEUE_DONE: re.compile(rb"-?[0-9]*"),
+    QUEUE: re.compile(rb"[a-z0-9-]*"),
+    UNITS: re.compile(rb"[a-z0-9-]+"),
+    SEEDS: re.compile(rb""),
+    BARRIERS: re.compile(rb""),
 }
 """In these folders, a user's file may be named like a run's object, so its content must match too.
 The first prefix that fits a key applies."""
@@ -66,19 +69,19 @@ def _is_freely_named(key: str) -> bool:
 
 async def _written_keys(mailbox: Mailbox) -> list[str]:
     """The keys of the run's objects, without the manifest's."""
-    named = [key for folder in layout.FOLDERS for key in await mailbox.list(folder)]
-    named = list(filter(layout.is_run_key, named))
+    named = [key for folder in FOLDERS for key in await mailbox.list(folder)]
+    named = list(filter(is_run_key, named))
     keys = [key for key in named if not _is_freely_named(key)]
     reads = read_concurrently(filter(_is_freely_named, named), partial(_fitting_content, mailbox))
     contents = {key: content async for key, content in reads if content is not None}
     for key, content in contents.items():
         # An empty file proves nothing, so it must name a drawn seed, or a unit that was claimed.
         # The node that a seed's key names may have left no other trace in the run.
-        if claim := layout.parse_seed_key(key):
+        if claim := parse_seed_key(key):
             seed, _ = claim
             is_written = seed >= LEAST_DRAWN_SEED
-        elif key.startswith(layout.QUEUE_DONE) and not content:
-            is_written = layout.UNITS + key.removeprefix(layout.QUEUE_DONE) in contents
+        elif key.startswith(QUEUE_DONE) and not content:
+            is_written = UNITS + key.removeprefix(QUEUE_DONE) in contents
         else:
             is_written = True
         if is_written:
@@ -98,7 +101,7 @@ async def _fitting_content(mailbox: Mailbox, key: str) -> bytes | None:
 
 async def remove_folders(mailbox: Mailbox, url: str) -> None:
     """Remove a deleted run's unfinished writes, and those of its folders that are empty."""
-    own = sorted({*RUN_FOLDERS, *layout.FOLDERS}, key=len, reverse=True)
+    own = sorted({*RUN_FOLDERS, *FOLDERS}, key=len, reverse=True)
     deepest_first = [*own, f"{RESERVED}/{NO_LINKS}", RESERVED, ""]
     store = mailbox.inner if isinstance(mailbox, WrappedMailbox) else mailbox
     if isinstance(store, SshMailbox):

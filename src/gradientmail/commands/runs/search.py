@@ -5,10 +5,11 @@ from dataclasses import dataclass, field
 
 from gradientmail.commands.runs.summary import Summary, holds_run, read_summary
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.errors import MailboxRefused
 from gradientmail.mailbox.base import Mailbox, is_key
 from gradientmail.mailbox.browsing import Subfolder, folder_lister
+from gradientmail.node.records import Exchange
+from gradientmail.node.run_keys import FOLDERS
 from gradientmail.verification.reading import read_concurrently
 
 SIGNS = {layout.BLOBS, layout.CLAIMS, layout.ROUNDS}
@@ -38,7 +39,7 @@ async def find_runs(mailbox: Mailbox, now: float, on_progress: Callable[[int], N
         exchange = Exchange(Subfolder(mailbox, prefix))
         if names & SIGNS and await holds_run(exchange):
             found.runs[prefix[:-1]] = await read_summary(exchange, now)
-            names -= set(layout.FOLDERS)
+            names -= set(FOLDERS)
         return [prefix + name for name in names if not name.startswith(".")]
 
     async def search_if_readable(prefix: str) -> Sequence[str]:

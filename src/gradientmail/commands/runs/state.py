@@ -16,16 +16,17 @@ from gradientmail.commands.runs.records import (
     read_records,
     step_metrics,
 )
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import Best, RoundRecord
 from gradientmail.events.speedup import Speedup
 from gradientmail.events.units import SAMPLES
 from gradientmail.features.admission.jobs import Job, JobLog
 from gradientmail.features.departures.node_histories import JOINED
-from gradientmail.features.diagnostics.curves import mean_loss, period_limit, period_steps
+from gradientmail.features.diagnostics.curves import period_limit, period_steps
 from gradientmail.features.diagnostics.speedups import speedup_of
+from gradientmail.features.job.keys import END, early_stop_key
 from gradientmail.features.metrics.evaluations import Evaluation, EvaluationLog, is_held_out_loss
+from gradientmail.features.metrics.fields import Best, mean_loss
+from gradientmail.features.sharding.keys import CATALOG
+from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.node.run import Run
 
 OLDER = 14
@@ -181,9 +182,9 @@ async def read_status(
         best=await best_of(exchange, run, records[-1] if records else None, stored),
         ends_by_count="" if overview.count_reason is None else overview.count_reason.sentence(),
         lacks_state=any(record.lacks_state for record in records[-1:]),
-        is_cut_short=layout.END in overview.leases and overview.progress != 1,
-        stopped_early=layout.early_stop_key(newest + 1) in overview.leases,
-        deals_data=bool(await exchange.keys(layout.CATALOG)),
+        is_cut_short=END in overview.leases and overview.progress != 1,
+        stopped_early=early_stop_key(newest + 1) in overview.leases,
+        deals_data=bool(await exchange.keys(CATALOG)),
         unit=run.manifest.unit_name,
         job=None if described is None else described.job,
         speedup=speedup_of(records, run.manifest, run.algorithm.total_samples),

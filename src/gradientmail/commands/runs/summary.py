@@ -13,16 +13,18 @@ from gradientmail.commands.runs.overview import Phase, read_overview
 from gradientmail.commands.runs.records import read_records, shown_progress
 from gradientmail.commands.runs.trials import Score, settings_of
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.errors import ProtocolError
 from gradientmail.events.base import shown_bytes, shown_seconds
 from gradientmail.features.admission.jobs import JobLog, Settings
+from gradientmail.features.admission.keys import FORK_DRAFT
 from gradientmail.features.admission.liveness import read_beats
 from gradientmail.features.departures.records import UNPLANNED
 from gradientmail.features.metrics.evaluations import EvaluationLog
+from gradientmail.features.model_state.keys import parse_state_key
+from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.node.run import Run, read_run
+from gradientmail.node.run_keys import is_run_key
 
 SIZED_ROUNDS = 64
 """The size of a run's commits is estimated from the records of at most this many rounds."""
@@ -86,7 +88,7 @@ async def holds_run(exchange: Exchange) -> bool:
     The manifest is no proof, since other programs have files of that name too.
     """
     keys = [*await exchange.keys(layout.BLOBS_INIT), *await exchange.keys(layout.CLAIMS)]
-    if any(map(layout.is_run_key, keys)):
+    if any(map(is_run_key, keys)):
         return True
     return await exchange.mailbox.get(layout.round_key(0)) is not None
 
@@ -97,7 +99,7 @@ async def read_summary(exchange: Exchange, now: float) -> Summary:
         manifest = await find_manifest(exchange)
         if manifest is None:
             nodes = await _lease_holders(exchange, now)
-            if await exchange.keys(layout.FORK_DRAFT):
+            if await exchange.keys(FORK_DRAFT):
                 return Summary("idle", nodes)
             return Summary("starting" if nodes else "unreadable", nodes)
         exchange.run_id = manifest.run_id
@@ -149,7 +151,7 @@ async def _payload_bytes(exchange: Exchange, run: Run) -> int:
             commits[blob.index].append(key)
         elif blob is not None and blob.kind == "snapshot":
             total += run.costs.parts[blob.index % len(run.fragments)].delta
-        elif blob is not None and blob.kind == "state":
+        elif parse_state_key(key) is not None:
             states += 1
     stride = max(math.ceil(len(commits) / SIZED_ROUNDS), 1)
     records = await read_records(exchange, list(commits)[::stride])

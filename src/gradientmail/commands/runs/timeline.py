@@ -9,13 +9,12 @@ from typing import NamedTuple
 from gradientmail.commands.runs.learners import Fleet, gaps_of
 from gradientmail.commands.runs.overview import stall_seconds
 from gradientmail.commands.runs.records import RECENT
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.events.base import shown_seconds
 from gradientmail.features.admission.jobs import JobLog
+from gradientmail.features.departures.keys import departure_key, journal_key
 from gradientmail.features.departures.node_histories import JOINED, LOST, MERGES, end_of
 from gradientmail.features.departures.records import read_details
+from gradientmail.node.records import Exchange, RoundRecord
 from gradientmail.verification.reading import read_concurrently
 
 MOST_EVENTS = 300
@@ -73,11 +72,11 @@ def _recorded(run_id: str, fleet: Fleet) -> Iterator[Happening]:
     joins = {entry.token: entry for entry in fleet.journal if entry.kind == JOINED}
     for departure in fleet.departures:
         number, rank = end_of(departure.round, joins.get(departure.token))
-        key = layout.departure_key(departure)
+        key = departure_key(departure)
         yield Happening(number, rank - 0.5, departure.learner, departure.reason, key)
     lost: set[tuple[str, str, int]] = set()
     for entry in fleet.journal:
-        key = layout.journal_key(run_id, entry)
+        key = journal_key(run_id, entry)
         if entry.kind == JOINED:
             yield Happening(entry.round, entry.number, entry.learner, "joined", key)
         elif entry.kind == MERGES:

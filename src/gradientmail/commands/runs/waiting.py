@@ -6,10 +6,10 @@ from collections.abc import Callable
 from gradientmail.commands.base import find_run, open_exchange
 from gradientmail.commands.runs.overview import read_overview
 from gradientmail.core.exchange import layout, node_ids
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
 from gradientmail.features.admission.liveness import USUAL_TIMEOUT, Liveness, timeout_of
+from gradientmail.node.records import Exchange
 
 POLL_SECONDS = 10.0
 STALL_PATIENCES = 6

@@ -11,10 +11,10 @@ from gradientmail.commands.base import UNREACHED
 from gradientmail.commands.stores import checks
 from gradientmail.commands.stores.checks import BrokenGuarantee
 from gradientmail.commands.stores.trial import Trial
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.errors import GradientMailError, ProtocolError
 from gradientmail.mailbox.base import Caution, Cautious, Mailbox
+from gradientmail.node.records import Exchange
 
 SILENT_SECONDS = 20.0
 """A store that gives no answer for this long counts as unreachable."""

@@ -8,7 +8,7 @@ A pseudo-gradient (delta) is the last commit minus a node's weights. Like a grad
 against the direction in which the node has moved.
 """
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -77,8 +77,6 @@ class OuterStep:
     lr: float
     momentum: float
     commit_dtype: str | None
-    is_mean: bool = False
-    """Whether the result must be the learners' mean, as for buffers. This needs η = 1 and β = 0."""
 
     def __call__(
         self, backend: Backend, specs: Sequence[TensorSpec], change: Transition, take: Take
@@ -99,12 +97,7 @@ class OuterStep:
         """Write the momentum and the master, then the update and Θ. Return whether all fit."""
         name = spec.name
         new = change.new
-        if self._starts_from_theta(spec):
-            fits = self._mean_step(backend, name, change)
-        elif change.final:
-            fits = self._final_step(backend, name, change, change.old.master(name))
-        else:
-            fits = self._nesterov_step(backend, name, change)
+        fits = self._move(backend, spec, change)
         if not fits:
             backend.clamp(new.outer[f"momentum.{name}"], LARGEST["F32"])
             backend.clamp(new.master(name), LARGEST["F32"])
@@ -119,6 +112,12 @@ class OuterStep:
             return True
         self._clamp_theta(backend, spec, change, take)
         return False
+
+    def _move(self, backend: Backend, spec: TensorSpec, change: Transition) -> bool:
+        """Write the momentum and the master. Return whether they are finite."""
+        if change.final:
+            return self._final_step(backend, spec.name, change, change.old.master(spec.name))
+        return self._nesterov_step(backend, spec.name, change)
 
     def _clamp_theta(
         self, backend: Backend, spec: TensorSpec, change: Transition, take: Take
@@ -151,34 +150,6 @@ class OuterStep:
             new_master=change.new.master(name),
         )
 
-    def _starts_from_theta(self, spec: TensorSpec) -> bool:
-        """Whether the step must subtract the delta from the old Θ, and not from the old master.
-
-        Learners measure their deltas from Θ, so their mean is ``Θ − Δ``. The master differs from Θ
-        by a rounding error, which could make a small variance negative. Only a tensor with rounded
-        updates still starts from its master, so that later updates make up for their rounding.
-        """
-        if not self.is_mean or theta_is_master(spec, self.commit_dtype):
-            return False
-        return self.commit_dtype is None or format_of(spec, self.commit_dtype) == "F32"
-
-    def _mean_step(self, backend: Backend, name: str, change: Transition) -> bool:
-        """Write ``Θ − Δ`` as the new master. Return whether it is finite.
-
-        With β = 0, no later step depends on the momentum. It is set to how far the master moved,
-        as in a Nesterov step with β = 0, because ``verify`` compares the two.
-        """
-        theta = change.old.theta[name]
-        master = change.new.master(name)
-        if change.final:
-            return self._final_step(backend, name, change, theta)
-        momentum = change.new.outer[f"momentum.{name}"]
-        backend.subtract(change.old.master(name), theta, momentum)
-        backend.combine(change.deltas[name], master)  # holds Δ until the last subtraction
-        backend.accumulate(momentum, master, keep=1.0, scale=1.0)
-        backend.subtract(theta, master, master)
-        return backend.is_finite(master) and backend.is_finite(momentum)
-
     def _final_step(self, backend: Backend, name: str, change: Transition, start: Array) -> bool:
         """Write ``start − Δ`` as the new master, and keep the momentum.
 
@@ -205,16 +176,6 @@ class OuterStep:
         old = change.old.theta
         new = change.new.theta
         apply_update(backend, [spec], old, change.update, self.commit_dtype, new, take)
-
-
-def step_of(trained: OuterStep, spec: TensorSpec, averaged: Container[str]) -> OuterStep:
-    """The outer step of one tensor: ``trained``, unless it is one of the ``averaged`` buffers.
-
-    Buffers are statistics and are not trained, so they are set to the learners' weighted mean
-    (η = 1, β = 0). Momentum could push a running variance below zero.
-    """
-    mean = OuterStep(lr=1.0, momentum=0.0, commit_dtype=trained.commit_dtype, is_mean=True)
-    return mean if spec.name in averaged else trained
 
 
 def apply_update(

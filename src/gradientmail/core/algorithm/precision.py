@@ -23,18 +23,11 @@ LARGEST = {"F32": 3.4028234663852886e38, "F16": 65504.0, "BF16": 3.3895313892515
 """The largest finite value of each plain format."""
 
 
-class ExactSpec(TensorSpec):
-    """A tensor whose pseudo-gradients and updates stay F32, even if the run quantizes the others.
-
-    Rounding the change of a running variance could make the variance negative.
-    """
-
-
 def format_of(spec: TensorSpec, dtype: str | None) -> str:
     """The format of one tensor in a payload of precision ``dtype``. None means its own dtype."""
     if dtype is None:
         return spec.dtype
-    return "F32" if isinstance(spec, ExactSpec) else dtype
+    return "F32" if spec.is_exact else dtype
 
 
 def largest(dtype: str) -> float:

@@ -7,23 +7,14 @@ from functools import cached_property, partial
 
 from gradientmail.backend.base import Array, Backend
 from gradientmail.core.algorithm.precision import Encoded, format_of, fp32_array
-from gradientmail.features.merging.summing import coefficients
 from gradientmail.utils.buffers import HOST, Take
 from gradientmail.utils.pool import each_piece
 from gradientmail.utils.schema import TensorSpec
-from gradientmail.utils.slices import SliceSpec
 
 NOISE = 2.0**-23
 """An fp32 sum of ``n`` unit vectors has a rounding error of at most ``(n + 1)·NOISE``."""
-
-
-def root_mean_square(shares: Sequence[float], norms: Sequence[float]) -> float:
-    """``√(Σ pᵢ·nᵢ²)``: the typical length of deltas that cover only a slice of a tensor.
-
-    If one of N learners trains a slice's rows, their mean length is an N-th of its delta's. In the
-    whole tensor, those rows would get ``1/√N`` of it, and so they do by this measure.
-    """
-    return math.sqrt(math.sumprod(shares, [norm * norm for norm in norms]))
+EPSILON = 1e-12
+"""The smallest norm that a vector is divided by, to make it a unit vector."""
 
 
 @dataclass(frozen=True)
@@ -34,16 +25,10 @@ class Delta:
     squares: Mapping[str, float]
     """The sum of squares of each tensor."""
     weight: float
-    scale: float = 1.0
-    """The factor of outlier clipping, from 0 to 1. An averaged buffer is scaled only by 0."""
-    steps: int = 1
-    tokens: int = 1
-    rate_factor: float = 1.0
-    """What the learner multiplied its learning rate by, as a mean over the delta's steps."""
 
     @cached_property
     def norm(self) -> float:
-        """The norm over all tensors, without ``scale``."""
+        """The norm over all tensors."""
         return math.sqrt(math.fsum(self.squares.values()))
 
 
@@ -73,10 +58,6 @@ class TensorDeltas:
         deltas: Sequence[Delta],
         backend: Backend,
         take: Take,
-        *,
-        theta: Array,
-        commits: int,
-        is_buffer: bool,
         spare: memoryview | None = None,
     ) -> None:
         """The first ``sum`` is written into ``spare``, if it is given, instead of a new buffer."""
@@ -84,15 +65,8 @@ class TensorDeltas:
         self.backend = backend
         self.take = take
         """Returns a buffer of this many bytes, for a result."""
-        self.theta = theta
-        """The committed tensor that the deltas start from."""
-        self.commits = commits
-        """The number of commits that the fragment has had."""
         self.learners = len(deltas)
         """The number of deltas in the round, including those that are zero for this tensor."""
-        self.steps = max(delta.steps for delta in deltas)
-        """The most steps that any delta spans."""
-        self._deltas = deltas
         self._nonzero = [delta for delta in deltas if delta.squares[spec.name]]
         self._pair_products: float | None = None
         self._spare = spare
@@ -101,22 +75,21 @@ class TensorDeltas:
         self.norms = [math.sqrt(delta.squares[spec.name]) for delta in self._nonzero]
         self.shares = [delta.weight / total_weight for delta in self._nonzero]
         """Each delta's share of the round's weight."""
-        self.guarded_shares = [
-            share if is_buffer and delta.scale else share * delta.scale
-            for share, delta in zip(self.shares, self._nonzero, strict=True)
-        ]
-        """Each delta's share of the weight, times its factor from outlier clipping."""
-        self.mean_norm = math.sumprod(self.guarded_shares, self.norms)
-        """The weighted mean of the deltas' norms, after clipping. A slice has the
-        root of their mean square."""
-        if isinstance(spec, SliceSpec):
-            pairs = zip(self._nonzero, self.norms, strict=True)
-            self.mean_norm = root_mean_square(self.shares, [one.scale * n for one, n in pairs])
+        self.mean_norm = math.sumprod(self.shares, self.norms)
+        """The weighted mean of the deltas' norms."""
 
-    def summing_factors(self) -> list[float]:
-        """Return each delta's coefficient in the rule ``Sum``, times its clipping factor."""
-        pairs = zip(self._deltas, coefficients(self._deltas), strict=True)
-        return [delta.scale * factor for delta, factor in pairs if delta.squares[self.spec.name]]
+    def mean_factors(self) -> list[float]:
+        """Return each delta's factor in the weighted mean."""
+        return [share * self.headroom() for share in self.shares]
+
+    def direction_factors(self) -> list[float]:
+        """Return each delta's factor in the weighted mean of their unit vectors."""
+        pairs = zip(self.shares, self.norms, strict=True)
+        return [share / max(norm, EPSILON) for share, norm in pairs]
+
+    def headroom(self) -> float:
+        """Return a factor just below 1 if rounding up might give infinity, and otherwise 1."""
+        return 1.0 - (self.learners + 4) * NOISE if self.mean_norm >= 2.0**127 else 1.0
 
     def piece(self, number: int, start: int, stop: int) -> Array:
         """Read the flat elements of one delta from ``start``, a multiple of 32, to ``stop``."""

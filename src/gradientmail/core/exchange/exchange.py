@@ -8,7 +8,8 @@ exists is read back and compared.
 
 from collections.abc import Awaitable, Buffer, Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
+from typing import NamedTuple
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.records import (
@@ -18,25 +19,30 @@ from gradientmail.core.exchange.records import (
     Beat,
     Claim,
     Manifest,
+    Participant,
     RoundRecord,
     SnapshotRecord,
-    Start,
-    Wanted,
     expect_place,
 )
 from gradientmail.errors import MailboxRefused, ProtocolError
 from gradientmail.mailbox.base import Mailbox, get_at_most
-from gradientmail.upgrade import records as upgrade
 
 REPAIR = "Restore the object from a copy of the mailbox; gradientmail verify lists all damage"
 """Error messages end with this advice when an object of the run cannot be read."""
 LISTED_ROUNDS = 32
 """Frequent listings begin this many rounds back. A bucket with versions keeps a marker for each
 deleted key, so a listing from round 0 would slow down as the run grows."""
-SEAL = b'{"sealed":true}'
-"""Takes the place of a round's record, so that the run ends before that round."""
 CREATE_ATTEMPTS = 5
 """A write is tried this many times if the store says that the key exists but returns no object."""
+
+
+class RecordTypes(NamedTuple):
+    """The classes of a run's records. A subclass of one has further fields."""
+
+    manifest: type[Manifest] = Manifest
+    snapshot: type[SnapshotRecord] = SnapshotRecord
+    participant: type[Participant] = Participant
+    round: type[RoundRecord] = RoundRecord
 
 
 class Exchange:
@@ -44,6 +50,8 @@ class Exchange:
 
     It is used on the background thread. ``PayloadCache`` transfers the tensors.
     """
+
+    types = RecordTypes()
 
     def __init__(self, mailbox: Mailbox) -> None:
         self.mailbox = mailbox
@@ -54,12 +62,13 @@ class Exchange:
 
     async def manifest(self) -> Manifest | None:
         """The run's manifest, or None if absent. Raises ``ProtocolError`` if it is invalid."""
+        decode = self.types.manifest.from_bytes
         with suppress(ProtocolError):
-            return await self._read_record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
+            return await self._read_record(layout.MANIFEST, MANIFEST_LIMIT, decode)
         # The invalid bytes may come from a proxy that answers in place of the store. While that
         # lasts, listings fail too. So read the manifest again after a listing has succeeded.
         await self.mailbox.list(layout.MANIFEST)
-        return await self._read_record(layout.MANIFEST, MANIFEST_LIMIT, Manifest.from_bytes)
+        return await self._read_record(layout.MANIFEST, MANIFEST_LIMIT, decode)
 
     async def create_manifest(self, manifest: Manifest) -> Manifest:
         """Create the run; return the stored manifest, which may be another node's."""
@@ -68,19 +77,13 @@ class Exchange:
             raise ValueError(f"{len(manifest.schema)} parameters are too many for a manifest")
         return await self._create(layout.MANIFEST, data, self.manifest) or manifest
 
-    async def wanted(self) -> Wanted | None:
-        """What the run's creator is uploading; None if that is absent or unreadable."""
-        with suppress(ProtocolError):
-            return await self._read_record(layout.WANTED, MANIFEST_LIMIT, Wanted.from_bytes)
-        return None
-
     async def round(self, number: int) -> RoundRecord | None:
-        """The record of a round; None before it is committed, and if it is sealed.
+        """The record of a round; None before it is committed.
 
         If the object is not a valid round record, raises ``ProtocolError`` naming the key.
         """
         key = layout.round_key(number)
-        record = await self._read_record(key, ROUND_LIMIT, _round_record)
+        record = await self._read_record(key, ROUND_LIMIT, self._decode_round)
         if record is not None and self.run_id and record.run not in ("", self.run_id):
             raise ProtocolError(
                 f"{key} belongs to another run than {layout.MANIFEST} does. If the other records "
@@ -118,7 +121,7 @@ class Exchange:
     async def rounds_from(self, number: int) -> list[int]:
         """List the rounds that have a key in the mailbox, from ``number`` upward.
 
-        The result is sorted. It includes a sealed round, and those whose record is invalid.
+        The result is sorted. It includes those whose record is invalid.
         """
         after = layout.round_key(number - 1) if number else ""
         keys = await self.mailbox.list(layout.ROUNDS, after=after)
@@ -137,22 +140,24 @@ class Exchange:
                 advice += ". If it is another program's file, pass another address"
             raise ProtocolError(f"{key} cannot be read: {error}. {advice}") from None
 
-    async def commit(self, record: RoundRecord) -> RoundRecord | None:
-        """Create the round's record; return the stored one, or None if the round is sealed.
+    def _decode_round(self, data: bytes) -> RoundRecord | None:
+        return _round_record(self.types.round, data)
+
+    async def commit(self, record: RoundRecord) -> RoundRecord:
+        """Create the round's record, and return the stored one.
 
         The stored record may be another node's. If it names the same payloads, this commit has
         landed: an earlier attempt's answer was lost, or another node committed the same bytes.
         """
-        key = layout.round_key(record.round)
         data = record.to_bytes()
-        _round_record(data)  # raise now: a stored record that nobody can read would block the run
+        self._decode_round(data)  # raise now: a record that nobody can read would block the run
+        return (
+            await self._create(record.key, data, partial(self._read_winner, record.round)) or record
+        )
 
-        async def read() -> RoundRecord | bytes | None:
-            found = await self.round(record.round)
-            return SEAL if found is None and await self.is_sealed(record.round) else found
-
-        stored = await self._create(key, data, read) or record
-        return stored if isinstance(stored, RoundRecord) else None
+    async def _read_winner(self, number: int) -> RoundRecord | None:
+        """Read the record that was there first."""
+        return await self.round(number)
 
     async def _create[R](
         self, key: str, data: bytes, read: Callable[[], Awaitable[R | None]]
@@ -171,9 +176,10 @@ class Exchange:
 
         An oversized object reads as empty, which the aggregator rejects.
         """
-        return await self._read_small(layout.snapshot_key(number, learner))
+        return await self.read_small(layout.snapshot_key(number, learner))
 
-    async def _read_small(self, key: str) -> bytes | None:
+    async def read_small(self, key: str) -> bytes | None:
+        """The bytes of a small object; None if it is absent, and empty if it is oversized."""
         try:
             data = await get_at_most(self.mailbox, key, SMALL_LIMIT)
         except ProtocolError:
@@ -183,21 +189,9 @@ class Exchange:
     async def beat(self, key: str) -> Beat | None:
         """The heartbeat under ``key``; None if it is gone or unreadable."""
         with suppress(ProtocolError):
-            data = await self._read_small(key)
+            data = await self.read_small(key)
             if data is not None:
                 return Beat.from_bytes(data)
-        return None
-
-    async def start(self, slot: int, own: Start) -> Start | None:
-        """Store ``own`` if ``slot`` is free. Return what the slot holds; None if it is damaged."""
-        if await self.mailbox.put_if_absent(layout.start_key(slot), own.to_bytes()):
-            return own
-        return await self.stored_start(slot)
-
-    async def stored_start(self, slot: int) -> Start | None:
-        """Return what ``slot`` holds; None if it is free or damaged."""
-        with suppress(ProtocolError):
-            return Start.from_bytes(await self._read_small(layout.start_key(slot)) or b"")
         return None
 
     async def put_snapshot(self, record: SnapshotRecord) -> bool:
@@ -221,7 +215,7 @@ class Exchange:
         key = layout.claim_key(number, attempt)
         if await self.mailbox.put_if_absent(key, Claim(learner).to_bytes()):
             return True
-        data = await self._read_small(key)
+        data = await self.read_small(key)
         return data is not None and _learner_of(data) == learner
 
     async def last_claim(self, number: int | None, known: int = 1) -> tuple[int, str | None] | None:
@@ -233,26 +227,11 @@ class Exchange:
         newest: tuple[int, str | None] | None = None
         attempt = max(known, 1)
         while True:
-            data = await self._read_small(layout.claim_key(number, attempt))
+            data = await self.read_small(layout.claim_key(number, attempt))
             if data is None:
                 return newest
             newest = (attempt, _learner_of(data))
             attempt += 1
-
-    async def has_ended_unsealed(self, last: RoundRecord | None) -> bool:
-        """Whether an earlier version has ended the run after its ``last`` round, without a seal."""
-        if last is not None and last.format:
-            return False
-        return await upgrade.has_ended_before(self.mailbox, last.round + 1 if last else 0)
-
-    async def seal(self, number: int) -> bool:
-        """Seal round ``number`` unless it has a record. Return whether it is sealed."""
-        is_created = await self.mailbox.put_if_absent(layout.round_key(number), SEAL)
-        return is_created or await self.is_sealed(number)
-
-    async def is_sealed(self, number: int) -> bool:
-        """Whether a seal has taken the place of the record of round ``number``."""
-        return await self._read_small(layout.round_key(number)) == SEAL
 
     # Removal
 
@@ -267,14 +246,14 @@ class Exchange:
             await self.mailbox.delete(found)
 
 
-@lru_cache(maxsize=8)
-def _round_record(data: bytes) -> RoundRecord | None:
-    """Decode a round's record once for all nodes of a process: it may list a thousand nodes."""
-    return None if data == SEAL else RoundRecord.from_bytes(data)
-
-
 def _learner_of(claim: Buffer) -> str | None:
     try:
         return Claim.from_bytes(claim).learner
     except ProtocolError:
         return None
+
+
+@lru_cache(maxsize=8)
+def _round_record(kind: type[RoundRecord], data: bytes) -> RoundRecord:
+    """Decode a round's record once for all nodes of a process: it may list a thousand nodes."""
+    return kind.from_bytes(data)

@@ -5,7 +5,7 @@ fetched here stays cached for as long as anything refers to it. So a node never 
 that it still has, and two users of one version share one buffer.
 """
 
-from collections.abc import Awaitable, Buffer, Callable, Iterable
+from collections.abc import Awaitable, Buffer, Callable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from weakref import WeakValueDictionary
@@ -20,8 +20,6 @@ from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.mailbox.download import Download, downloading
 from gradientmail.utils.buffers import Take, show
 from gradientmail.utils.clock import Offload
-from gradientmail.utils.safetensors_file import MOST_HEADER, read_header
-from gradientmail.utils.schema import STATE_DTYPES, TensorSpec
 
 type _Downloading = Awaitable[Buffer | None]
 
@@ -116,7 +114,7 @@ class PayloadCache:
     async def _is_stored_intact(self, sealed: Sealed) -> bool:
         """Whether the existing object has exactly these bytes. A disk may have damaged it."""
         try:
-            stored = await self._download(sealed.ref, sealed.layout)
+            stored = await self.download(sealed.ref, sealed.layout)
             if stored is not None:
                 await self.offload(_check, stored, sealed.ref)
         except PayloadCorrupt:
@@ -148,53 +146,10 @@ class PayloadCache:
         payload = self.held(ref)
         if payload is None:
             download = download or Download()
-            stored = await self._download(ref, payload_layout, download)
+            stored = await self.download(ref, payload_layout, download)
             if stored is not None:
-                payload = await self._open(stored, ref, payload_layout, download.take or self.take)
+                payload = await self.open(stored, ref, payload_layout, download.take or self.take)
         return payload
-
-    async def fetch_state(self, ref: Ref) -> Payload | None:
-        """Like ``fetch``, for a model's state, whose tensors only its own header lists."""
-        if (payload := self.held(ref)) is not None:
-            return payload
-        try:
-            with downloading(Download()):
-                data = await get_at_most(self.mailbox, ref.key, ref.size)
-            if data is None:
-                return None
-            stored = memoryview(data).cast("B")
-            slots, _ = read_header(lambda nbytes: stored[:nbytes], stored.nbytes, MOST_HEADER)
-            if unknown := {slot.dtype for slot in slots.values()} - {*STATE_DTYPES.values()}:
-                raise ValueError(f"no state has the dtype {min(unknown)[:16]!r}")
-            listed = PayloadLayout(TensorSpec(name, x.dtype, x.shape) for name, x in slots.items())
-        except (ProtocolError, ValueError) as error:
-            raise PayloadCorrupt(f"{ref.key}: {error}") from None
-        return await self._open(stored, ref, listed, self.take)
-
-    async def recognize(self, unsealed: PayloadBuffer, keys: Iterable[str]) -> Payload | None:
-        """Hold a complete payload that is in memory, if one of ``keys`` has its hash."""
-        for key in keys:
-            stored = unsealed.buffer
-            if key.endswith(layout.ZSTD_EXT):
-                from gradientmail.core.exchange.compression import compress
-
-                stored = await self.offload(compress, unsealed.layout, stored, self.take)
-            digest = await self.sha256(stored)
-            if digest in key:
-                return self.hold(Ref(key, digest, stored.nbytes), unsealed.buffer, unsealed.layout)
-        return None
-
-    async def prefetch(
-        self, key: str, sha256: str, payload_layout: PayloadLayout
-    ) -> Payload | None:
-        """Fetch a payload that no record names yet; None unless it is sound and has this layout."""
-        with suppress(PayloadCorrupt):
-            expected = Ref(key, sha256, payload_layout.nbytes)
-            stored = await self._download(expected, payload_layout)
-            if stored:
-                ref = Ref(key, sha256, stored.nbytes)  # smaller if it is compressed
-                return await self._open(stored, ref, payload_layout, self.take)
-        return None
 
     async def fetch_surely(
         self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
@@ -204,14 +159,15 @@ class PayloadCache:
             return await self.fetch(ref, payload_layout, download)
         return await self.fetch(ref, payload_layout, download)
 
-    async def _open(
+    async def open(
         self, stored: memoryview, ref: Ref, payload_layout: PayloadLayout, take: Take
     ) -> Payload:
+        """Check downloaded bytes against their ``ref`` and layout, and hold them."""
         payload = await self.offload(_open, stored, ref, payload_layout, take)
         self._held[ref.key] = payload
         return payload
 
-    async def _download(
+    async def download(
         self, ref: Ref, payload_layout: PayloadLayout, download: Download | None = None
     ) -> memoryview | None:
         """Download the bytes under ``ref``'s key; None if they are gone.

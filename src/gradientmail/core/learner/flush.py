@@ -2,7 +2,7 @@
 
 from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.core.learner.snapshots import Snapshots
-from gradientmail.node.run import Run
+from gradientmail.core.run import Run
 
 TRIES = 2
 """A flush goes through the fragments at most this often, since a snapshot may miss its round."""

@@ -7,68 +7,18 @@ arrived, and ``Snapshots`` copy the fragments that are due.
 
 import contextlib
 import math
-import secrets
 from collections import deque
-from collections.abc import Callable, Generator, Sequence
-from functools import partial
-from time import perf_counter, thread_time
-from typing import NamedTuple
+from collections.abc import Callable, Generator
+from time import perf_counter
 
 from gradientmail.backend.base import Parameters
-from gradientmail.core.exchange.records import LoopState
 from gradientmail.core.learner.aligner import Aligner
-from gradientmail.core.learner.counts import SavedCounts
-from gradientmail.core.learner.due import NEVER, SnapshotTimer
+from gradientmail.core.learner.due import NEVER
+from gradientmail.core.learner.hooks import Hooks
 from gradientmail.core.learner.shared_state import NextPublish, SharedState, SnapshotBuffer, Version
 from gradientmail.core.learner.snapshots import Snapshots
-from gradientmail.core.learner.step_time import LoopLoad, LoopMeter, StepTime
-from gradientmail.features.job.job_end import JobEnd
-from gradientmail.features.job.overrun import Overrun
-from gradientmail.features.model_state.model_state import ModelState
-from gradientmail.node.elders import Elders
-from gradientmail.node.run import Fragment, Run
-from gradientmail.node.states import INTERRUPTIONS, RUN_IS_OVER, StopReason
-
-MOST_DISCARDS = 3
-"""After this many NaNs in a row, a loop no longer tries to make up for the steps that they cost."""
-SEED_BITS = 31
-"""NumPy's global generator takes 32 bits, and scripts add a rank or an epoch to their seed."""
-
-
-class RunState(NamedTuple):
-    """The run's state as a training loop sees it: progress, live nodes, and whether to stop."""
-
-    rounds_seen: int = -1
-    live: int = 1
-    stop_reason: StopReason | None = None
-    samples_seen: int = 0
-    signal: int | None = None
-    progress: float | None = None
-    seed: int = 0
-    rate_factor: float = 1.0
-    momentum_power: float = 1.0
-    loops: tuple[LoopState, ...] = ()
-    keeps_seeds: bool = False
-    """Whether the script's random generators are left alone, as on the node that made the run."""
-    scale: float = 1.0
-    """What one of this node's samples counts as. It is below 1 if a job has several data sets."""
-    is_newcomer: bool = False
-    """Whether a node that came before this one holds a lease. The run's creator has none such."""
-
-    @property
-    def stopping(self) -> bool:
-        """Whether the training loop should end."""
-        return self.stop_reason is not None
-
-    @property
-    def is_finished(self) -> bool:
-        """Whether the run has reached its length, or a node has ended it."""
-        return self.stop_reason in RUN_IS_OVER
-
-    @property
-    def is_interrupted(self) -> bool:
-        """Whether a signal or ``gradientmail stop`` asks this node to leave an unfinished run."""
-        return self.stop_reason in INTERRUPTIONS
+from gradientmail.core.learner.step_time import StepTime
+from gradientmail.core.run import Fragment, Run
 
 
 def _work_off[T](entries: deque[T], apply: Callable[[T], None]) -> None:
@@ -96,10 +46,8 @@ class Learner:
         *,
         name: str,
         make_buffer: Callable[[Fragment], SnapshotBuffer],
-        carry: float | None = 0.0,
-        poll_interval: float = 0.0,
+        hooks: Hooks,
         now: Callable[[], float] = perf_counter,
-        cpu_time: Callable[[], float] = thread_time,
         blocks: bool = True,
     ) -> None:
         """The model must already hold the shared state's anchors.
@@ -111,54 +59,30 @@ class Learner:
         self._schedule = run.schedule
         self.name = name
         self._now = now
-        self._cpu_time = cpu_time
         self._blocks = blocks
-        self.seed = secrets.randbits(SEED_BITS)
-        self._keeps_seeds = False
+        self.hooks = hooks
         self.counts = shared_state.counts
         self.step_time = StepTime()
-        carries = run.carries(carry)
-        self.model_state = ModelState(parameters, run, shared_state, name, now)
-        self.elders = Elders(shared_state, name, len(run.fragments))
         self.snapshots = Snapshots(
-            parameters,
-            run,
-            shared_state,
-            model_state=self.model_state,
-            make_buffer=make_buffer,
-            timer=SnapshotTimer(run.timing, poll_interval, now),
-            step_time=self.step_time,
-            measure_load=self._measure_load,
+            run, shared_state, hooks=hooks, make_buffer=make_buffer, step_time=self.step_time
         )
         self.aligner = Aligner(
-            parameters,
-            run,
-            shared_state,
-            self.snapshots,
-            model_state=self.model_state,
-            name=name,
-            carry=carry if carries else 0.0,
+            parameters, run, shared_state, self.snapshots, hooks=hooks, name=name
         )
-        self._overrun = Overrun(shared_state)
-        self.job_end = JobEnd(run, shared_state, self.snapshots, name, now)
         self._began = now()
         self._busy = 0.0
         """The seconds that all calls of ``act`` have taken."""
-        self._loop_meter = LoopMeter()
         self._checks_steps = type(parameters).check_step is not Parameters.check_step
         self._act_at: float = 0
         """The step at which ``step`` next has work to do, unless news comes first."""
         self._act_at_tokens: float = 0
-        """Likewise, the count of samples at which the job may have nothing left for this node."""
+        """Likewise, the count of samples at which the ``StepGate`` wants a call."""
         self._users = 0
         """The number of calls using the model. A signal handler may start one within another."""
         self._settled: tuple[Version, ...] = ()
         self.has_left = False
         self.before_failing: Callable[[BaseException], BaseException] = lambda error: error
         """Gets the background thread's fatal error, and returns the one to raise."""
-        self.note_steps: Callable[[int], None] = lambda _: None
-        """Gets the number of steps since the last ``act``."""
-        self._acted_at = 0
 
     @property
     def rounds_seen(self) -> int:
@@ -167,18 +91,13 @@ class Learner:
 
     @property
     def signal(self) -> int | None:
-        """The ``stop_on`` signal that was received, if any."""
+        """The signal that asks the node to leave soon, if any."""
         return self._shared_state.signal
 
     @property
     def is_using_model(self) -> bool:
         """Whether a call that may write to the model is in progress, such as loading a state."""
         return self._users > 0
-
-    def keep_seeds(self, seed: int) -> None:
-        """Use this ``seed``, and leave the script's own random generators alone."""
-        self.seed = seed
-        self._keeps_seeds = True
 
     # Every step
 
@@ -205,14 +124,16 @@ class Learner:
         shared_state = self._shared_state
         if shared_state.news:
             self._take_notice()
-            has_work = shared_state.arrivals or shared_state.repairs or self.model_state.is_behind
-            if has_work or shared_state.failure is not None:
+            has_work = (
+                shared_state.arrivals or shared_state.repairs or shared_state.failure is not None
+            )
+            if has_work or any(listener.has_news() for listener in self.hooks.listeners):
                 shared_state.news = True
                 return True
-            self._overrun.check(self.counts.step)
+            self.hooks.gate.check()
             self.schedule_publish()
-        is_at_end = self.counts.tokens >= self._act_at_tokens or self.job_end.is_reached
-        return self.counts.step >= self._act_at or is_at_end
+        is_gated = self.counts.tokens >= self._act_at_tokens or self.hooks.gate.is_closed()
+        return self.counts.step >= self._act_at or is_gated
 
     def act(self) -> None:
         """Load new commits and take due snapshots, as part of the step that was counted last."""
@@ -220,16 +141,15 @@ class Learner:
             raise ValueError("samples was 0 on all ranks; each sample must be counted by one rank")
         with self.using_model():
             self._parameters.finish_steps()
-            self.note_steps(self.counts.step - self._acted_at)
-            self._acted_at = self.counts.step
+            for listener in self.hooks.listeners:
+                listener.note_act()
             entered = self._now()
             if not self.step_time.is_settled:
                 self.step_time.mark(self.counts.step, entered)
             self.snapshots.post()
             with self._shared_state.copying():
                 self.take_news()
-                # At the job's end, a snapshot is a final one.
-                is_training = not self.job_end.would_flush()
+                is_training = not self.hooks.gate.will_flush()
                 while (
                     is_training
                     and not self.has_left
@@ -239,67 +159,15 @@ class Learner:
                     self.snapshots.take(final=False)
             if self._blocks:
                 self._wait_while(self.must_wait)
-            self._overrun.check(self.counts.step)
+            self.hooks.gate.check()
             self.schedule_publish()
         self._busy = self._busy + self._now() - entered
         self._shared_state.exchange_seconds = self._busy
         self.aligner.waited = 0.0
 
-    def await_end(self) -> bool:
-        """Wait until the run holds all steps of a loop that has ended. Return if it lacks others.
-
-        The loop must then go on, since a node has died with some steps, or a NaN has spoiled them.
-        """
-        job_end = self.job_end
-        job_end.note_own_end()
-        with self.using_model():
-            self._parameters.finish_steps()
-            self._wait_while(partial(job_end.holds_back, is_done=True))
-            self.schedule_publish()
-        has_length = self._shared_state.length.total is not None
-        is_futile = job_end.patience.is_used_up or self.counts.futile_discards >= MOST_DISCARDS
-        return has_length and not (is_futile or self._shared_state.is_stopping())
-
-    def publish_ahead(self) -> None:
-        """Flush without leaving, since no more steps may follow. Repeat it as commits arrive."""
-        snapshots = self.snapshots
-        with self.using_model(), self._shared_state.copying():
-            try:
-                snapshots.is_flushing = True
-                self.take_news()
-                while snapshots.can_take(self._schedule.fragments):
-                    snapshots.take(final=False)
-            finally:
-                snapshots.is_flushing = False
-            self.schedule_publish()
-
     def add_samples(self, samples: int) -> None:
         """Add the samples that other ranks had in the steps counted so far."""
         self.counts.tokens += samples
-
-    def _measure_load(self) -> LoopLoad:
-        return self._loop_meter.mark(
-            self.counts.step, in_step=self._busy, wall=self._now(), cpu=self._cpu_time()
-        )
-
-    def run_state(self) -> RunState:
-        """Return the current state of the run, as the training loop sees it."""
-        shared_state = self._shared_state
-        return RunState(
-            rounds_seen=shared_state.rounds_seen,
-            live=max(shared_state.live, 1),
-            stop_reason=shared_state.stop_reason(),
-            samples_seen=shared_state.length.committed,
-            signal=shared_state.signal,
-            progress=shared_state.progress(),
-            seed=self.seed,
-            rate_factor=self.snapshots.rate_factor.at(self.counts.step),
-            loops=shared_state.loops,
-            momentum_power=self.snapshots.rate_factor.momentum_power,
-            keeps_seeds=self._keeps_seeds,
-            scale=shared_state.length.ledger.scale,
-            is_newcomer=not self._keeps_seeds and bool(self.elders.present()),
-        )
 
     def steps_to_count(self) -> float:
         """The steps until ``act`` is next due, at least 1. News can make it due earlier."""
@@ -332,8 +200,9 @@ class Learner:
         if upcoming.round != previous.round:
             shared_state.wake()
         timed_at = NEVER if self.step_time.is_settled else step + 1
-        self._act_at = min(due, self.snapshots.waits_at(), timed_at, self._overrun.warns_at)
-        self._act_at_tokens = self.job_end.due_tokens()
+        gated = self.hooks.gate.next_call()
+        self._act_at = min(due, self.snapshots.waits_at(), timed_at, gated.step)
+        self._act_at_tokens = gated.tokens
 
     def take_news(self) -> None:
         """Apply requested repairs and new commits, or raise the background thread's error."""
@@ -344,24 +213,11 @@ class Learner:
                 raise self.before_failing(shared_state.failure)
             _work_off(shared_state.repairs, self.aligner.repair)
             _work_off(shared_state.arrivals, self.aligner.align)
-            self.model_state.load()
+            for listener in self.hooks.listeners:
+                listener.take_news()
         except BaseException:  # also Ctrl-C, after which a notebook may train on
             shared_state.news = True
             raise
-
-    # Resuming
-
-    def resume(self, step: int, published_at: int, rows: Sequence[SavedCounts]) -> None:
-        """Resume from a checkpoint, before the first step. ``rows`` is for ``Counts.resume``.
-
-        Rounds in flight are forgotten: their snapshots may never have been uploaded. The learner
-        publishes the first uncommitted round next. If the mailbox already holds its snapshot for
-        that round, the stored snapshot is used.
-        """
-        self.snapshots.published_at = published_at
-        self._act_at = 0
-        self.counts.resume(step, rows)
-        self._shared_state.length.resume()
 
     # Waiting
 
@@ -370,20 +226,20 @@ class Learner:
         return self.counts.step >= self.snapshots.waits_at()
 
     def must_wait(self) -> bool:
-        """Whether the next step has to wait: for a commit, or until the job has work again."""
-        return self.job_end.holds_back() or self.is_ahead()
+        """Whether the next step has to wait: for a commit, or for its ``StepGate``."""
+        return self.hooks.gate.holds_back() or self.is_ahead()
 
     def _wait_while(self, must_wait: Callable[[], bool]) -> None:
         try:
             while not (self.has_left or self.signal) and must_wait():
                 began = self._now()
-                self._shared_state.wait(min(self.job_end.delay, 0.25))
-                if self.job_end.delay == math.inf:  # keeping the pace is a part of each step
+                self._shared_state.wait(min(self.hooks.gate.delay, 0.25))
+                if self.hooks.gate.delay == math.inf:  # a known delay is a part of each step
                     self.note_wait(self._now() - began)
                 with self._shared_state.copying():
                     self.take_news()
         except BaseException:  # such as Ctrl-C, after which a notebook may train on
-            self.job_end.stop_waiting()
+            self.hooks.gate.stop_waiting()
             raise
 
     def note_wait(self, seconds: float) -> None:
@@ -402,12 +258,8 @@ class Learner:
         self._settled = self._settled or tuple(self._shared_state.anchors)
         for version in self._settled:
             self._parameters.apply(self._parameters.stage(version.arrays))
-        self.model_state.settle()
-
-    def discard_steps(self) -> None:
-        """Replace the model's weights by the last commits, and forget the steps that they lack."""
-        self.settle()
-        self.counts.discard(range(len(self.counts.fragments)), self._shared_state.length.total)
+        for listener in self.hooks.listeners:
+            listener.settle()
 
     def release(self) -> None:
         """Release all buffers and the model; only ``rounds_seen`` and the counts stay usable."""
@@ -415,7 +267,8 @@ class Learner:
         if not self._users:
             self._shared_state.anchors.clear()
             self.snapshots.release()
-            self.model_state.release()
+            for listener in self.hooks.listeners:
+                listener.release()
             self._settled = ()
             self._parameters.release_model()
 

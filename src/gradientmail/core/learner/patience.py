@@ -35,12 +35,9 @@ class Patience:
             self._waited = 0.0
 
     def tick(self, *, is_excused: bool = False) -> None:
-        """Count the time since the last call, unless a live node ``is_excused`` for taking it.
-
-        In an outage, nothing shows that a node is alive.
-        """
+        """Count the time since the last call, unless a live node ``is_excused`` for taking it."""
         now = self._now()
-        counts = self._shared_state.is_in_outage or not is_excused
+        counts = not is_excused
         self._waited = self.waited + counts * min(now - self._ticked_at, LONGEST_TICK)
         self._seen = self._shared_state.rounds_seen
         self._ticked_at = now

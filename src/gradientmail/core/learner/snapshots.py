@@ -1,33 +1,24 @@
 """Takes a node's snapshots, and remembers which of their rounds are in flight.
 
-``timing.due`` has the formulas for when the next one is due.
+``due.py`` has the formulas for when the next one is due.
 """
 
-import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from time import perf_counter
 
-from gradientmail.backend.base import Parameters
-from gradientmail.core.exchange.records import LoopState, RoundRecord
+from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.learner.due import (
     NEVER,
     PublishCounters,
-    SnapshotTimer,
     due_at,
     enough_others,
-    held_back_until,
     next_round,
 )
+from gradientmail.core.learner.hooks import Hooks, Taken
 from gradientmail.core.learner.shared_state import Outgoing, Repair, SharedState, SnapshotBuffer
-from gradientmail.core.learner.step_time import LoopLoad, StepTime
-from gradientmail.features.metrics.sums import add_metrics
-from gradientmail.features.model_state.model_state import ModelState
-from gradientmail.features.recipes.node_rates import RateFactor
-from gradientmail.node.run import Fragment, Run
-
-OVERRUN_STEPS = 100
-"""A training loop is expected to notice within this many steps that the run has ended."""
+from gradientmail.core.learner.step_time import StepTime
+from gradientmail.core.run import Fragment, Run
 
 
 class Snapshots:
@@ -38,29 +29,20 @@ class Snapshots:
 
     def __init__(
         self,
-        parameters: Parameters,
         run: Run,
         shared_state: SharedState,
         *,
-        model_state: ModelState,
+        hooks: Hooks,
         make_buffer: Callable[[Fragment], SnapshotBuffer],
-        timer: SnapshotTimer,
         step_time: StepTime,
-        measure_load: Callable[[], LoopLoad],
     ) -> None:
-        self._parameters = parameters
         self._run = run
         self._shared_state = shared_state
         self._counts = shared_state.counts
-        self._model_state = model_state
+        self._hooks = hooks
         self._make_buffer = make_buffer
-        self._timer = timer
+        self._timer = hooks.timer
         self._step_time = step_time
-        self._measure_load = measure_load
-        self._process = secrets.randbits(24)
-        self.rate_factor = RateFactor(run.recipe, len(run.fragments))
-        self.came_late = shared_state.length.is_reached
-        """Whether the run was finished before this learner joined."""
         self.is_flushing = False
         """Whether all fragments are published at once, because no more steps may follow."""
         self.published_at = 0
@@ -73,8 +55,6 @@ class Snapshots:
         """The round and step of the last ``in_flight`` snapshots."""
         self._sending: Outgoing | None = None
         """Holds a snapshot between copying and posting, so that Ctrl-C cannot lose it."""
-        self._metrics: dict[str, tuple[object, int]] = {}
-        self._sent_metrics: Mapping[str, tuple[object, int]] = {}
 
     # When
 
@@ -94,24 +74,20 @@ class Snapshots:
         enough = enough_others(algorithm.quorum_size, shared_state.live)
         is_about_to_close = their_round == round_number and others >= enough
         closing = is_about_to_close or self._timer.shares_step(round_number)
-        least = self._least_gap()
         due = due_at(
-            counters, self._run.schedule, algorithm.in_flight, closing=closing, least=least
+            counters, self._run.schedule, algorithm.in_flight, closing=closing, gap=self.gap()
         )
-        if self.came_late:  # steps made before the loop notices the end must not be merged
-            due = max(due, self._counts.resumed_at + OVERRUN_STEPS)
-        return max(due, held_back_until(counters, self._run.timing, shared_state.stop_round))
+        return max(due, self._hooks.gate.first_step_for(round_number))
 
     def can_take(self, in_flight: int) -> bool:
         """Whether the next round can be published early, which needs a step on its fragment.
 
-        In a flush, a step that any fragment's ledger lacks will do: its round may come later.
+        In a flush, a step that the run lacks in any fragment will do: its round may come later.
         """
         if self._shared_state.stands_by:
             return False
         counters = self._counters()
         if self.is_flushing:
-            self._model_state.offer_if_due(is_flushing=True)
             step = self._counts.step
             counters = replace(
                 counters, overwritten_at=(step - self._owes(),) * len(counters.overwritten_at)
@@ -119,7 +95,7 @@ class Snapshots:
         return self._counts.step >= due_at(counters, self._run.schedule, in_flight, closing=True)
 
     def _owes(self) -> bool:
-        """Whether the ledger lacks something of this node that no round in flight brings."""
+        """Whether the run lacks something of this node that no round in flight brings."""
         counts = self._counts
         seen = self._shared_state.rounds_seen
         sent = {
@@ -127,27 +103,15 @@ class Snapshots:
             for round_number, step in self._published
             if round_number > seen and step == counts.step
         }
-        is_untold = counts.trail.by_count and bool(self._shared_state.length.ledger.goals)
-        # An ordinary snapshot does not wait for the upload of a large state.
-        has_missed_state = self._model_state.has_open_offer and not self.in_flight()
-        return (
-            self._model_state.is_unsent
-            or has_missed_state
-            or (is_untold and not sent)
-            or any(
-                counters.committed < counts.step
-                for index, counters in enumerate(counts.fragments)
-                if index not in sent
-            )
-        )
+        # Every listener is asked, since it may prepare what the round is to bring.
+        needed = [listener.needs_round(sent) for listener in self._hooks.listeners]
+        unsent = (index for index in range(len(counts.fragments)) if index not in sent)
+        return any(needed) or any(map(counts.is_behind, unsent))
 
     def gap(self) -> int:
         """Return the steps from the last published round to the next one, at the current pace."""
-        return self._run.schedule.gap(self.next_round(), self._least_gap())
-
-    def _least_gap(self) -> float:
         made = self._counts.step - self.published_at
-        return self._timer.least_gap(self.next_round(), made, self._step_time.seconds)
+        return self._timer.gap(self.next_round(), made, self._step_time.seconds)
 
     def _counters(self) -> PublishCounters:
         return PublishCounters(
@@ -159,10 +123,6 @@ class Snapshots:
 
     # Taking
 
-    def note(self, metrics: Mapping[str, object]) -> None:
-        """Add the next step's metrics. The next snapshot reports their means."""
-        add_metrics(self._parameters, self._metrics, metrics)
-
     def take(self, *, final: bool) -> None:
         """Copy the next round's fragment, and post it. No step follows a ``final`` snapshot."""
         shared_state = self._shared_state
@@ -170,28 +130,23 @@ class Snapshots:
         fragment = self._run.fragments[self._run.schedule.fragment(round_number)]
         started = perf_counter()
         self._timer.published(round_number, self._step_time.seconds)
-        shared_state.loop_load = self._measure_load()
         shared_state.publishing = round_number  # set first, or the syncer would replace the buffer
         buffer = shared_state.snapshot_buffers.pop(fragment.index, None) or self._make_buffer(
             fragment
         )
-        ready, metrics = self._parameters.snapshot(buffer.arrays, self._metrics)
-        self._model_state.offer_if_due(is_flushing=self.is_flushing)
-        self._model_state.is_unsent = False
-        if self._counts.step in dict(self._published).values() and not self.is_flushing:
-            metrics = self._sent_metrics  # each round of a step reports its loss
-        self._sent_metrics = metrics
+        ready = self._hooks.copy(buffer.arrays)
         counts = self._counts
+        repeats_step = counts.step in dict(self._published).values()
+        taken = Taken(fragment.index, self.is_flushing, repeats_step)
+        fields = [listener.note_snapshot(taken) for listener in self._hooks.listeners]
         steps, tokens = counts.unmerged(fragment.index)
         if self.is_flushing and not (steps and tokens):  # the round cannot close without a delta
             steps = 1
             tokens = 1
-        committed = counts.fragments[fragment.index].committed
         self._sending = Outgoing(
             round=round_number,
             fragment=fragment.index,
             local_step=self._counts.step,
-            adds=counts.trail.addition(committed, counts.step, counts.uncounted(fragment.index)),
             steps=steps,
             tokens=tokens,
             rounds_seen=shared_state.rounds_seen,
@@ -201,12 +156,8 @@ class Snapshots:
             copy=buffer,
             ready=ready,
             started=started,
-            metrics=metrics,
-            rate_factor=self.rate_factor.applied(fragment.index, self._counts.step),
-            loop=None if shared_state.loop == LoopState() else shared_state.loop,
-            counter=(self._process, counts.tokens),
+            fields=fields,
         )
-        self._metrics = dict[str, tuple[object, int]]()
         self.post()
 
     def post(self) -> None:

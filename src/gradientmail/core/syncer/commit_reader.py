@@ -1,8 +1,7 @@
 """Reads a committed version of a fragment, either in full or as an older version plus updates.
 
-With incremental commits, the parameters that a round's record names are usually not stored. They
-are rebuilt from the last full version (``RoundRecord.whole``) and the updates since. Every node
-computes the same bytes, and checks them against the record's digest.
+An update makes the next version from the one before. Every node computes the same bytes, and checks
+them against the record's digest.
 """
 
 from dataclasses import dataclass
@@ -15,9 +14,9 @@ from gradientmail.core.exchange.payload import PayloadLayout
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.records import Ref, RoundRecord
 from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.run import Fragment, Run, arrays_over, payload_arrays
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.mailbox.download import Download
-from gradientmail.node.run import Fragment, Run, arrays_over, payload_arrays
 from gradientmail.utils.clock import Offload
 
 
@@ -30,7 +29,7 @@ class Missing(PayloadCorrupt):
 
 @dataclass(frozen=True, slots=True)
 class CommitReader:
-    """Reads a commit's parameters from the mailbox, adding up incremental commits where it must.
+    """Reads a commit's parameters from the mailbox, adding up updates where it must.
 
     Each method raises ``Missing``, or ``PayloadCorrupt`` with the key of a damaged object.
     """
@@ -46,13 +45,14 @@ class CommitReader:
     ) -> Payload:
         """The parameters that ``record`` committed; without one, the initial parameters."""
         base = record
-        if record and self.run.storage.base(record.version, record.whole) < record.version:
-            base = await self._record(fragment, record.whole) if record.whole else None
+        stored = self.run.storage.base(record) if record else 0
+        if record and stored < record.version:
+            base = await self._record(fragment, stored) if stored else None
         ref = self.run.manifest.init[fragment.index] if base is None else base.theta
         if record is None or base is record:
             return await self._fetch(ref, fragment.theta, download)
         theta = self._fetch(ref, fragment.theta, download)  # only ``advance`` holds the payload
-        return await self.advance(record, record.whole, await theta)
+        return await self.advance(record, stored, await theta)
 
     async def advance(self, record: RoundRecord, version: int, theta: Payload) -> Payload:
         """The parameters of ``record``, from ``theta`` of an older ``version``."""

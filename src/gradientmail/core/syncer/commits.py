@@ -1,12 +1,16 @@
-"""The interface between the rounds and a run's kind of commit: full or incremental."""
+"""``Commits``: what a round uploads. By default, every pseudo-gradient and payload."""
 
 from collections.abc import Mapping
-from typing import NamedTuple, Protocol
+from functools import partial
+from typing import NamedTuple
 
-from gradientmail.core.exchange.records import RoundRecord, Update
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.records import Fields, RoundRecord, Update
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer, Sealed
 from gradientmail.core.learner.shared_state import Outgoing
-from gradientmail.features.recipes.base import Choice, Measured
+from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.own_deltas import OwnDeltas
+from gradientmail.utils.daemon_calls import all_ended
 
 
 class ComputedStep(NamedTuple):
@@ -17,11 +21,9 @@ class ComputedStep(NamedTuple):
     clamped: tuple[str, ...]
     """The tensors that were clamped to the range of their dtype."""
     cosine: float | None
-    """The mean cosine between the deltas. This field and those below go into the record."""
-    momentum: float | None
-    without_momentum: bool
-    choice: Choice
-    measured: Measured
+    """The mean cosine between the deltas."""
+    fields: Fields
+    """What the ``UpdateRule`` adds to the record."""
 
 
 class StoredStep(NamedTuple):
@@ -33,51 +35,69 @@ class StoredStep(NamedTuple):
     theta: Payload
     outer: Payload
     update: Update | None
-    whole: int = 0
-    """As in ``RoundRecord``."""
+    fields: Fields
+    """What the ``Commits`` add to the record."""
 
 
 class SentDelta(NamedTuple):
-    """A snapshot's pseudo-gradient (delta), either uploaded or kept for this node's own merge."""
+    """A snapshot's pseudo-gradient (delta), once the round's aggregator can get it."""
 
     payload: Payload
-    is_held_back: bool = False
-    """Whether it was not uploaded, since this node will merge it itself."""
+    fields: Fields
+    """What the ``Commits`` add to the snapshot's record."""
 
 
-class Commits(Protocol):
-    """The interface for uploading a node's pseudo-gradients (deltas) and its commits.
+class Commits:
+    """Uploads a node's deltas, and the parameters and outer state of its commits.
 
-    ``WholeCommits`` implements it for full commits, and ``ThinCommits`` for incremental ones. Used
-    on the background thread.
+    Used on the background thread.
     """
 
-    @property
-    def stores_outer(self) -> bool:
-        """Whether the mailbox has the outer state. If not, a takeover resets the momentum."""
-        ...
+    stores_outer = True
+    """Whether the mailbox has the outer state. If not, a takeover resets the momentum."""
 
-    @property
-    def holds_back_finals(self) -> bool:
-        """Whether this node, as the aggregator, would merge its final deltas without an upload."""
-        ...
+    def __init__(self, context: Context, own_deltas: OwnDeltas) -> None:
+        self._context = context
+        self._own_deltas = own_deltas
+
+    def uploads_finals(self) -> bool:
+        """Whether this node uploads its final deltas even if it will merge them itself."""
+        return True
 
     async def before_snapshot(self, *, final: bool) -> None:
         """Upload the deltas that were held back, unless the next one would be held back too."""
-        ...
 
-    async def send_delta(self, outgoing: Outgoing, sealed: Sealed, *, is_finite: bool) -> SentDelta:
+    async def send_delta(self, outgoing: Outgoing, sealed: Sealed, *, is_finite: bool) -> SentDelta:  # noqa: ARG002
         """Make one attempt to put a delta where the round's aggregator finds it."""
-        ...
+        context = self._context
+        began = context.clock.now()
+        payload = await context.store(sealed)
+        context.measurements.uploaded(outgoing.fragment, context.clock.now() - began)
+        return SentDelta(payload, {})
+
+    def release_before(self, open_round: int) -> None:
+        """Release this node's deltas of the rounds that have closed."""
+        self._own_deltas.release_before(open_round)
 
     async def store(self, round_number: int, step: ComputedStep) -> StoredStep:
         """Upload all that must be in the mailbox before the round's record."""
-        ...
+        uploads = (self._upload(round_number, payload) for payload in step.payloads.values())
+        stored = dict(zip(step.payloads, await all_ended(uploads), strict=True))
+        update = None
+        if "update" in stored:
+            theta_digest = await self._context.payloads.plain_sha256(stored["theta"])
+            update = Update(stored["update"].ref, theta_digest)
+        return StoredStep(stored["theta"], stored["outer"], update, {})
+
+    async def _upload(self, round_number: int, payload: PayloadBuffer) -> Payload:
+        context = self._context
+        key_of = partial(layout.round_blob_key, round_number)
+        return await context.store(
+            await context.payloads.seal(payload, key_of, context.memory.take)
+        )
 
     def after_commit(self, record: RoundRecord, theta: Payload, *, is_ending: bool) -> None:
         """Start the uploads that no round waits for. ``is_ending`` means that a learner flushes."""
-        ...
 
     def yield_uplink(self) -> None:
         """Cancel the uploads of ``after_commit``, since something more urgent needs the link."""
-        ...

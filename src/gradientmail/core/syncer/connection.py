@@ -29,13 +29,9 @@ from gradientmail.events import (
     LeaseLost,
     LeaseRenewed,
     StoreAvailable,
-    StoreOverdue,
     StoreUnavailable,
 )
-from gradientmail.features.outages.watch import OutageWatch
-from gradientmail.features.rate_limit.paced_mailbox import PacedMailbox
 from gradientmail.mailbox.base import Mailbox, Throttled
-from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.retrying import RetryingMailbox
 from gradientmail.utils.clock import Clock, Flag, Offload
 
@@ -46,7 +42,7 @@ THROTTLED_DELAY_SECONDS = 2.0
 class NodeConnection:
     """A node's access to the mailbox, with the lease on its id and its background tasks.
 
-    It rate-limits and retries requests, and stops all writes if a newer session takes the id. Used
+    It retries requests, and stops all writes if a newer session takes the id. Used
     on the background thread, one call at a time.
     """
 
@@ -61,18 +57,16 @@ class NodeConnection:
         hashing: Offload,
         take: Callable[[int], memoryview],
         emit: Callable[[Event], None],
+        exchange_type: type[Exchange] = Exchange,
     ) -> None:
         """Nothing is written yet. ``hashing`` hashes and compresses payloads."""
-        self.mailbox = mailbox
         self._learner = settings.learner
         self._shared_state = shared_state
         self._clock = clock
         self.began_at = clock.now()
         self._emit = emit
-        self.outages = OutageWatch(self._watched(mailbox), shared_state, clock, emit)
-        self.paced = PacedMailbox(self.outages, settings, clock, emit)
-        self._retrying = self._retried(self.paced, random)
-        self.exchange = Exchange(self._retrying)
+        self._retrying = self._retried(mailbox, random)
+        self.exchange = exchange_type(self._retrying)
         self.payloads = PayloadCache(
             self._retrying, offload=hashing, take=take, compressed=settings.compressed
         )
@@ -103,16 +97,6 @@ class NodeConnection:
         """Set when the node leaves cleanly."""
         self._poller: RunPoller | None = None
         """The node's view of its run; None until it holds the run's parameters."""
-
-    def _watched(self, mailbox: Mailbox) -> OverdueMailbox:
-        """Wrap the mailbox, so that hanging calls are reported."""
-        emit = self._emit
-        return OverdueMailbox(
-            mailbox,
-            clock=self._clock,
-            slow_prefixes=(layout.BLOBS,),
-            on_overdue=lambda call, wait: emit(StoreOverdue(operation=call, seconds=wait)),
-        )
 
     def _retried(self, mailbox: Mailbox, random: Random) -> RetryingMailbox:
         """Wrap the mailbox, so that failing calls are retried."""

@@ -1,14 +1,14 @@
 """``Context``: the objects that all background tasks of a node share once it has joined a run."""
 
-import math
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from gradientmail.backend.base import Backend
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload, Sealed
+from gradientmail.core.run import Fragment, Run
 from gradientmail.core.syncer.facts import Observe
 from gradientmail.core.syncer.failures import Failures
 from gradientmail.core.syncer.measurements import Measurements
@@ -17,9 +17,7 @@ from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.core.syncer.versions import Versions
 from gradientmail.events import Event
-from gradientmail.features.timing.period import Capacity
-from gradientmail.node.run import Fragment, Run
-from gradientmail.utils.clock import Clock, Flag, Offload
+from gradientmail.utils.clock import Clock, Flag, Offload, Signal
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,20 +50,13 @@ class Context:
     """Holds the node's versions and outer state, and gives the aggregator its buffers."""
     overflow: Memory
     """Holds the deltas of a large round. It may use files even if ``memory`` does not."""
+    woken: Signal = field(default_factory=Signal)
+    """To be set whenever the learner has changed the shared state."""
 
     @property
     def learner(self) -> str:
         """This node's learner id."""
         return self.settings.learner
-
-    def capacity(self) -> Capacity:
-        """Return this node's measured bandwidth, poll interval and compute time per round."""
-        return Capacity(
-            uplink=self.measurements.uplink.rate or math.inf,
-            downlink=self.measurements.downlink.rate or math.inf,
-            poll=self.poller.shortest_poll,
-            arithmetic=self.measurements.worker.per_round,
-        )
 
     def deltas_in_memory(self, fragment: Fragment) -> tuple[int, int]:
         """Return how many of the fragment's deltas fit in RAM, and how many to download at once."""

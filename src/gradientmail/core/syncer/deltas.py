@@ -12,10 +12,9 @@ from gradientmail.core.algorithm.precision import (
     fp32_array,
     scale_name,
 )
-from gradientmail.core.exchange.records import Metrics
 from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.run import Fragment, arrays_over, payload_arrays
 from gradientmail.core.syncer.context import Context
-from gradientmail.node.run import Fragment, arrays_over, payload_arrays
 from gradientmail.utils.pool import each_tensor
 
 type Arrays = Mapping[str, Array]
@@ -23,14 +22,13 @@ type Arrays = Mapping[str, Array]
 
 @dataclass(frozen=True, slots=True)
 class DeltaPayload:
-    """A pseudo-gradient in the buffer that will be uploaded, with its squared norms and metrics."""
+    """A pseudo-gradient in the buffer that will be uploaded, with its squared norms."""
 
     buffer: memoryview
     squares: Mapping[str, float] | None
     """``Σ x²`` of each tensor in the payload; None if the delta is quantized or not finite."""
     not_finite: tuple[str, ...]
     """The tensors whose delta is not finite. If there are any, the whole payload is zero."""
-    metrics: Metrics = ()
 
     @property
     def length(self) -> float | None:

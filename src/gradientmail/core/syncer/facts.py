@@ -1,4 +1,4 @@
-"""Observations (facts) that the syncer reports, and that ``node/diagnostics`` turns into events."""
+"""Observations (facts) that the syncer reports, and that a feature may turn into warnings."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

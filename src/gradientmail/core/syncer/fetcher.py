@@ -6,13 +6,12 @@ from contextlib import suppress
 from gradientmail.backend.base import Parameters
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.learner.loader import Loader
 from gradientmail.core.learner.shared_state import Arrival, SharedState, Version, rounds_held
+from gradientmail.core.run import payload_arrays
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.errors import PayloadCorrupt
-from gradientmail.features.carry.pending_snapshots import PendingSnapshots
-from gradientmail.node.run import payload_arrays
-from gradientmail.utils.clock import Signal
 
 TRIES = 3
 """A node tries this many times to read the latest commit, and then skips it."""
@@ -30,16 +29,13 @@ class Fetcher:
         shared_state: SharedState,
         parameters: Parameters,
         snapshot_buffers: SnapshotBuffers,
-        pending_snapshots: PendingSnapshots,
-        woken: Signal,
+        loader: Loader,
     ) -> None:
-        """``woken`` is set whenever the shared state has changed."""
         self._context = context
         self._shared_state = shared_state
         self._parameters = parameters
         self._snapshot_buffers = snapshot_buffers
-        self._pending_snapshots = pending_snapshots
-        self._woken = woken
+        self._loader = loader
         self._posted = dict.fromkeys(
             range(len(shared_state.anchors)), rounds_held(shared_state.anchors)
         )
@@ -130,9 +126,7 @@ class Fetcher:
         context = self._context
         if self._shared_state.arrivals:  # training has paused, and commits would pile up in RAM
             await context.memory.set_aside(payload)
-        if self._pending_snapshots.holds_snapshots and record.part_of(context.learner) is None:
-            # The commit does not include this learner, so its unmerged steps began at the anchor.
-            await context.memory.page_in(self._shared_state.anchors[record.fragment].payload.buffer)
+        await self._loader.prepare(record)
         viewed = payload.buffer
         version, arrival = await context.offload(self._stage, record, payload)
         await self._snapshot_buffers.prepare(seen=record.round)
@@ -155,15 +149,22 @@ class Fetcher:
         stage = parameters.stage_on_host if self._shared_state.arrivals else parameters.stage
         version = Version(record.version, payload, arrays)
         staged = stage(arrays)
-        # A skipped commit may have merged this learner's steps, so carrying could count them twice.
-        origin = (
-            None
-            if record.fragment in self._left_out
-            else self._pending_snapshots.stage(record, stage)
+        commits = self._since_anchor(record)
+        # A skipped commit may have merged this learner's steps, so keeping them could count them
+        # twice.
+        origin = None if record.fragment in self._left_out else self._loader.stage(commits, stage)
+        parts = (commit.part_of(self._context.learner) for commit in commits[:-1] if commit)
+        merged = sum(part.merged_steps for part in parts if part)
+        return version, Arrival(record, version, staged, origin, merged)
+
+    def _since_anchor(self, record: RoundRecord) -> list[RoundRecord | None]:
+        """The fragment's commits after the model's, up to ``record``; None for a forgotten one."""
+        schedule = self._context.run.schedule
+        first = schedule.round_of(
+            record.fragment, self._shared_state.anchors[record.fragment].number + 1
         )
-        return version, Arrival(
-            record, version, staged, origin, self._pending_snapshots.merged_steps(record)
-        )
+        between = range(first, record.round, schedule.fragments)
+        return [*map(self._context.poller.commit_log.history.get, between), record]
 
     def _post(self, arrival: Arrival) -> None:
         """Queue an arrival for the learner, in place of an older one of the same fragment."""
@@ -177,4 +178,4 @@ class Fetcher:
         self._posted[record.fragment] = record.round
         self._snapshot_buffers.seen = max(self._snapshot_buffers.seen, record.round)
         self._shared_state.notify_learner()
-        self._woken.set()  # the arrival may change which round is next
+        self._context.woken.set()  # the arrival may change which round is next

@@ -1,17 +1,15 @@
 """Measures the bandwidths and durations that set the sync interval and a node's timeouts."""
 
-import time
 from collections import deque
 from collections.abc import Callable
 
 from gradientmail.core.exchange.records import Estimates
+from gradientmail.core.run import Fragment, Run
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.meter import Meter
 from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.core.syncer.waits import RECENT, RoundDurations, usual
-from gradientmail.node.run import Fragment, Run
-from gradientmail.utils.lanes import Lanes
 
 UNKNOWN = Estimates(step=None, quorum=None, sync=None)
 
@@ -20,7 +18,7 @@ class Measurements:
     """A node's estimates of its bandwidth, its compute time and how long a round takes.
 
     They combine its own timings with those in the round records, and are the inputs of the
-    formulas in ``node/timing``. Used on the background thread.
+    formulas in ``waits.py``. Used on the background thread.
     """
 
     def __init__(
@@ -31,6 +29,9 @@ class Measurements:
         self.downlink = Meter(now, lambda: poller.next_round, rounds)
         self.worker = Meter(now, lambda: poller.next_round, rounds)
         self._run = run
+        stored = sum(map(run.storage.mean_bytes, run.fragments))
+        self._commit_ratio = stored / sum(fragment.delta.nbytes for fragment in run.fragments)
+        """The bytes that commits upload, for each byte of one node's deltas."""
         self._poller = poller
         self._slow_poll = settings.poll_interval
         self._byte_scale = settings.byte_scale
@@ -39,24 +40,12 @@ class Measurements:
         self._uploads = [deque[float](maxlen=RECENT) for _ in run.fragments]
         self._syncs = deque[float](maxlen=RECENT)
         self._own_step = 0.0
-        self._cpu_times = deque[float](maxlen=rounds)
-        """The CPU time of all background threads at each of the last snapshots."""
         self._transfers: dict[int, float] = {}
         """The longest ``_transfer`` by the number of learners. Every poll asks for it."""
 
     def stepped(self, seconds: float) -> None:
         """Note the time of this learner's steps."""
         self._own_step = seconds
-
-    def began_snapshot(self) -> None:
-        """Note that the work on another snapshot begins."""
-        self._cpu_times.append(time.thread_time() + Lanes.cpu_seconds)
-
-    @property
-    def background_seconds(self) -> float:
-        """The background CPU time per round, spent on tensors, hashes and requests."""
-        times = self._cpu_times
-        return (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else 0.0
 
     def uploaded(self, fragment: int, seconds: float) -> None:
         """Note the time that the upload of a delta took."""
@@ -68,13 +57,12 @@ class Measurements:
         self._syncs.append(seconds)
 
     def _transfer(self, fragment: Fragment) -> float:
-        traffic = self._run.traffic
         nbytes = fragment.delta.nbytes
         rate = self.uplink.rate
         return waits.transfer(
             usual(self._uploads[fragment.index]) or (nbytes / rate if rate else None),
             delta_bytes=nbytes,
-            commit_bytes=nbytes * traffic.stored / traffic.deltas,
+            commit_bytes=nbytes * self._commit_ratio,
             learners=len(self._roster.present),
             byte_scale=self._byte_scale,
         )
@@ -99,8 +87,7 @@ class Measurements:
         known = self._recorded
         latest = self._commit_log.latest
         step = step or known.step or 0.0
-        period = latest.period if latest else None
-        gap = run.timing.expected_gap(self._commit_log.next_round, period, step)
+        gap = run.timing.gap_after(latest, step)
         ahead = run.in_flight * gap
         overlap = run.algorithm.overlap_steps
         learners = len(self._roster.present)
@@ -115,7 +102,7 @@ class Measurements:
             quorum=known.quorum or 0.0,
             sync=usual(self._syncs) or known.sync or 0.0,
             transfer=self._transfers[learners],
-            stretch=waits.stretch(latest, gap=gap, step=step, poll=self._poller.poll),
+            stretch=run.timing.stretch_after(latest, gap=gap, step=step, poll=self._poller.poll),
         )
 
     def slowest(self, step: float | None = None) -> RoundDurations:

@@ -1,6 +1,6 @@
 """Decides where a node keeps the tensors that it uploads, downloads and merges (the payloads).
 
-``Memory`` keeps them in RAM. Its subclass ``Scratch`` in ``scratch/folder.py`` saves RAM by putting
+``Memory`` keeps them in RAM. A subclass may save RAM by putting
 them into files. No method raises if a disk fails: the payload then stays in RAM.
 """
 
@@ -8,6 +8,8 @@ from gradientmail.core.exchange.sealing import Payload
 from gradientmail.utils.buffers import Take
 
 HELD_BYTES = 16 * 2**20
+DOWNLOADS = 4
+"""A joining node downloads up to this many fragments at a time."""
 
 
 def deltas_in_memory(delta: float, fp32: float) -> tuple[int, int]:
@@ -20,7 +22,7 @@ def deltas_in_memory(delta: float, fp32: float) -> tuple[int, int]:
 
 
 class Memory:
-    """Provides the buffers for a node's payloads, in RAM. The subclass ``Scratch`` uses files.
+    """Provides the buffers for a node's payloads, in RAM.
 
     All methods except ``take`` run on the background thread.
     """

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
-from gradientmail.core.exchange.sealing import Payload, Sealed
+from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.syncer.context import Context
 from gradientmail.utils.clock import Flag
 
@@ -18,8 +18,6 @@ class OwnDeltas:
         self._context = context
         self.cached: dict[int, Payload] = {}
         """By round, the deltas that this node can merge without a download."""
-        self.held_back: dict[int, tuple[Sealed, Payload]] = {}
-        """By round, the deltas that the run's ``Commits`` have not uploaded."""
         self.merges_them = False
         """Whether this node expects to close their rounds: after its first commit in a term."""
         self.finals_sent = Flag()
@@ -41,12 +39,6 @@ class OwnDeltas:
 
     def release_before(self, open_round: int) -> None:
         """Release the deltas of the rounds that have closed."""
-        for deltas in (self.cached, self.held_back):
-            for round_number in list(deltas):
-                if round_number < open_round:
-                    del deltas[round_number]
-
-    def clear(self) -> None:
-        """Release all deltas."""
-        self.cached.clear()
-        self.held_back.clear()
+        self.cached = {
+            number: delta for number, delta in self.cached.items() if number >= open_round
+        }

@@ -1,6 +1,5 @@
 """Publishes snapshots: computes each pseudo-gradient (delta), uploads it, creates its record."""
 
-import math
 from dataclasses import replace
 from functools import partial
 from time import perf_counter
@@ -15,14 +14,11 @@ from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.deltas import DeltaPayload, make_delta
 from gradientmail.core.syncer.facts import DeltaSent
 from gradientmail.core.syncer.own_deltas import OwnDeltas
+from gradientmail.core.syncer.plugins import Plugins, joined
 from gradientmail.core.syncer.snapshot_buffers import SnapshotBuffers
 from gradientmail.errors import ProtocolError
 from gradientmail.events import SnapshotPublished
-from gradientmail.features.carry.pending_snapshots import PendingSnapshots
-from gradientmail.features.diagnostics.timekeeper import Timekeeper
-from gradientmail.features.metrics.evaluation_writer import EvaluationWriter
-from gradientmail.features.model_state.transfers import StateTransfers
-from gradientmail.utils.clock import Signal, wait_any
+from gradientmail.utils.clock import wait_any
 
 REPLACEMENTS = 4
 """The maximum attempts to replace this node's own unusable snapshot. A store may ignore deletes."""
@@ -41,23 +37,15 @@ class Publisher:
         shared_state: SharedState,
         *,
         snapshot_buffers: SnapshotBuffers,
-        pending_snapshots: PendingSnapshots,
         own_deltas: OwnDeltas,
         commits: Commits,
-        woken: Signal,
-        evaluations: EvaluationWriter,
-        states: StateTransfers,
-        timekeeper: Timekeeper,
+        plugins: Plugins,
     ) -> None:
-        """``woken`` is set whenever the shared state has changed."""
         self._context = context
         self._shared_state = shared_state
-        self._woken = woken
         self._snapshot_buffers = snapshot_buffers
-        self._pending_snapshots = pending_snapshots
-        self._evaluations = evaluations
-        self._states = states
-        self._timekeeper = timekeeper
+        self._loader = plugins.loader
+        self._attachments = plugins.attachments
         self._own_deltas = own_deltas
         self._commits = commits
         self._last_taken = -1, 0.0
@@ -68,7 +56,7 @@ class Publisher:
     async def run(self) -> None:
         """Upload each snapshot that the learner posts, until cancelled."""
         while True:
-            woken = self._woken.next
+            woken = self._context.woken.next
             changed = self._context.poller.changed.next
             await self._commits.before_snapshot(final=False)
             while self._shared_state.outbox:
@@ -81,8 +69,8 @@ class Publisher:
 
     def release_used(self) -> None:
         """Release the deltas of closed rounds, and the snapshots whose anchor was replaced."""
-        self._own_deltas.release_before(self._context.poller.next_round)
-        self._pending_snapshots.release_used()
+        self._commits.release_before(self._context.poller.next_round)
+        self._loader.release_used()
 
     async def _prepare_buffer(self) -> None:
         """Prepare the next snapshot's buffer, so that its page faults do not slow ``step`` down."""
@@ -107,11 +95,11 @@ class Publisher:
         if self._last_taken == (round_number, outgoing.started):
             return  # after Ctrl-C it may be posted twice
         self._last_taken = round_number, outgoing.started
-        context.measurements.began_snapshot()
-        self._timekeeper.count(outgoing)
+        for attachment in self._attachments:
+            attachment.note_snapshot(outgoing)
         context.poller.note_snapshot(round_number, outgoing.local_step, is_final=outgoing.final)
         if outgoing.final:
-            if not self._commits.holds_back_finals:
+            if self._commits.uploads_finals():
                 self._own_deltas.finals_sent.clear()
             self._shared_state.notify_learner()  # the learner may copy the next fragment
         await self._prepare_buffer()  # first, as the next round may become due at any moment
@@ -119,12 +107,12 @@ class Publisher:
         delta = await self._delta(outgoing)
         if delta is None:
             return
-        self._evaluations.add_rare(outgoing, delta.metrics)
         sealed: Sealed | None = None
 
         async def attempt() -> None:
             nonlocal sealed
-            await self._states.await_upload(is_final=outgoing.final)
+            for attachment in self._attachments:
+                await attachment.before_upload(outgoing)
             sealed = sealed or await self._seal(outgoing, delta)
             await self._send(outgoing, sealed, delta)
 
@@ -152,14 +140,7 @@ class Publisher:
     def _make_delta(self, outgoing: Outgoing) -> DeltaPayload:
         """Wait for the parameters' copy, then compute the delta. Runs on a worker thread."""
         outgoing.ready()
-        delta = make_delta(
-            self._context, outgoing, spares_copy=self._pending_snapshots.holds_snapshots
-        )
-        means: dict[str, float | None] = {}
-        for name, (total, count) in outgoing.metrics.items():
-            mean = float(total) / count
-            means[name] = mean if math.isfinite(mean) else None
-        return replace(delta, metrics=tuple(means.items()))
+        return make_delta(self._context, outgoing, spares_copy=self._loader.keeps_snapshots)
 
     async def _seal(self, outgoing: Outgoing, delta: DeltaPayload) -> Sealed:
         context = self._context
@@ -174,11 +155,9 @@ class Publisher:
             await self._give_notice(self._record(outgoing, delta, sealed.ref, None))
             return
         if not (delta.not_finite or outgoing.final):  # no step follows a final snapshot
-            self._pending_snapshots.hold(outgoing)
+            self._loader.hold(outgoing)
         record, payload = await self._upload(outgoing, sealed, delta)
-        if (
-            context.poller.next_round > outgoing.round
-        ):  # closed meanwhile: no aggregator will read it
+        if context.poller.next_round > outgoing.round:  # no aggregator will read it any more
             await self._give_notice(record)
             await context.exchange.delete((payload.ref.key,))
             return
@@ -195,7 +174,7 @@ class Publisher:
         sent = await self._commits.send_delta(outgoing, sealed, is_finite=not delta.not_finite)
         seconds = context.clock.now() - began
         sent.payload.squares = delta.squares
-        record = replace(self._record(outgoing, delta, sealed.ref, seconds), kept=sent.is_held_back)
+        record = replace(self._record(outgoing, delta, sealed.ref, seconds), **sent.fields)
         context.observe(DeltaSent(record, seconds, delta.length))
         return record, sent.payload
 
@@ -212,7 +191,7 @@ class Publisher:
         context.poller.note_published(round_number)
 
     async def _give_notice(self, record: SnapshotRecord) -> None:
-        """Tell the aggregator that this upload was late, so that it can lengthen the period."""
+        """Tell the aggregator that this upload was late, so that it can allow for that."""
         context = self._context
         ref = record.payload
         last_round = context.poller.next_round - 1
@@ -224,11 +203,8 @@ class Publisher:
     def _record(
         self, outgoing: Outgoing, delta: DeltaPayload, payload: Ref, seconds: float | None
     ) -> SnapshotRecord:
-        weighs_costs = self._context.run.timing.weighs_costs
-        overhead = self._shared_state.loop_load.overhead(
-            self._context.measurements.background_seconds
-        )
-        return SnapshotRecord(
+        added = [*outgoing.fields, *(each.snapshot_fields(seconds) for each in self._attachments)]
+        return self._context.exchange.types.snapshot(
             learner=self._context.learner,
             round=outgoing.round,
             local_step=outgoing.local_step,
@@ -240,25 +216,8 @@ class Publisher:
             schema_digest=self._context.run.digest,
             final=outgoing.final,
             payload=payload,
-            metrics=tuple(sorted(delta.metrics)),
-            best=self._evaluations.offer(),
-            state=self._states.offer(),
-            lacks_state=self._states.is_refused(),
-            rate_factor=outgoing.rate_factor,
-            repeats=self._context.run.recipe.is_repeated(self._shared_state.passes),
-            loop=outgoing.loop,
-            counter=outgoing.counter,
-            timesheet=self._timekeeper.timesheet,
             run=self._context.exchange.run_id,
-            upload_seconds=seconds,
-            uplink=self._context.measurements.uplink.rate,
-            downlink=self._context.measurements.downlink.rate,
-            poll_seconds=self._context.poller.shortest_poll if weighs_costs else None,
-            copy_seconds=overhead if weighs_costs else None,
-            work_seconds=self._context.measurements.worker.per_round if weighs_costs else None,
-            remote=self._context.settings.is_remote,
-            billed=bool(self._context.settings.is_billed),
-            adds=outgoing.adds,
+            **joined(added),
         )
 
     async def _put_record(self, record: SnapshotRecord) -> bytes | None:
@@ -285,7 +244,7 @@ class Publisher:
         run_id = self._context.exchange.run_id
         base_version = run.schedule.version(round_number) - 1
         try:
-            record = SnapshotRecord.from_bytes(snapshot)
+            record = self._context.exchange.types.snapshot.from_bytes(snapshot)
             expect_key(record, layout.snapshot_key(round_number, self._context.learner))
             if judge(record, digest=run.digest, base_version=base_version, run_id=run_id):
                 return False

@@ -1,16 +1,16 @@
 """Passes events and the run's state between the training thread and the mailbox's poller."""
 
 import math
+from collections.abc import Sequence
 
-from gradientmail.core.exchange.records import LoopState
 from gradientmail.core.learner.shared_state import NextPublish, SharedState
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.core.syncer.polling import polls
 from gradientmail.core.syncer.publisher import Publisher
 from gradientmail.core.syncer.snapshot_buffers import SnapshotBuffers
-from gradientmail.events import StopRequested, TakenOut
-from gradientmail.utils.clock import Signal, wait_or_sleep
+from gradientmail.utils.clock import wait_or_sleep
 
 
 class Relay:
@@ -26,16 +26,13 @@ class Relay:
         shared_state: SharedState,
         snapshot_buffers: SnapshotBuffers,
         publisher: Publisher,
-        woken: Signal,
+        attachments: Sequence[Attachment],
     ) -> None:
-        """``woken`` is set whenever the shared state has changed."""
         self._context = context
         self._shared_state = shared_state
-        self._woken = woken
+        self._attachments = attachments
         self._snapshot_buffers = snapshot_buffers
         self._publisher = publisher
-        self._loops: dict[str, LoopState] = {}
-        self._loops_read_to = -1
         self._update_shared_state(None)
 
     async def run(self) -> None:
@@ -45,7 +42,7 @@ class Relay:
         scheduled = None
         scheduled_at = 0.0
         while True:
-            woken = self._woken.next
+            woken = context.woken.next
             changed = context.poller.changed.next
             while shared_state.events:
                 context.emit(shared_state.events.popleft())
@@ -83,22 +80,10 @@ class Relay:
         after_arrivals = self._snapshot_buffers.next_round()
         if not self._shared_state.arrivals or after_arrivals == upcoming.round:
             return upcoming
-        latest = self._context.poller.commit_log.latest
-        has_bursts = latest is not None and latest.period is not None and latest.period.bursts
+        has_bursts = self._context.run.timing.has_bursts(self._context.poller.commit_log.latest)
         is_quick = upcoming.step_seconds <= self._context.poller.poll
         due_seconds = upcoming.step_seconds if has_bursts or is_quick else math.inf
         return NextPublish(after_arrivals, due_seconds, upcoming.step_seconds)
-
-    def _loop_states(self) -> tuple[LoopState, ...]:
-        """Return the newest state of each node's loop that the records have shown."""
-        history = self._context.poller.commit_log.history
-        for number in sorted(number for number in history if number > self._loops_read_to):
-            self._loops_read_to = number
-            for part in history[number].participants:
-                self._loops.pop(part.learner, None)
-                if part.loop is not None:
-                    self._loops[part.learner] = part.loop
-        return tuple(self._loops.values())
 
     def _update_shared_state(self, round_number: int | None) -> None:
         context = self._context
@@ -107,27 +92,11 @@ class Relay:
         context.measurements.stepped(shared_state.next_publish.step_seconds)
         durations = context.measurements.slowest()
         shared_state.max_wait = waits.leave(durations, poller.roster.book.longest_timeout)
-        shared_state.usual_wait = waits.silence(durations)
-        shared_state.is_ending = poller.ending.is_due
-        shared_state.present = frozenset(poller.roster.present)
-        book = poller.roster.book
-        shared_state.beats = {node: book.newest_beat(node) for node in poller.roster.present}
-        shared_state.records = tuple(poller.commit_log.history.values())
-        if error := poller.commit_log.newer_format():
+        latest = poller.commit_log.latest
+        if latest and (error := latest.refusal()):
             shared_state.fail(error)
-        shared_state.loops = self._loop_states()
-        if shared_state.stop_round != poller.stops.round:
-            shared_state.stop_round = poller.stops.round
-            context.emit(StopRequested(round=shared_state.stop_round))
-            shared_state.notify_learner()
-        if shared_state.is_out != poller.roster.is_out:
-            shared_state.is_out = poller.roster.is_out
-            if shared_state.is_out:
-                context.emit(TakenOut(learner=context.learner))
-            shared_state.notify_learner()
-        if poller.ending.is_requested and not shared_state.length.is_cut_short:
-            shared_state.length.is_cut_short = True
-            shared_state.notify_learner()
+        for attachment in self._attachments:
+            attachment.relay()
         if shared_state.stands_by != poller.stands_by:
             shared_state.stands_by = poller.stands_by
             shared_state.notify_learner()

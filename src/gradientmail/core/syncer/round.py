@@ -4,7 +4,7 @@ The model is cut into F fragments. Round r exchanges fragment ``r mod F``, and m
 version. Nodes share only a mailbox, in which an object is created once and never changed.
 
 Every node trains without waiting. When round r is due, its learner copies the fragment
-(``node/learner/snapshots.py``). In the background the node uploads its pseudo-gradient (delta),
+(``learner/snapshots.py``). In the background the node uploads its pseudo-gradient (delta),
 the last commit minus that copy, and then creates a small *snapshot record* that names it
 (``publisher.py``).
 
@@ -21,17 +21,21 @@ It *closes* the round, in the four stages of ``close_round``:
    the other node deletes what it has stored.
 
 Every node polls for that record, downloads the new version (``fetcher.py``), and writes it into
-its model at the next step (``node/learner/aligner.py``). Meanwhile the aggregator claims round
+its model at the next step (``learner/aligner.py``). Meanwhile the aggregator claims round
 r + 1, and deletes what the run no longer needs (``aggregation/aggregator.py``).
 
-A node keeps training after its snapshot, and retains a fraction of those steps: the *carry*.
-When it leaves, it *flushes*: it sends a *final* snapshot of each fragment, without waiting until
-they are due. In step 1, outlier clipping scales down a pseudo-gradient whose norm is too large.
+When a node leaves, it may *flush*: it sends a *final* snapshot of each fragment, without waiting
+until they are due.
 
-An aggregator may die after any write. Until the record exists the snapshots stay in the mailbox,
-so the node that takes over closes the round again from step 1.
+An aggregator may die after any write:
 
-The rounds go on until a node has left with the run's result (``polling/run_end.py``).
+| it dies                          | the node that takes over                                     |
+|----------------------------------|--------------------------------------------------------------|
+| before the record                | closes the round again, since the snapshots are still there  |
+| between the record and its claim | claims the next round, once the dead node's lease expires    |
+| before its garbage is collected  | lists the mailbox, and deletes it (``sweeper.py``)           |
+
+No record names the payloads of the first case, so they are deleted with their round's.
 """
 
 from collections.abc import AsyncGenerator
@@ -43,31 +47,33 @@ from gradientmail.core.exchange.sealing import Payload
 from gradientmail.core.syncer.aggregation.collector import Collector
 from gradientmail.core.syncer.aggregation.election import RoundClaim
 from gradientmail.core.syncer.aggregation.outer_state import OuterStateCache
+from gradientmail.core.syncer.aggregation.pacing import Pacing
 from gradientmail.core.syncer.aggregation.quorum import SnapshotWaiter
 from gradientmail.core.syncer.aggregation.round_record import (
     CollectedRound,
     committed,
+    participants_of,
     record_of,
-    time_next_rounds,
 )
-from gradientmail.core.syncer.aggregation.update_rule import compute, history_of
+from gradientmail.core.syncer.aggregation.update_rule import compute
 from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.own_deltas import OwnDeltas
+from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.events import RoundSuperseded
-from gradientmail.features.timing.controller import PeriodController
 
 
 class RoundParts(NamedTuple):
     """The components that ``close_round`` needs, which an aggregator reuses from round to round."""
 
     waiter: SnapshotWaiter
-    controller: PeriodController
+    pacing: Pacing
     outer_state: OuterStateCache
     own_deltas: OwnDeltas
     commits: Commits
     identity: RunIdentity
+    plugins: Plugins
 
 
 class Stage(Enum):
@@ -100,17 +106,23 @@ async def close_round(
 
     # 1. Collect. Meanwhile, load the fragment's last version and its momentum.
     collector = Collector(context, number)
+    rule = parts.plugins.update_rule(collector)
+    attachments = parts.plugins.attachments
     async with parts.outer_state.loading(number):
         yield Stage.COLLECT
         waited = await parts.waiter.collect(collector)
-        if waited is None or not await parts.outer_state.is_loaded():
+        if waited is None:
             return  # another node has committed the round, or this one stops
+        collector.participants = tuple(await rule.weigh(participants_of(collector, attachments)))
+        if not await parts.outer_state.is_loaded():
+            return  # another node has committed the round
 
     # 2. Merge. It consumes the old outer state, even if it fails.
     yield Stage.MERGE
     began = context.clock.now()
-    history = history_of(context, collector)
-    step = await context.offload(compute, context, collector, parts.outer_state.pop(), history)
+    rule.read_history()
+    step = await context.offload(compute, collector, rule, parts.outer_state.pop())
+    del rule  # it refers to the deltas
     collector.release()
     parts.own_deltas.cached.pop(number, None)
     merge_seconds = context.clock.now() - began
@@ -118,16 +130,15 @@ async def close_round(
     # 3. Store
     yield Stage.STORE
     began = context.clock.now() - merge_seconds  # leaves out the wait for the round before
-    next_rounds = time_next_rounds(context, parts.controller, collector)
-    collected = CollectedRound(collector, claim.attempt, waited, next_rounds)
+    collected = CollectedRound(collector, claim.attempt, waited, parts.pacing.timing(collector))
     stored = await parts.commits.store(number, step)
 
     # 4. Record
-    ours = record_of(context, collected, step, stored)
+    ours = record_of(collected, step, stored, attachments)
     if not await parts.identity.confirm(commit_log.history.get(number - 1)):
         return  # the run was deleted, and the mailbox holds another one
     record = await context.poller.ending.commit(ours)
-    if record is None:  # a node has left with the run's result
+    if record is None:  # the run has ended before this round
         await context.exchange.delete(sorted(_payload_keys(ours)))
         return
     if commit_log.next_round == number:
@@ -140,7 +151,7 @@ async def close_round(
     # The record may be another aggregator's, with the same payloads as ours but more snapshots.
     sync_seconds = context.clock.now() - began
     context.measurements.committed(sync_seconds)
-    parts.own_deltas.release_before(number + 1)
+    parts.commits.release_before(number + 1)
     parts.outer_state.put(record, stored.theta, stored.outer)
     context.emit(committed(record, sync_seconds))
     yield Commit(record, stored.theta, collected)

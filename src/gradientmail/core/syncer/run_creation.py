@@ -2,44 +2,35 @@
 
 The holder of the newest creation claim uploads the initial parameters and then the *manifest*,
 which lists the run's tensors and options. The first manifest stored defines the run. The other
-nodes wait for it, and meanwhile share the upload or fetch it. If the uploads stall, or the
+nodes wait for it. If the uploads stall, or the
 creator's lease ends, a waiting node takes the next claim and creates the run itself.
 """
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
-from gradientmail.backend.fingerprints import fitting
+from gradientmail.core.algorithm.options import PublishedOptions
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.records import (
     BEAT_SECONDS,
-    MANIFEST_LIMIT,
     Beat,
     Manifest,
-    Parent,
     Ref,
-    Unit,
-    Wanted,
 )
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer, Sealed
+from gradientmail.core.run import Fragment
 from gradientmail.core.syncer.run_discovery import find_manifest
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.core.syncer.waits import SLOWEST_UPLOAD
-from gradientmail.events import Callback, Event, RecipeOff, WaitingForCreator
+from gradientmail.events import Callback, WaitingForCreator
 from gradientmail.events.reporting import is_due
-from gradientmail.features.admission.jobs import JobLog, Revision
-from gradientmail.features.first_upload.shared_upload import FirstUpload
-from gradientmail.features.options.auto import OptimizerKind
-from gradientmail.features.options.diloco import DiLoCo
-from gradientmail.node.run import Fragment, cut_into_fragments
 from gradientmail.utils.clock import Clock
-from gradientmail.utils.schema import Schema
-from gradientmail.utils.slices import stored_schema
 
 STALLED_POLLS = 30
 ABSENT_SECONDS = 5.0
@@ -48,112 +39,91 @@ OUTAGE_SECONDS = 5.0
 """One poll counts at most this many seconds toward a lease's timeout: more may be an outage."""
 FIRST_REPORT_POLLS = 5
 """A node reports its wait for the creator after this many polls, and then at doubling intervals."""
-CHECKED_BYTES = 2**20
-"""Nodes share the initial upload if a fragment has at least this many bytes."""
 
 
-@dataclass(frozen=True, slots=True)
-class Counting:
-    """How a new run counts its samples, and the kind of optimizer that its job trains with."""
-
-    unit: Unit | None = None
-    done: int = 0
-    """The samples that the model was already trained on. The run's count starts there."""
-    shares_steps: bool = True
-    """Whether ``total_samples`` is one machine's job, whose steps the nodes share."""
-    total: int | None = None
-    """The job's length, which a new run gets unless its options have one."""
-    optimizer: OptimizerKind | None = None
-    """The kind of the optimizer, if the session can adjust it."""
-    best: tuple[str, str] | None = None
-    """The trainer's own ``best_metric`` and ``best_mode``."""
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Draft:
-    """All that a node needs to create a run: the tensors, the options and the initial weights."""
+    """All that a node needs to create a run: the options, the fragments and the initial weights."""
 
-    schema: Schema
-    algorithm: DiLoCo
+    algorithm: PublishedOptions
+    fragments: Sequence[Fragment]
     buffers: Sequence[memoryview]
     """The initial parameters of each fragment."""
-    averaged: frozenset[str] = frozenset()
-    """The tensors in ``schema`` that are buffers of the model, such as batch norm's."""
-    untrained: Mapping[str, str] = field(default_factory=dict)
-    """The fingerprints of the model's tensors outside ``schema``."""
-    counting: Counting = field(default_factory=Counting)
-    is_fine_tuning: bool | None = None
-    """The kind of job for which the options were chosen; None if the user has chosen them all."""
-    overriding: tuple[str, ...] = ()
-    """The options that keep the run from the recipe that it would otherwise follow."""
-    job: Revision | None = None
-    """The description of the creator's job."""
 
 
-@dataclass(frozen=True, slots=True)
-class Search:
-    """What a node that waits for a run's creation remembers between its calls of ``find_run``."""
+class Creating(NamedTuple):
+    """How far another node, which holds a lease, has come in creating the run."""
 
-    largest: int
-    """The largest fragment's bytes. The timeout for the creator's uploads grows with it."""
-    seen: set[str] = field(default_factory=set)
-    polls: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+    attempt: int
+    """The number of its claim."""
+    keys: set[str]
+    """The initial payloads so far."""
 
 
-async def find_run(
-    exchange: Exchange,
-    clock: Clock,
-    settings: Settings,
-    search: Search,
-    emit: Callable[[Event], None],
-) -> Manifest | Wanted | str | None:
-    """Wait for the manifest, an upload to share, or an initial payload's key; None to create.
+class CreatorWatch:
+    """Waits for the manifest, and claims the run's creation if no live node is at it."""
 
-    If the run has lost its manifest, this raises ``ProtocolError``, because a new manifest could
-    differ from the options that running nodes use.
-    """
-    learner = settings.learner
-    poll_interval = settings.poll_interval
-    lease_timeout = settings.lease_timeout
-    max_wait = max(
-        STALLED_POLLS * poll_interval, settings.byte_scale * search.largest / SLOWEST_UPLOAD
-    )
-    longest_poll = poll_interval + min(OUTAGE_SECONDS, lease_timeout / 4)
-    upload_timer = _StallTimer(clock)
-    lease_timer = _StallTimer(clock, longest_poll)
-    attempt = 0
-    for polls in search.polls:
-        manifest = await find_manifest(exchange)
-        if manifest is not None:
-            return manifest
-        keys = set(filter(_is_init, await exchange.keys(layout.BLOBS_INIT)))
-        uploads = len(keys)
-        attempt, creator = await exchange.last_claim(None, attempt) or (0, None)
-        if creator == learner:
-            break
-        beats = sorted(await exchange.keys(layout.beats_prefix(creator))) if creator else []
-        silent_seconds = lease_timer.seconds((attempt, uploads, beats))
-        is_gone = silent_seconds > (lease_timeout if beats else ABSENT_SECONDS)
-        if is_gone and beats:  # the creator may renew less often than this node expects
-            beat = await exchange.beat(beats[-1]) or Beat()
-            is_gone = silent_seconds > 2 * (beat.every or BEAT_SECONDS)
-        if not attempt or upload_timer.seconds((attempt, uploads)) > max_wait or is_gone:
-            if await exchange.claim(None, attempt + 1, learner):
+    def __init__(
+        self, exchange: Exchange, clock: Clock, settings: Settings, largest: int, emit: Callback
+    ) -> None:
+        """The timeout for the creator's uploads grows with the ``largest`` fragment's bytes."""
+        self._exchange = exchange
+        self._clock = clock
+        self._settings = settings
+        self._emit = emit
+        self._max_wait = max(
+            STALLED_POLLS * settings.poll_interval, settings.byte_scale * largest / SLOWEST_UPLOAD
+        )
+        self._polls = itertools.count(1)
+
+    async def wait[T](
+        self, find_work: Callable[[Creating], Awaitable[T | None]]
+    ) -> Manifest | T | None:
+        """Return the manifest, or None if this node is to create the run.
+
+        If ``find_work`` finds something to do meanwhile, return that. The wait may then be
+        repeated. A run that has lost its manifest raises ``ProtocolError``, because a new manifest
+        could differ from the options that running nodes use.
+        """
+        exchange = self._exchange
+        settings = self._settings
+        longest_poll = settings.poll_interval + min(OUTAGE_SECONDS, settings.lease_timeout / 4)
+        upload_timer = _StallTimer(self._clock)
+        lease_timer = _StallTimer(self._clock, longest_poll)
+        attempt = 0
+        for polls in self._polls:
+            manifest = await find_manifest(exchange)
+            if manifest is not None:
+                return manifest
+            keys = set(filter(_is_init, await exchange.keys(layout.BLOBS_INIT)))
+            attempt, creator = await exchange.last_claim(None, attempt) or (0, None)
+            if creator == settings.learner:
                 break
-        elif beats and creator and is_due(polls, FIRST_REPORT_POLLS):
-            emit(WaitingForCreator(learner=creator, uploads=uploads))
-        claim = layout.claim_key(None, max(attempt, 1))
-        if beats and claim not in search.seen:
-            wanted = await exchange.wanted()
-            if wanted:
-                search.seen.add(claim)
-                return wanted
-        unseen = keys - search.seen
-        if beats and unseen:
-            search.seen.add(min(unseen))
-            return min(unseen)
-        await clock.sleep(min(settings.shortest_poll * polls, poll_interval))
-    return None
+            beats = sorted(await exchange.keys(layout.beats_prefix(creator))) if creator else []
+            is_gone = await self._is_gone(beats, lease_timer.seconds((attempt, len(keys), beats)))
+            if (
+                not attempt
+                or upload_timer.seconds((attempt, len(keys))) > self._max_wait
+                or is_gone
+            ):
+                if await exchange.claim(None, attempt + 1, settings.learner):
+                    break
+            elif beats and creator and is_due(polls, FIRST_REPORT_POLLS):
+                self._emit(WaitingForCreator(learner=creator, uploads=len(keys)))
+            if beats and (work := await find_work(Creating(attempt, keys))) is not None:
+                return work
+            await self._clock.sleep(min(settings.shortest_poll * polls, settings.poll_interval))
+        return None
+
+    async def _is_gone(self, beats: Sequence[str], silent_seconds: float) -> bool:
+        if not beats:
+            return silent_seconds > ABSENT_SECONDS
+        if silent_seconds <= self._settings.lease_timeout:
+            return False
+        beat = (
+            await self._exchange.beat(beats[-1]) or Beat()
+        )  # it may renew less often than this node
+        return silent_seconds > 2 * (beat.every or BEAT_SECONDS)
 
 
 class _StallTimer:
@@ -182,88 +152,55 @@ def _is_init(key: str) -> bool:
     return blob is not None and blob.kind == "init"
 
 
-async def create_run(
-    exchange: Exchange,
-    payloads: PayloadCache,
-    draft: Draft,
-    settings: Settings,
-    clock: Clock,
-    emit: Callback,
-) -> tuple[Manifest, list[Payload]]:
-    """Upload the initial parameters, one fragment after the other, then the manifest.
+class InitialUpload:
+    """Uploads a new run's initial parameters, a fragment at a time, and then its manifest."""
 
-    Returns the manifest that was stored first, and this node's parameters as payloads. Initial
-    payloads that the manifest does not name are deleted. They come from creators that died, or from
-    this node if another node's manifest was stored first.
-    """
-    fragments = cut_into_fragments(draft.schema, draft.algorithm, draft.averaged)
-    ready = dict[int, Sealed]()
-    largest = max(buffer.nbytes for buffer in draft.buffers)
-    is_shared = settings.byte_scale * largest >= CHECKED_BYTES
+    def __init__(self, exchange: Exchange, payloads: PayloadCache, draft: Draft) -> None:
+        self._exchange = exchange
+        self._payloads = payloads
+        self._draft = draft
+        self._sealed = dict[int, Sealed]()
 
-    async def seal(index: int) -> Sealed:
-        unsealed = PayloadBuffer(draft.buffers[index], fragments[index].theta)
-        sealed = ready.get(index) or await seal_initial(payloads, index, unsealed)
-        if sealed.stored is sealed.buffer or not is_shared:  # or large copies would pile up
-            ready[index] = sealed
-        return sealed
+    async def create(
+        self, store_manifest: Callable[[tuple[Ref, ...]], Awaitable[Manifest]]
+    ) -> tuple[Manifest, list[Payload]]:
+        """Return the manifest that was stored first, and this node's parameters as payloads.
 
-    refs = tuple([(await seal(fragment.index)).ref for fragment in fragments])
-    upload = FirstUpload(exchange, payloads, refs, clock, settings.poll_interval, emit)
-    with upload.reporting():
-        if is_shared:
-            await upload.lead(seal)
-        else:
-            for fragment in fragments:
-                await upload.upload(await seal(fragment.index))
-    # During the uploads, a launch script may have cleared the address, or a node of a deleted run
-    # may have committed.
-    await upload.list()
-    stored = await find_manifest(exchange)
-    if stored is None:
-        for index, ref in enumerate(refs):
-            if ref.key not in upload.stored:
-                await upload.upload(await seal(index))
-        manifest = _manifest(draft, fragments, refs, settings.learner, clock.wall())
-        job_log = JobLog(exchange.mailbox, manifest.run_id)
-        if draft.job is not None:
-            await job_log.append(replace(draft.job, at=manifest.created_at))
-        stored = await exchange.create_manifest(manifest)
-        if stored.run_id != manifest.run_id:
-            await exchange.delete(await job_log.keys())
-        elif draft.overriding:
-            emit(RecipeOff(options=draft.overriding))
-    if is_shared:
-        await upload.clear()
-    used = {ref.key for ref in stored.init}
-    initial_keys = filter(_is_init, await exchange.keys(layout.BLOBS_INIT))
-    await exchange.delete(key for key in initial_keys if key not in used)
-    layouts = [fragment.theta for fragment in fragments]
-    return stored, list(map(payloads.hold, refs, draft.buffers, layouts))
+        Initial payloads that the manifest does not name are deleted. They come from creators that
+        died, or from this node if another node's manifest was stored first.
+        """
+        exchange = self._exchange
+        fragments = self._draft.fragments
+        refs = tuple([(await self._seal(fragment.index)).ref for fragment in fragments])
+        await self._upload(refs)
+        # During the uploads, a launch script may have cleared the address, or a node of a deleted
+        # run may have committed.
+        uploaded = set(await exchange.keys(layout.BLOBS_INIT))
+        stored = await find_manifest(exchange)
+        if stored is None:
+            for index, ref in enumerate(refs):
+                if ref.key not in uploaded:
+                    await self._payloads.store(await self._seal(index))
+            stored = await store_manifest(refs)
+        await self._tidy({ref.key for ref in stored.init})
+        layouts = [fragment.theta for fragment in fragments]
+        return stored, list(map(self._payloads.hold, refs, self._draft.buffers, layouts))
+
+    async def _seal(self, index: int) -> Sealed:
+        if index not in self._sealed:
+            unsealed = PayloadBuffer(self._draft.buffers[index], self._draft.fragments[index].theta)
+            self._sealed[index] = await seal_initial(self._payloads, index, unsealed)
+        return self._sealed[index]
+
+    async def _upload(self, refs: tuple[Ref, ...]) -> None:
+        for index in range(len(refs)):
+            await self._payloads.store(await self._seal(index))
+
+    async def _tidy(self, used: set[str]) -> None:
+        initial_keys = filter(_is_init, await self._exchange.keys(layout.BLOBS_INIT))
+        await self._exchange.delete(key for key in initial_keys if key not in used)
 
 
 async def seal_initial(payloads: PayloadCache, fragment: int, unsealed: PayloadBuffer) -> Sealed:
     """A fragment's initial parameters, ready for upload."""
     return await payloads.seal(unsealed, partial(layout.init_blob_key, fragment))
-
-
-def _manifest(
-    draft: Draft,
-    fragments: Sequence[Fragment],
-    init: tuple[Ref, ...],
-    learner: str,
-    now: float | None,
-) -> Manifest:
-    samples_done = draft.counting.done
-    return Manifest(
-        schema=stored_schema(spec for fragment in fragments for spec in fragment.specs),
-        plan=tuple(tuple(spec.name for spec in fragment.specs) for fragment in fragments),
-        algorithm=draft.algorithm.to_json(has_buffers=bool(draft.averaged)),
-        init=init,
-        created_by=learner,
-        averaged=tuple(sorted(draft.averaged)),
-        untrained=fitting(draft.untrained, MANIFEST_LIMIT // 2),
-        created_at=now,
-        parent=Parent(round=-1, samples=samples_done, lineage=()) if samples_done else None,
-        unit=draft.counting.unit,
-    )

@@ -9,14 +9,13 @@ from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import REPAIR, Exchange
 from gradientmail.core.exchange.records import Manifest, Ref
 from gradientmail.core.learner.shared_state import Version
+from gradientmail.core.run import Fragment, Run, payload_arrays
 from gradientmail.core.syncer.commit_reader import CommitReader, Missing
-from gradientmail.core.syncer.memory import Memory
+from gradientmail.core.syncer.memory import DOWNLOADS, Memory
 from gradientmail.core.syncer.polling.commit_log import BEYOND, CommitLog
 from gradientmail.errors import PayloadCorrupt, ProtocolError
 from gradientmail.events import Downloading, Event, MailboxCaution
-from gradientmail.features.scratch.budget import DOWNLOADS
 from gradientmail.mailbox.download import Download
-from gradientmail.node.run import Fragment, Run, payload_arrays
 from gradientmail.utils.clock import Clock
 from gradientmail.utils.daemon_calls import all_ended
 
@@ -74,7 +73,7 @@ async def download_versions(
     downloads = dict[int, Download]()
 
     def report(seconds: float) -> None:
-        total = sum(_newest_ref(run, commit_log, fragment.index).size for fragment in run.fragments)
+        total = sum(newest_ref(run, commit_log, fragment.index).size for fragment in run.fragments)
         received = sum(sum(download.parts.values()) for download in downloads.values())
         received = min(received, total)
         emit(Downloading(received_bytes=received, total_bytes=total, seconds=seconds))
@@ -112,18 +111,10 @@ def reporting(clock: Clock, report: Callable[[float], None]) -> Generator[None]:
         task.cancel()
 
 
-def _newest_ref(run: Run, commit_log: CommitLog, fragment: int) -> Ref:
+def newest_ref(run: Run, commit_log: CommitLog, fragment: int) -> Ref:
+    """The newest known parameters of a fragment."""
     record = commit_log.newest(fragment)
     return run.manifest.init[fragment] if record is None else record.theta
-
-
-def useful_keys(run: Run, commit_log: CommitLog, fragment: int) -> list[str]:
-    """The keys of parameters that would spare a joining node the download of a whole fragment."""
-    keys = [_newest_ref(run, commit_log, fragment).key]
-    record = commit_log.newest(fragment)
-    if record is not None and run.storage.base(record.version, record.whole) == 0:
-        keys.append(run.manifest.init[fragment].key)
-    return keys
 
 
 async def _newest_versions(
@@ -146,7 +137,7 @@ async def _newest_versions(
     async def fetch(fragment: Fragment) -> None:
         async with limit:
             record = commit_log.newest(fragment.index)
-            ref = _newest_ref(run, commit_log, fragment.index)
+            ref = newest_ref(run, commit_log, fragment.index)
             download = Download()
             downloads[fragment.index] = download
             try:

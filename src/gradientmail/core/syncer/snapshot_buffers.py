@@ -5,7 +5,7 @@ import asyncio
 from gradientmail.backend.base import Backend
 from gradientmail.core.learner.due import publishable
 from gradientmail.core.learner.shared_state import SharedState, SnapshotBuffer, rounds_held
-from gradientmail.node.run import Run
+from gradientmail.core.run import Run
 from gradientmail.utils.buffers import Take
 from gradientmail.utils.clock import Offload
 

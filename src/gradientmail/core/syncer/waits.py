@@ -4,11 +4,10 @@ All times are seconds on one node's clock. Measured durations are medians of the
 single pause, such as an evaluation or an outage, does not affect them.
 """
 
-import math
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
-from statistics import median_low
+from statistics import fmean, median_low
 
 from gradientmail.core.exchange.records import RoundRecord, SnapshotRecord
 
@@ -18,14 +17,23 @@ FIRST_ROUNDS = 4
 """A node's first rounds get the longest grace period, to include all nodes that start with it."""
 SLOWEST_UPLOAD = 2**20
 """The upload bandwidth, in bytes per second, that a node assumes until it has measured one."""
-STRETCH = 4
-"""For a learner with a slow link, a round stays open up to this multiple of its usual gap."""
 
 
 def usual(durations: Iterable[float]) -> float | None:
     """The median of the last ``RECENT`` durations; None without any."""
     recent = list(durations)[-RECENT:]
     return median_low(recent) if recent else None
+
+
+LONGEST_SECONDS = 86_400.0
+"""No step or sync interval is believed to take longer than this."""
+
+
+def mean_step(records: Iterable[SnapshotRecord]) -> float | None:
+    """The mean seconds per step of the snapshots that report a plausible time."""
+    reported = (record.step_seconds for record in records)
+    known = [seconds for seconds in reported if seconds and seconds <= LONGEST_SECONDS]
+    return fmean(known) if known else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,27 +99,12 @@ def grace(durations: RoundDurations, *, patient: bool) -> float:
     return min(max(slack / 2, least), durations.gap * durations.step)
 
 
-def stretch(latest: RoundRecord | None, *, gap: int, step: float, poll: float) -> float:
-    """How long the round after ``latest`` stays open for the learners that it awaits."""
-    if latest is None:
-        return 0.0
-    if latest.period is not None:
-        return latest.period.wait + 3 * poll + 2 * step
-    return STRETCH * gap * step if latest.awaited else 0.0
-
-
-def is_link_slow(durations: RoundDurations, report: SnapshotRecord, delta_bytes: float) -> bool:
-    """Whether the usual grace may be too short for a learner, because of its transfers."""
-    upload = report.upload_seconds or delta_bytes / (report.uplink or math.inf)
-    seconds = max(upload, delta_bytes / (report.downlink or math.inf))
-    return seconds > max(report.step_seconds or 0.0, grace(durations, patient=False) / 2)
-
-
 def stays_open(
     durations: RoundDurations,
     missing: AbstractSet[str],
     last: Sequence[RoundRecord],
     *,
+    awaited: AbstractSet[str],
     is_new: bool,
     is_ending: bool,
 ) -> float:
@@ -119,12 +112,10 @@ def stays_open(
 
     ``last`` holds up to two records, the newest first. An aggregator that ``is_new`` does not know
     the run's timing yet. If a learner ``is_ending``, it trains no further, and so has no slack.
+    The ``awaited`` learners get the round's ``stretch``.
     """
     if not missing:
         return 0.0
-    awaited = set(last[0].awaited if last else ())
-    if last and last[0].period:
-        awaited.update(participant.learner for participant in last[0].participants)
     took_part = {participant.learner for record in last for participant in record.participants}
     patient = is_new or (is_ending and not missing.isdisjoint(took_part))
     seconds = grace(replace(durations, ahead=0) if is_ending else durations, patient=patient)

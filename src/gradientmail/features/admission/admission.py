@@ -11,22 +11,23 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from gradientmail.backend.base import Parameters
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.errors import RunConfigMismatch
 from gradientmail.events.reporting import inform
-from gradientmail.features.admission import upgrade
 from gradientmail.features.admission.comparison import RATES, Difference, differences, distinct
 from gradientmail.features.admission.frozen import describe_frozen, other_base
 from gradientmail.features.admission.jobs import Job, JobLog, Revision, Settings, early_stop
 from gradientmail.features.admission.liveness import Liveness
 from gradientmail.features.admission.reached_rates import mark_of
 from gradientmail.features.admission.refusals import MOST_SHOWN, Refusals
+from gradientmail.features.admission.upgrade import jobs as upgrade
+from gradientmail.features.job.keys import END
+from gradientmail.features.model_state.keys import CONSTANTS, MODEL_FILES
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.sharding.catalog import Catalog
 from gradientmail.features.sharding.recognizer import has_several_data_sets
-from gradientmail.node.run import Run
 from gradientmail.utils.project_sources import project_sources
 
 LATE = "late"
@@ -122,7 +123,9 @@ class Admission:
             self._own[has_length] = replace(job, frozen=self._frozen, code=code)
         return Revision(job=self._own[has_length], learner=self._learner)
 
-    async def admit(self, exchange: Exchange, run: Run, poller: RunPoller, *, is_new: bool) -> None:
+    async def admit(
+        self, exchange: Exchange, run: ConfiguredRun, poller: RunPoller, *, is_new: bool
+    ) -> None:
         """Compare what ``describe`` has returned. The run ``is_new`` if the node first saw none."""
         self._exchange = exchange
         self._run = run
@@ -132,7 +135,7 @@ class Admission:
         self._statement = Statement()  # it holds the script's objects
         total = run.algorithm.total_samples
         self._is_finished = total is not None and (
-            poller.ending.is_due or await exchange.mailbox.get(layout.END) is not None
+            poller.ending.is_due or await exchange.mailbox.get(END) is not None
         )
         self._refusals = Refusals(self._address, total, self._is_finished)
         self._is_back = (exchange.run_id, self._learner) in _joined
@@ -183,8 +186,8 @@ class Admission:
                 break
             if stated:  # the node stores them again, and leaves no stale ones if it dies before
                 has_other_base = any(each.part == "frozen" for each in stated)
-                constants = [layout.CONSTANTS] if has_other_base else []
-                await self._exchange.delete([layout.MODEL_FILES, *constants])
+                constants = [CONSTANTS] if has_other_base else []
+                await self._exchange.delete([MODEL_FILES, *constants])
             revision = Revision(
                 job=self.job,
                 learner=self._learner,

@@ -9,8 +9,8 @@ import re
 from collections.abc import Collection, Iterator
 from typing import Literal, NamedTuple
 
+from gradientmail.features.admission.data_differences import data_differences
 from gradientmail.features.admission.jobs import OTHER, Job
-from gradientmail.features.sharding.differences import data_differences
 
 ROUNDING = 0.1
 """The relative difference in sample counts that rounding to different batch sizes can explain."""

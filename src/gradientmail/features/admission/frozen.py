@@ -25,10 +25,10 @@ from gradientmail.core.exchange.payload_cache import PayloadCache
 from gradientmail.core.exchange.records import Manifest
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.features.admission.jobs import Job
+from gradientmail.features.admission.upgrade import frozen as upgrade
 from gradientmail.features.model_state.stored_constants import read_constants
 from gradientmail.features.model_state.transfers import download_state
 from gradientmail.features.options.fine_tuning import FROZEN
-from gradientmail.upgrade import frozen as upgrade
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.clock import inline
 

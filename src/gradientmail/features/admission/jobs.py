@@ -10,7 +10,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Annotated
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.fields import (
     annotated,
     any_text,
@@ -26,6 +25,7 @@ from gradientmail.core.exchange.fields import (
 )
 from gradientmail.core.exchange.records import ROUND_LIMIT
 from gradientmail.errors import ProtocolError
+from gradientmail.features.admission.keys import job_key, job_mark_key, job_prefix, parse_job_key
 from gradientmail.features.sharding.catalog import DataDescription
 from gradientmail.mailbox.base import Mailbox, get_at_most
 
@@ -118,9 +118,9 @@ class JobLog:
 
     async def keys(self) -> list[str]:
         """Return the keys of the revisions, the oldest first."""
-        stored = await self._mailbox.list(layout.job_prefix(self._run_id))
-        keys = sorted(key for key in stored if layout.parse_job_key(key) is not None)
-        self._next = (layout.parse_job_key(keys[-1]) or 0) + 1 if keys else 0
+        stored = await self._mailbox.list(job_prefix(self._run_id))
+        keys = sorted(key for key in stored if parse_job_key(key) is not None)
+        self._next = (parse_job_key(keys[-1]) or 0) + 1 if keys else 0
         return keys
 
     async def read(self, key: str) -> Revision | None:
@@ -139,16 +139,16 @@ class JobLog:
 
     async def append(self, revision: Revision) -> bool:
         """Store the revision that follows ``newest``. Return False if another node was quicker."""
-        key = layout.job_key(self._run_id, self._next)
+        key = job_key(self._run_id, self._next)
         return await self._mailbox.put_if_absent(key, canonical(revision))
 
     async def add_mark(self, mark: str) -> None:
         """Record a fact about the job that is too small or too frequent for a revision."""
-        await self._mailbox.put_if_absent(layout.job_mark_key(self._run_id, mark), b"")
+        await self._mailbox.put_if_absent(job_mark_key(self._run_id, mark), b"")
 
     async def has_mark(self, mark: str) -> bool:
         """Whether a node has recorded this fact."""
-        return await self._mailbox.get(layout.job_mark_key(self._run_id, mark)) is not None
+        return await self._mailbox.get(job_mark_key(self._run_id, mark)) is not None
 
     async def add_early_stop(self, stop: str) -> None:
         """Record that a trainer has stopped early, so that a restart trains no further."""

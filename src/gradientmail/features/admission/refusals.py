@@ -8,7 +8,7 @@ from gradientmail.events.base import shown_names
 from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
 from gradientmail.events.texts import one_line
 from gradientmail.features.admission.comparison import Difference, distinct
-from gradientmail.features.sharding.differences import DATA_ADVICE
+from gradientmail.features.sharding.refusals import DATA_ADVICE
 
 MOST_SHOWN = 8
 """An error lists at most this many differences."""

@@ -1,6 +1,6 @@
 """Applies outlier clipping (the guard) to one round's pseudo-gradients (deltas).
 
-The formulas are in ``algorithm/guard.py``. Its only state is the recent round records.
+The formulas are in ``formulas.py``. Its only state is the recent round records.
 """
 
 from collections import defaultdict
@@ -8,9 +8,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import astuple
 from statistics import fmean
 
-from gradientmail.core.exchange.records import Direction, Participant, RoundRecord, Usual
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.run import Fragment
 from gradientmail.features.clipping import formulas as guard
-from gradientmail.node.run import Fragment, Run
+from gradientmail.features.clipping.fields import ClippedParticipant, ClippedRound, Direction, Usual
+from gradientmail.features.options.run import ConfiguredRun
 
 FEW = 16
 """The norm of fewer elements than this is too noisy to identify an outlier."""
@@ -24,7 +26,7 @@ class Guard:
 
     def __init__(
         self,
-        run: Run,
+        run: ConfiguredRun,
         fragment: Fragment,
         history: Iterable[RoundRecord],
         moves: Mapping[str, guard.Move],
@@ -35,7 +37,9 @@ class Guard:
         a round with other learners. So it cannot damage their model as they leave, but it can keep
         training without them.
         """
-        self._history = sorted(history, key=lambda record: record.round, reverse=True)
+        self._history = sorted(
+            map(ClippedRound.of, history), key=lambda record: record.round, reverse=True
+        )
         self._fragment = fragment.index
         self._fragments = len(run.fragments)
         self._is_cut = bool(run.algorithm.cut_tensors)
@@ -64,7 +68,7 @@ class Guard:
                 participant.learner
                 for record in rounds
                 for participant in record.participants
-                if participant.scale < 1
+                if participant.merged_share < 1
             }
             self.long = {
                 learner: ratio for learner, ratio in self.long.items() if learner in suspects
@@ -85,7 +89,7 @@ class Guard:
         for learner, move in self._all_moves.items():
             parts[learner][self._fragment] = move
         for record in self._history:
-            for part in record.participants:
+            for part in map(ClippedParticipant.of, record.participants):
                 move = guard.Move(part.length or 0.0, part.steps, part.tokens)
                 parts[part.learner].setdefault(record.fragment, move)
         return {
@@ -95,7 +99,10 @@ class Guard:
         }
 
     def confirm(self, *measures: Mapping[str, guard.Move]) -> None:
-        """Keep only outliers that one of the ``measures`` confirms, at no more than that ratio."""
+        """Drop the outliers that are none by any of the other ``measures`` of the nodes' movement.
+
+        Each that remains gets the lower of its ratio and its highest one by those measures.
+        """
         moving = ({name: move for name, move in one.items() if move.norm} for one in measures)
         found = [guard.long_deltas(moves, reference=None) for moves in moving]
         self.long = {
@@ -113,10 +120,10 @@ class Guard:
         the cosines are weighted by the squared norms, because a slice that only gets weight decay
         always keeps its direction.
         """
-        newest: dict[int, Participant] = {}
+        newest: dict[int, ClippedParticipant] = {}
         for record in self._history:
             if part := record.part_of(learner):
-                newest.setdefault(record.fragment, part)
+                newest.setdefault(record.fragment, ClippedParticipant.of(part))
         last = newest.pop(self._fragment, None)
         cosine = None
         if last and last.direction:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from gradientmail.errors import GradientMailError, SessionClosed, TrainingIncomplete
 from gradientmail.events.texts import one_line
-from gradientmail.node.states import RUN_IS_OVER, StopReason
+from gradientmail.features.job.stop_reasons import RUN_IS_OVER, StopReason
 
 SIGNAL_STATUS = 128
 """By the shell's convention, a program that a signal ends exits with this plus its number."""

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from gradientmail.core.exchange.layout import DepartureKey, JournalKey
+from gradientmail.features.departures.keys import DepartureKey, JournalKey
 from gradientmail.features.departures.records import UNPLANNED
 
 JOINED = "joined"

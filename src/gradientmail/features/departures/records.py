@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.fields import (
     annotated,
@@ -21,10 +20,19 @@ from gradientmail.core.exchange.fields import (
     optional,
     parse,
 )
-from gradientmail.core.exchange.layout import DepartureKey, JournalKey
 from gradientmail.core.exchange.records import SMALL_LIMIT
 from gradientmail.errors import ProtocolError
 from gradientmail.events.texts import one_line
+from gradientmail.features.departures.keys import (
+    DEPARTURES,
+    DepartureKey,
+    JournalKey,
+    departure_key,
+    journal_key,
+    journal_prefix,
+    parse_departure_key,
+    parse_journal_key,
+)
 from gradientmail.mailbox.base import Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
 
@@ -64,25 +72,25 @@ async def write_departure(exchange: Exchange, departure: Departure) -> None:
     """Store a departure in the run."""
     name = DepartureKey(departure.round, departure.learner, departure.token, departure.reason)
     details = Details(exchange.run_id, departure.detail, departure.at)
-    await exchange.mailbox.put_if_absent(layout.departure_key(name), canonical(details))
+    await exchange.mailbox.put_if_absent(departure_key(name), canonical(details))
 
 
 async def write_entry(exchange: Exchange, entry: JournalKey, at: float | None) -> None:
     """Add an entry to the run's journal. ``at`` is the time in seconds since 1970."""
-    key = layout.journal_key(exchange.run_id, entry)
+    key = journal_key(exchange.run_id, entry)
     await exchange.mailbox.put_if_absent(key, canonical(Details(exchange.run_id, at=at)))
 
 
 async def list_departures(exchange: Exchange, since: int = 0) -> list[DepartureKey]:
     """Return the departures from the round ``since`` on, the oldest first."""
-    keys = await exchange.keys(layout.DEPARTURES, since)
-    return sorted(filter(None, map(layout.parse_departure_key, keys)))
+    keys = await exchange.keys(DEPARTURES, since)
+    return sorted(filter(None, map(parse_departure_key, keys)))
 
 
 async def list_journal(exchange: Exchange) -> list[JournalKey]:
     """Return the entries of the run's journal, the oldest first."""
-    keys = await exchange.keys(layout.journal_prefix(exchange.run_id))
-    return sorted(filter(None, map(layout.parse_journal_key, keys)))
+    keys = await exchange.keys(journal_prefix(exchange.run_id))
+    return sorted(filter(None, map(parse_journal_key, keys)))
 
 
 async def read_departures(
@@ -90,7 +98,7 @@ async def read_departures(
 ) -> dict[str, Departure]:
     """Read one departure for each node, and return them by node. Another run's are left out."""
     names = sorted(names, key=lambda name: (name.reason == "failed", name), reverse=True)
-    reads = (read_details(exchange, layout.departure_key(name)) for name in names[:MOST_READ])
+    reads = (read_details(exchange, departure_key(name)) for name in names[:MOST_READ])
     details = await asyncio.gather(*reads)
     details += [Details(exchange.run_id)] * len(names[MOST_READ:])
     return {

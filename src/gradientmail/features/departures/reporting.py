@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from gradientmail.core.exchange.layout import JournalKey, beat_key
+from gradientmail.core.exchange.layout import beat_key
 from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.core.syncer.polling.identity import REPLACED
 from gradientmail.core.syncer.syncer import Syncer
@@ -24,6 +24,7 @@ from gradientmail.events import (
 )
 from gradientmail.events.base import together
 from gradientmail.features.departures.causes import Cause
+from gradientmail.features.departures.keys import JournalKey
 from gradientmail.features.departures.node_histories import JOINED, LOST, MERGES, histories_of
 from gradientmail.features.departures.node_states import Evidence, classify
 from gradientmail.features.departures.records import (

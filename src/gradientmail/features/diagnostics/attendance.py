@@ -5,12 +5,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.core.syncer.facts import DeltaSent, Fact, LeasesRead, QuorumLacking, RoundRead
 from gradientmail.events import Event, LearnerMissing, RoundWaits, TrainsAlone, TrainsWithout
 from gradientmail.events.base import together
 from gradientmail.events.reporting import is_due
 from gradientmail.features.departures.node_states import PAUSE_SECONDS
+from gradientmail.features.job.state import JobState
+from gradientmail.features.timing.fields import TimedRound
 from gradientmail.utils.clock import Clock
 
 MISSED = 3
@@ -55,10 +56,10 @@ class Attendance:
     The report waits for the next listing of the leases, since a node that has left is not missing.
     """
 
-    def __init__(self, own: str, clock: Clock, shared_state: SharedState) -> None:
+    def __init__(self, own: str, clock: Clock, job: JobState) -> None:
         self._own = own
         self._clock = clock
-        self._shared_state = shared_state
+        self._job = job
         self._streaks: dict[str, _Streak] = {}
         self._sent: DeltaSent | None = None
         self._is_too_slow = False
@@ -79,16 +80,17 @@ class Attendance:
         now = self._clock.now()
         self._read_times.append(now)
         missing = fact.live.difference(part.learner for part in fact.record.participants)
-        if self._shared_state.is_idle or self._shared_state.is_out:
+        if self._job.is_idle or self._job.is_out:
             missing -= {self._own}
         self._streaks = {learner: self._streaks.get(learner) or _Streak(now) for learner in missing}
         reasons = dict(fact.record.rejected)
-        too_slow = fact.record.period.too_slow if fact.record.period else ()
+        period = TimedRound.of(fact.record).period
+        too_slow = period.too_slow if period else ()
         for learner, streak in self._streaks.items():
             streak.count += 1
             streak.last.append((fact.record.round, reasons.get(learner)))
             if len(streak.tried) < MISSED:
-                streak.tried.add(self._shared_state.publishing)
+                streak.tried.add(self._job.shared.publishing)
             is_failing = len(streak.tried) >= MISSED or now - streak.since > PAUSE_SECONDS
             if learner == self._own and learner in too_slow:
                 # It is told once, and only if its snapshots reach no round.
@@ -157,15 +159,15 @@ class _PeriodAttendance:
     """The most learners in one of the period's rounds."""
 
 
-class Departure:
+class LeavingNotice:
     """Warns once that the run trains on without a node's data, unless another has taken its place.
 
     With data sharding or a shared queue, no node has data of its own, so it reports nothing.
     """
 
-    def __init__(self, fragments: int, shared_state: SharedState) -> None:
+    def __init__(self, fragments: int, job: JobState) -> None:
         self._fragments = fragments
-        self._shared_state = shared_state
+        self._job = job
         self._has_warned = False
         self._records: list[RoundRecord] = []
         """The records of the present period."""
@@ -175,7 +177,7 @@ class Departure:
 
     def observe(self, fact: Fact) -> Iterator[Event]:
         """Yield the warning if ``fact`` makes it due."""
-        if self._has_warned or self._shared_state.shares_data or not isinstance(fact, RoundRead):
+        if self._has_warned or self._job.shares_data or not isinstance(fact, RoundRead):
             return
         if self._absent is not None and fact.record.part_of(self._absent.learner):
             self._absent = None

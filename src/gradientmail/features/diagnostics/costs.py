@@ -4,16 +4,17 @@ from collections.abc import Iterator
 
 from gradientmail.core.syncer.facts import Fact, RoundRead
 from gradientmail.events import MailboxCaution
-from gradientmail.features.timing.costs import EGRESS, GB, soft_delete_dollars
+from gradientmail.features.diagnostics.fields import TalliedRound
+from gradientmail.features.options.run import ConfiguredRun
+from gradientmail.features.timing.costs import EGRESS, GB, costs_of, soft_delete_dollars
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.description import description_of
-from gradientmail.node.run import Run
 
 DAILY_DOLLARS = 20
 """A node speaks of egress that can cost more than this."""
 
 
-def cost_warnings(store: Mailbox, run: Run) -> Iterator[MailboxCaution]:
+def cost_warnings(store: Mailbox, run: ConfiguredRun) -> Iterator[MailboxCaution]:
     """Yield a warning about what a cloud bucket may bill for keeping deleted objects.
 
     The run's pace and nodes are not known yet, so the figures are per minute and node.
@@ -21,8 +22,9 @@ def cost_warnings(store: Mailbox, run: Run) -> Iterator[MailboxCaution]:
     soft_delete = description_of(store).soft_delete
     if soft_delete is None:
         return
-    base = soft_delete_dollars(run.traffic.stored / 60)
-    per_node = soft_delete_dollars(run.traffic.deltas / 60)
+    traffic = costs_of(run.fragments, run.algorithm).traffic
+    base = soft_delete_dollars(traffic.stored / 60)
+    per_node = soft_delete_dollars(traffic.deltas / 60)
     cost = (
         f"about {base} a month plus {per_node} for each node, if this model is synced once a minute"
     )
@@ -36,8 +38,9 @@ class Egress:
     It measures them over two sync intervals or more.
     """
 
-    def __init__(self, run: Run, cloud: str) -> None:
+    def __init__(self, run: ConfiguredRun, cloud: str) -> None:
         self._run = run
+        self._parts = costs_of(run.fragments, run.algorithm).parts
         self._cloud = cloud
         self._may_warn = bool(cloud)
         self._since = 0.0
@@ -47,11 +50,13 @@ class Egress:
 
     def observe(self, fact: Fact) -> Iterator[MailboxCaution]:
         """Yield the warning if ``fact`` makes it due."""
-        if not (self._may_warn and isinstance(fact, RoundRead) and fact.record.closed_at):
+        if not (self._may_warn and isinstance(fact, RoundRead)):
             return
-        now = fact.record.closed_at
-        record = fact.record
-        parts = self._run.costs.parts
+        record = TalliedRound.of(fact.record)
+        now = record.closed_at
+        if not now:
+            return
+        parts = self._parts
         is_early = record.round < 2 * len(parts) or self._run.schedule.warms_up(record.round)
         if is_early or len(fact.live) < 2 or not 0 < self._since < now:
             self._since = now

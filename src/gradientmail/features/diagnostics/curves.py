@@ -7,10 +7,10 @@ from statistics import fmean
 from typing import NamedTuple
 
 from gradientmail.core.exchange.records import Participant, RoundRecord
+from gradientmail.features.diagnostics.fields import TalliedRound
+from gradientmail.features.metrics.fields import EVERYONE
+from gradientmail.features.timing.fields import TimedRound
 
-LOSS = "loss"
-EVERYONE = 2**31
-"""As the argument ``most``, this counts all nodes of a record."""
 STALL_RATIO = 4
 """A round has stalled if it took over this many times as long as a later one."""
 BURST_ROUNDS = 8
@@ -24,21 +24,6 @@ class _Mark(NamedTuple):
     local_step: int
 
 
-def mean_loss(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
-    """The sample-weighted mean loss, or None if no node reported a loss.
-
-    Only the first ``most`` nodes of each record count, each as far as outlier clipping has let it.
-    """
-    known: list[tuple[float, float]] = []
-    for record in records:
-        for participant in record.participants[:most]:
-            loss = dict(participant.metrics).get(LOSS)
-            if loss is not None:
-                known.append((loss, participant.tokens * participant.scale))
-    total = sum(tokens for _, tokens in known)
-    return sum(loss * tokens for loss, tokens in known) / total if total else None
-
-
 def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
     """The steps that the quickest node made in a sync interval. The rounds of a flush have none."""
     gaps = list[int]()
@@ -46,7 +31,7 @@ def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
         earlier = {part.learner: part.local_step for part in before.participants}
         in_both = (part for part in after.participants if part.learner in earlier)
         gap = max((part.local_step - earlier[part.learner] for part in in_both), default=-1)
-        least = 0 if after.period and after.period.bursts else 1
+        least = 0 if _has_bursts(after) else 1
         if gap >= least and after.round == before.round + 1:
             gaps.append(gap)
     while gaps and not gaps[-1]:  # they may belong to a flush
@@ -57,7 +42,7 @@ def period_steps(records: Sequence[RoundRecord], fragments: int) -> int | None:
 
 def period_limit(record: RoundRecord) -> str:
     """What limits the sync interval, in words; empty if it is fixed, or already short enough."""
-    period = record.period
+    period = TimedRound.of(record).period
     if period is None or not period.cause:
         return ""
     of_the_run = {
@@ -75,7 +60,7 @@ def period_limit(record: RoundRecord) -> str:
 
 def mean_speed(records: Sequence[RoundRecord], most: int = EVERYONE) -> float | None:
     """The mean of ``samples_per_second`` over time; None if it is unknown."""
-    times = [record.closed_at or 0.0 for record in records]
+    times = [TalliedRound.of(record).closed_at or 0.0 for record in records]
     found = zip(samples_per_second(records, most)[1:], pairwise(times), strict=True)
     timed = [(rate, end - start) for rate, (start, end) in found if rate and end > start > 0]
     if not timed:
@@ -93,12 +78,12 @@ def samples_per_second(records: Sequence[RoundRecord], most: int = EVERYONE) -> 
     """
     marks_by_learner: dict[str, deque[_Mark]] = {}
     speeds: list[float | None] = []
-    for record in records:
+    for record in map(TalliedRound.of, records):
         if record.closed_at is None:
             speeds.append(None)
             continue
         rates = []
-        shares_steps = record.period is not None and record.period.bursts > 0
+        shares_steps = _has_bursts(record)
         for part in record.participants[:most]:
             marks = marks_by_learner.setdefault(part.learner, deque(maxlen=BURST_ROUNDS + 1))
             if marks and part.local_step < marks[-1].local_step:
@@ -122,3 +107,8 @@ def _learner_speed(part: Participant, closed_at: float, marks: Sequence[_Mark]) 
             since = start
     samples = (part.local_step - since.local_step) * part.tokens / part.steps
     return samples / max(closed_at - since.closed_at, round_seconds)
+
+
+def _has_bursts(record: RoundRecord) -> bool:
+    period = TimedRound.of(record).period
+    return period is not None and period.bursts > 0

@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 
-from gradientmail.core.learner.counts import Counts
-from gradientmail.core.learner.learner import RunState
+from gradientmail.core.run import Run
 from gradientmail.events import NothingShared, RunUnfinished, StepsDropped
-from gradientmail.node.run import Run
+from gradientmail.features.job.counts import JobCounts
+from gradientmail.features.job.state import RunState
 
 LOW_SHARE = 0.5
 """A session warns if less than this share of its steps were merged, of those that could be."""
@@ -13,7 +13,7 @@ FAR_SHORT = 0.9
 """The last node warns if it leaves a run below this progress."""
 
 
-def run_unfinished(run_state: RunState, counts: Counts) -> RunUnfinished | None:
+def run_unfinished(run_state: RunState, counts: JobCounts) -> RunUnfinished | None:
     """The warning for the last node, if it has trained and now leaves early without being asked."""
     is_last = run_state.live == 1 and counts.step > counts.resumed_at and not run_state.stopping
     if is_last and run_state.progress is not None and run_state.progress < FAR_SHORT:
@@ -22,7 +22,7 @@ def run_unfinished(run_state: RunState, counts: Counts) -> RunUnfinished | None:
 
 
 def lost_steps(
-    learner: str, run: Run, counts: Counts, *, moved_unseen: bool
+    learner: str, run: Run, counts: JobCounts, *, moved_unseen: bool
 ) -> NothingShared | StepsDropped | None:
     """The warning for a session that has closed; None if enough of its steps were merged.
 
@@ -49,7 +49,7 @@ def lost_steps(
     return None
 
 
-def skipped_flush(learner: str, run: Run, counts: Counts) -> Iterator[StepsDropped]:
+def skipped_flush(learner: str, run: Run, counts: JobCounts) -> Iterator[StepsDropped]:
     """The warning for a session whose flush was skipped by ``sys.exit`` or a closed generator."""
     steps = max(counts.made())
     last = max(counts.unmerged(fragment.index)[0] for fragment in run.fragments)

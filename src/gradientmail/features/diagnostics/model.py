@@ -11,16 +11,18 @@ from gradientmail.events import (
     ParametersStandStill,
 )
 from gradientmail.events.reporting import is_due
-from gradientmail.node.run import Run, is_outlier
+from gradientmail.features.clipping.fields import ClippedParticipant, ClippedRound
+from gradientmail.features.options.fields import ModelManifest
+from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.upgrade.statistics import missing_statistics
 
 ALIKE = 3
 """Unchanged deltas are reported after this many in a row, then twice as many."""
 
 
-def model_warnings(run: Run, state: Container[str]) -> Iterator[Event]:
+def model_warnings(run: ConfiguredRun, state: Container[str]) -> Iterator[Event]:
     """The reasons why a model with the run's weights and ``state`` may compute something else."""
-    yield from missing_statistics(run.manifest.untrained, state)
+    yield from missing_statistics(ModelManifest.of(run.manifest).untrained, state)
     rounded = run.averaged - run.exact
     if rounded and {run.algorithm.delta_dtype, run.algorithm.commit_dtype} & set(QUANTIZED):
         yield BuffersQuantized(buffers=tuple(sorted(rounded)))
@@ -67,8 +69,8 @@ class Outliers:
         """Yield the warnings that ``fact`` makes due."""
         if not isinstance(fact, RoundRead):
             return
-        for part in fact.record.participants:
-            if is_outlier(fact.record, part) and part.learner not in self._named:
+        for part in map(ClippedParticipant.of, fact.record.participants):
+            if is_outlier(ClippedRound.of(fact.record), part) and part.learner not in self._named:
                 self._named.add(part.learner)
                 yield DeltaTooLong(
                     round=fact.record.round,
@@ -76,3 +78,19 @@ class Outliers:
                     length=part.length or 0.0,
                     scale=part.scale,
                 )
+
+
+FRESH_STEPS = 400
+"""A learner's optimizer counts as fresh for this many steps."""
+FRESH_RATIO = 20.0
+"""A fresh Adam may move some tensors this many times as far as an old one."""
+
+
+def is_outlier(record: ClippedRound, part: ClippedParticipant) -> bool:
+    """Whether the user should hear of a long delta: not of the first, nor a fresh optimizer's."""
+    is_new = part.local_step <= min(FRESH_STEPS, record.step / 2)
+    if is_new and record.usual and (part.length or 0.0) <= FRESH_RATIO * record.usual.length:
+        return False
+    if part.direction:
+        return part.direction.cosine is not None  # the first long delta has no cosine
+    return part.scale < 1

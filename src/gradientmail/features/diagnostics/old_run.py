@@ -4,6 +4,8 @@ from collections.abc import Callable
 from typing import Literal
 
 from gradientmail.core.syncer.polling.run_poller import RunPoller
+from gradientmail.features.diagnostics.fields import TalliedRound
+from gradientmail.features.job.run_end import ending_of
 
 
 def resumed_state(
@@ -12,8 +14,8 @@ def resumed_state(
     """The state for ``RunResumed``; None if there is nothing to say. ``now`` is wall time."""
     latest = poller.commit_log.latest
     if poller.ending.is_due:
-        return "finished" if poller.ending.ledger.is_finished else "ended"
-    if latest is not None and poller.stops.is_passed(latest):
+        return "finished" if ending_of(poller).ledger.is_finished else "ended"
+    if latest is not None and ending_of(poller).stops.is_passed(latest):
         return "stopped"
     return "idle" if _is_idle(poller, learner, now or 0.0) and has_other_weights() else None
 
@@ -27,7 +29,7 @@ def _is_idle(poller: RunPoller, learner: str, now: float) -> bool:
     records = list(poller.commit_log.history.values())
     if not records:
         return not others
-    times = [record.closed_at or now for record in records]
+    times = [TalliedRound.of(record).closed_at or now for record in records]
     is_overdue = now - max(times) > poller.roster.book.longest_timeout + max(times) - min(times)
     contributors = {part.learner for record in records for part in record.participants}
     return is_overdue or contributors.isdisjoint(others)

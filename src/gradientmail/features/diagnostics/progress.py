@@ -6,16 +6,13 @@ from dataclasses import replace
 from time import monotonic
 
 from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.core.syncer.facts import Fact, RoundRead
 from gradientmail.events import Event, TrainingProgress
 from gradientmail.events.units import SAMPLES
-from gradientmail.features.diagnostics.curves import (
-    mean_loss,
-    mean_speed,
-    period_limit,
-    period_steps,
-)
+from gradientmail.features.diagnostics.curves import mean_speed, period_limit, period_steps
+from gradientmail.features.job.fields import JobRound
+from gradientmail.features.job.state import JobState
+from gradientmail.features.metrics.fields import mean_loss
 from gradientmail.utils.clock import Clock
 
 FIRST_SECONDS = 5.0
@@ -61,7 +58,7 @@ class ProgressReporter:
             speed = mean_speed(records, SAMPLED)
             own_speed = _speed_of(self._own, records)
             total = self._total or 0
-            done = min(fact.record.samples_so_far, total)
+            done = min(JobRound.of(fact.record).samples_so_far, total)
             yield TrainingProgress(
                 round=fact.record.round,
                 learners=_most_together(records, fact.live),
@@ -95,19 +92,17 @@ def _speed_of(learner: str, records: Sequence[RoundRecord]) -> float | None:
 class MeanSpeeds:
     """Measures the mean samples per second of the run and of this node, from its creation on."""
 
-    def __init__(self, shared_state: SharedState) -> None:
-        self._shared_state = shared_state
+    def __init__(self, job: JobState) -> None:
+        self._job = job
         self._began = monotonic()
-        self._committed = shared_state.length.committed
-        self._own = shared_state.counts.tokens
+        self._committed = job.length.committed
+        self._own = job.counts.tokens
 
     def read(self) -> tuple[float, float] | tuple[None, None]:
         """The run's speed and this node's; None for both if the node has made no step."""
-        own = self._shared_state.counts.tokens - self._own
+        own = self._job.counts.tokens - self._own
         if own <= 0:
             return None, None
-        of_run = max(
-            self._shared_state.length.committed - self._committed, own
-        )  # commits lag behind
+        of_run = max(self._job.length.committed - self._committed, own)  # commits lag behind
         seconds = monotonic() - self._began
         return of_run / seconds, own / seconds

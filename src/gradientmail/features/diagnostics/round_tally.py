@@ -1,14 +1,28 @@
 """Adds a round's times and samples to the ``Tally``, the totals that give the run's speedup."""
 
+from typing import override
+
+from gradientmail.core.exchange.records import Fields
 from gradientmail.core.syncer.aggregation.collector import Collector
-from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.plugins import Attachment
+from gradientmail.features.diagnostics.fields import TalliedRound, TalliedSnapshot
 from gradientmail.features.diagnostics.tally import Tally, stored_amount
+from gradientmail.features.job.fields import JobParticipant
 
 
-def tally_after(context: Context, collector: Collector) -> Tally | None:
+class TallyAttachment(Attachment):
+    """Writes the time, and the run's totals, into each round's record."""
+
+    @override
+    def round_fields(self, collector: Collector) -> Fields:
+        return {"closed_at": collector.context.clock.wall(), "tally": tally_after(collector)}
+
+
+def tally_after(collector: Collector) -> Tally | None:
     """Return the tally that includes this round; None once a round or a snapshot lacks its part."""
-    snapshots = collector.accepted
-    previous = context.poller.commit_log.history.get(collector.round - 1)
+    context = collector.context
+    snapshots = {name: TalliedSnapshot.of(each) for name, each in collector.accepted.items()}
+    previous = TalliedRound.of_optional(collector.previous)
     before = Tally() if previous is None else previous.tally
     sheets = {name: each.timesheet for name, each in sorted(snapshots.items()) if each.timesheet}
     if before is None or len(sheets) < len(snapshots):
@@ -20,16 +34,18 @@ def tally_after(context: Context, collector: Collector) -> Tally | None:
     seconds = max((context.clock.wall() or 0.0) - began_at, 0.0)
 
     records = context.poller.commit_log.history.values()
-    last = {part.learner: part for record in records for part in record.participants}
+    last = {
+        part.learner: JobParticipant.of(part) for record in records for part in record.participants
+    }
     new_samples = {
-        part.learner: part.samples_since(last.get(part.learner))
-        for part in collector.participants()
+        part.learner: JobParticipant.of(part).samples_since(last.get(part.learner))
+        for part in collector.participants
     }
     waited = 0.0
     for name, sheet in sheets.items():
         only_waits = snapshots[name].final and not new_samples[name]
         waited += sheet.speed * (seconds if only_waits else sheet.waited)
-    merged = sum(part.tokens for part in collector.participants() if part.scale)
+    merged = sum(part.tokens for part in collector.participants if part.merged_share)
 
     paces = {before.fastest: (before.speed, before.pauses)}
     paces |= {name: (sheet.speed, sheet.pauses) for name, sheet in sheets.items() if sheet.speed}

@@ -10,14 +10,17 @@ import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from hashlib import sha256
 from statistics import correlation, fmean
 from typing import Any, NamedTuple
 
 from gradientmail.backend.base import Parameters
 from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import FIRST_EXAMPLES, FIRST_LOSSES, Start
+from gradientmail.errors import ProtocolError
 from gradientmail.events import SameBatches
+from gradientmail.features.diagnostics.fields import FIRST_EXAMPLES, FIRST_LOSSES, Start
+from gradientmail.features.diagnostics.keys import start_key
 
 SLOTS = 16
 """A run keeps this many different starts. Later learners only compare theirs."""
@@ -135,7 +138,7 @@ async def compare(
     """
     warning = None
     for slot in range(SLOTS):
-        other = await exchange.start(slot, own)
+        other = await _claim_slot(exchange, slot, own)
         if other is None or _kind(other) != _kind(own):
             continue
         if other.cursor == own.cursor != "":  # that start stands for all who share its cursor
@@ -157,7 +160,7 @@ async def compare_with_later(exchange: Exchange, own: Start) -> SameBatches | No
     """Return a warning if a node that has described its start after this one is alike."""
     has_passed_own = False
     for slot in range(SLOTS):
-        other = await exchange.stored_start(slot)
+        other = await _read_slot(exchange, slot)
         if other is None:
             break
         if has_passed_own and other.learner != own.learner and are_alike(own, other):
@@ -208,3 +211,17 @@ def _ups_and_downs(losses: Sequence[float]) -> list[float]:
     mean = fmean(ranks)
     norm = math.hypot(*(rank - mean for rank in ranks)) or 1.0
     return [(rank - mean) / norm for rank in ranks]
+
+
+async def _claim_slot(exchange: Exchange, slot: int, own: Start) -> Start | None:
+    """Store ``own`` if ``slot`` is free. Return what the slot holds; None if it is damaged."""
+    if await exchange.mailbox.put_if_absent(start_key(slot), own.to_bytes()):
+        return own
+    return await _read_slot(exchange, slot)
+
+
+async def _read_slot(exchange: Exchange, slot: int) -> Start | None:
+    """Return what ``slot`` holds; None if it is free or damaged."""
+    with suppress(ProtocolError):
+        return Start.from_bytes(await exchange.read_small(start_key(slot)) or b"")
+    return None

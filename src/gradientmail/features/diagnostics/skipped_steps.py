@@ -5,8 +5,11 @@ Its weights stay finite, so nothing else notices, and the run would count steps 
 
 import math
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import Any, override
 
+from gradientmail.core.learner.counts import Counts
+from gradientmail.core.learner.hooks import LearnerListener
 from gradientmail.errors import TrainingIncomplete
 
 FIRST_PATIENCE = 8
@@ -80,3 +83,17 @@ class SkippedSteps:
 def _is_finite(gradient: Any) -> bool:
     float32 = sys.modules["torch"].float32
     return gradient is None or math.isfinite(gradient.detach().sum(dtype=float32))
+
+
+class StepReporter(LearnerListener):
+    """Passes on how many steps a learner has counted, whenever it does more than count."""
+
+    def __init__(self, counts: Counts, note_steps: Callable[[int], None]) -> None:
+        self._counts = counts
+        self._note_steps = note_steps
+        self._noted = 0
+
+    @override
+    def note_act(self) -> None:
+        self._note_steps(self._counts.step - self._noted)
+        self._noted = self._counts.step

@@ -5,6 +5,8 @@ from statistics import fmean
 
 from gradientmail.core.exchange.records import Manifest, RoundRecord
 from gradientmail.events.speedup import Speedup
+from gradientmail.features.diagnostics.fields import TalliedRound
+from gradientmail.features.job.fields import JobManifest, JobRound
 
 
 def speedup_of(
@@ -14,23 +16,29 @@ def speedup_of(
 
     ``records`` are the run's newest, in order.
     """
-    tally = records[-1].tally if records else None
+    tally = TalliedRound.of(records[-1]).tally if records else None
     if tally is None or tally.nodes < 2 or min(tally.speed, tally.seconds, tally.made) < 1e-9:
         return None
     fragments = len(manifest.plan)
-    counted = records[-1].samples_so_far
+    counted = JobRound.of(records[-1]).samples_so_far
     excess = max(counted - (total_samples or counted), 0)
-    done = max(counted - excess - manifest.samples, 1)
+    done = max(counted - excess - JobManifest.of(manifest).samples, 1)
 
     # Until the run's end, each fragment lacks the steps since its last round, but will get them.
     pending = 0.0
     if total_samples is None or counted < total_samples:
-        at_last_rounds = [record.samples_so_far for record in records[-fragments:]]
-        at_last_rounds += [manifest.samples] * max(fragments - 1 - records[-1].round, 0)
+        at_last_rounds = [JobRound.of(record).samples_so_far for record in records[-fragments:]]
+        at_last_rounds += [JobManifest.of(manifest).samples] * max(
+            fragments - 1 - records[-1].round, 0
+        )
         pending = counted - fmean(at_last_rounds)
 
     intervals = tally.rounds / fragments
-    job_samples = None if total_samples is None else max(total_samples - manifest.samples, done)
+    job_samples = (
+        None
+        if total_samples is None
+        else max(total_samples - JobManifest.of(manifest).samples, done)
+    )
     return Speedup(
         seconds=tally.seconds,
         seconds_alone=done / tally.speed + tally.pauses,

@@ -1,21 +1,29 @@
 """Accounts for a node's time in each snapshot's ``Timesheet``, to estimate the run's speedup."""
 
+from typing import override
+
+from gradientmail.core.exchange.records import Fields
 from gradientmail.core.learner.shared_state import Outgoing, SharedState
 from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.diagnostics.tally import Timesheet, stored_amount
+from gradientmail.features.timing.loop_load import LoopCosts
 
 
-class Timekeeper:
+class Timekeeper(Attachment):
     """Divides a node's time into training steps, waits for the run, and the script's own pauses.
 
     Each snapshot reports the result as its ``Timesheet``. Used on the background thread.
     """
 
-    def __init__(self, context: Context, shared_state: SharedState, began_at: float) -> None:
+    def __init__(
+        self, context: Context, shared_state: SharedState, costs: LoopCosts, began_at: float
+    ) -> None:
         """Call it when the node has joined. It began to join at ``began_at`` on its clock."""
         clock = context.clock
         self._context = context
         self._shared_state = shared_state
+        self._costs = costs
         self._joined_at = clock.now()
         self._joining_seconds = self._joined_at - began_at
         self._since = max((clock.wall() or 0.0) - self._joining_seconds, 0.0)
@@ -34,21 +42,25 @@ class Timekeeper:
         self.timesheet = Timesheet(self._since, speed=0.0, pauses=0.0, waited=0.0)
         """The timesheet for the latest snapshot."""
 
-    def count(self, snapshot: Outgoing) -> None:
-        """Add the steps up to ``snapshot``. Without new steps, no time counts as a pause."""
+    @override
+    def snapshot_fields(self, upload_seconds: float | None) -> Fields:
+        return {"timesheet": self.timesheet}
+
+    def note_snapshot(self, outgoing: Outgoing) -> None:
+        """Add the steps up to this snapshot. Without new steps, no time counts as a pause."""
         speed = self.timesheet.speed
         pauses = self.timesheet.pauses
         in_step = self._shared_state.exchange_seconds
-        steps = snapshot.local_step - max(self._step, self._shared_state.counts.resumed_at)
-        if steps > 0 and snapshot.steps and snapshot.step_seconds:
-            self._step = snapshot.local_step
-            self._samples += steps * snapshot.tokens / snapshot.steps
-            rounds = min(max(snapshot.round - self._round, 1), len(self._context.run.fragments))
-            self._round = snapshot.round
-            load = self._shared_state.loop_load
-            stalled = rounds * load.stall(self._context.measurements.background_seconds)
+        steps = outgoing.local_step - max(self._step, self._shared_state.counts.resumed_at)
+        if steps > 0 and outgoing.steps and outgoing.step_seconds:
+            self._step = outgoing.local_step
+            self._samples += steps * outgoing.tokens / outgoing.steps
+            rounds = min(max(outgoing.round - self._round, 1), len(self._context.run.fragments))
+            self._round = outgoing.round
+            load = self._costs.load
+            stalled = rounds * load.stall(self._costs.background_seconds)
             self._stalled_seconds += stalled
-            self._usual_seconds += steps * snapshot.step_seconds - stalled
+            self._usual_seconds += steps * outgoing.step_seconds - stalled
             in_session = self._context.clock.now() - self._joined_at
             in_script = in_session - in_step - self._stalled_seconds
             stepping = min(self._usual_seconds, in_script)  # the step time includes the copies
@@ -57,7 +69,7 @@ class Timekeeper:
         waited = 0.0
         if speed:  # the aggregator needs it to convert a wait to samples
             lost = self._joining_seconds + in_step + self._stalled_seconds
-            waited = self._report_wait(snapshot.round, lost)
+            waited = self._report_wait(outgoing.round, lost)
         self.timesheet = Timesheet(self._since, *map(stored_amount, (speed, pauses, waited)))
 
     def _report_wait(self, round_number: int, waited_so_far: float) -> float:

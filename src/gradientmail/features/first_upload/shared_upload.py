@@ -9,16 +9,47 @@ not depend on them.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Annotated, override
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import Exchange
+from gradientmail.core.exchange.fields import annotated, sequence
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import Ref, Wanted
+from gradientmail.core.exchange.records import MANIFEST_LIMIT, Record, Ref
 from gradientmail.core.exchange.sealing import Payload, Sealed
+from gradientmail.core.syncer.run_creation import Draft, InitialUpload
 from gradientmail.core.syncer.run_discovery import reporting
+from gradientmail.core.syncer.settings import Settings
+from gradientmail.errors import ProtocolError
 from gradientmail.events import Callback, Uploading
+from gradientmail.features.first_upload.keys import UPLOADS, WANTED
+from gradientmail.mailbox.base import get_at_most
 from gradientmail.utils.clock import Clock
+
+CHECKED_BYTES = 2**20
+"""Nodes share the initial upload if a fragment has at least this many bytes."""
+
+
+@dataclass(frozen=True)
+class Wanted(Record):
+    """Lists the initial weights that a run's creator is about to upload.
+
+    Other nodes that hold the same weights use it to help with the upload.
+    """
+
+    _most_bytes = MANIFEST_LIMIT
+    init: Annotated[tuple[Ref, ...], sequence(annotated(Ref))]
+
+
+async def read_wanted(exchange: Exchange) -> Wanted | None:
+    """What the run's creator is uploading; None if that is absent or unreadable."""
+    with suppress(ProtocolError):
+        data = await get_at_most(exchange.mailbox, WANTED, MANIFEST_LIMIT)
+        return None if data is None else Wanted.from_bytes(data)
+    return None
 
 
 class FirstUpload:
@@ -64,9 +95,7 @@ class FirstUpload:
 
     async def _claim(self, ref: Ref) -> bool:
         """Claim the payload, and return whether this node was the first to do so."""
-        return await self._exchange.mailbox.put_if_absent(
-            f"{layout.UPLOADS}{ref.blob.index:03}", b""
-        )
+        return await self._exchange.mailbox.put_if_absent(f"{UPLOADS}{ref.blob.index:03}", b"")
 
     async def _race(self, sealed: Sealed) -> None:
         """Upload a payload, unless another node stores it or creates the run first."""
@@ -106,7 +135,7 @@ class FirstUpload:
         await self.list()
         old = set(self.stored)  # a dead creator's payloads may be damaged
         claimed_by_others: list[int] = []
-        await self._exchange.mailbox.put_if_absent(layout.WANTED, Wanted(self._refs).to_bytes())
+        await self._exchange.mailbox.put_if_absent(WANTED, Wanted(self._refs).to_bytes())
         for index, ref in enumerate(self._refs):
             if await self._claim(ref) or ref.key in old:
                 await self.upload(await seal(index))
@@ -130,4 +159,47 @@ class FirstUpload:
 
     async def clear(self) -> None:
         """Delete the list and the claims."""
-        await self._exchange.delete(await self._exchange.keys(layout.UPLOADS))
+        await self._exchange.delete(await self._exchange.keys(UPLOADS))
+
+
+class SharedUpload(InitialUpload):
+    """The creator's upload, with progress reports. Others help with a large model."""
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        payloads: PayloadCache,
+        draft: Draft,
+        settings: Settings,
+        clock: Clock,
+        emit: Callback,
+    ) -> None:
+        super().__init__(exchange, payloads, draft)
+        largest = max(buffer.nbytes for buffer in draft.buffers)
+        self._is_shared = settings.byte_scale * largest >= CHECKED_BYTES
+        self._part_in = partial(
+            FirstUpload, exchange, payloads, clock=clock, poll=settings.poll_interval, emit=emit
+        )
+
+    @override
+    async def _seal(self, index: int) -> Sealed:
+        sealed = await super()._seal(index)
+        if self._is_shared and sealed.stored is not sealed.buffer:  # or large copies would pile up
+            del self._sealed[index]
+        return sealed
+
+    @override
+    async def _upload(self, refs: tuple[Ref, ...]) -> None:
+        upload = self._part_in(refs)
+        with upload.reporting():
+            if self._is_shared:
+                await upload.lead(self._seal)
+            else:
+                for index in range(len(refs)):
+                    await upload.upload(await self._seal(index))
+
+    @override
+    async def _tidy(self, used: set[str]) -> None:
+        if self._is_shared:
+            await self._part_in(()).clear()
+        await super()._tidy(used)

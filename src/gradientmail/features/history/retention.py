@@ -1,82 +1,44 @@
-"""Defines which objects of a run are still needed, for both garbage collection and ``verify``.
+"""Keeps older models from garbage collection: those that ``keep_every`` asks for, and the best.
 
-A round's snapshots and claims are stale once it is committed. Its payloads stay for two versions.
-After that, only the parameters of the run's retained older versions and of its best state stay.
-With incremental commits, each kept version also needs the full version that its record names, and
-the updates since. A version of the model's state stays for as long as a kept round names it.
+Of such a version, only the parameters stay. With incremental commits, each kept version also needs
+the full version that its record names, and the updates since.
 """
 
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable
+from typing import override
 
-from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.records import RoundRecord, StateRecord
-from gradientmail.node.run import Run
-
-type ReadRecord = Callable[[int], Awaitable[RoundRecord | None]]
-"""Returns a round's record; None if it is unreadable."""
-
-
-def round_of(key: str) -> int | None:
-    """Return the round of a snapshot, claim or payload; None for an object that is always kept."""
-    if record := layout.parse_snapshot_key(key) or layout.parse_claim_key(key):
-        return record[0]
-    blob = layout.parse_blob_key(key)
-    return None if blob is None or blob.kind in ("init", "state") else blob.index
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.run import Run
+from gradientmail.core.syncer.retention import ReadRecord, Retention
+from gradientmail.features.options.run import ConfiguredRun
 
 
-class Retention:
-    """Tells which of a run's objects garbage collection may delete after round ``last``.
+class KeptVersions(Retention):
+    """The ``Retention`` of a run that keeps older versions, or has incremental commits."""
 
-    If in doubt, an object is kept.
-    """
+    def __init__(
+        self, run: Run, last: int, read: ReadRecord, *, pinned: Callable[[RoundRecord], int]
+    ) -> None:
+        """``pinned`` returns the last round of a model that a record asks to keep, or −1."""
+        super().__init__(run, last, read)
+        self._run: ConfiguredRun = ConfiguredRun.of(run)
+        self._pinned = pinned
 
-    def __init__(self, run: Run, last: int, read: ReadRecord) -> None:
-        """``read`` is called once at most for a round."""
-        self._run = run
-        self._last = last
-        self._read = read
-        self._records: dict[int, RoundRecord | None] = {}
+    @override
+    async def whole_rounds(self) -> set[int]:
+        older = {*self._run.kept_rounds(self._last), await self._best_round(self._last)}
+        return (await super().whole_rounds() | older) - {-1}
 
-    async def stale(self, keys: Iterable[str]) -> list[str]:
-        """Return the ``keys`` that no node needs any more."""
-        stale = list[str]()
-        payloads = dict[int, list[str]]()
-        for key in keys:
-            round_number = round_of(key)
-            if round_number is None or round_number > self._last:
-                continue
-            if not key.startswith(layout.BLOBS_ROUNDS):
-                stale.append(key)
-            elif round_number + 2 * len(self._run.fragments) <= self._last:
-                payloads.setdefault(round_number, []).append(key)
-        for round_number, round_keys in payloads.items():
-            if not await self._is_kept(round_number):
-                stale += round_keys
-            elif len(round_keys) > 1:
-                stale += await self._beside_parameters(round_number, round_keys)
-        return stale
-
-    async def states(self) -> set[StateRecord] | None:
-        """Return the states of all rounds whose whole model is kept; None if one is unreadable."""
-        run = self._run
-        recent = range(self._last + 1)[-2 * len(run.fragments) :]
-        rounds = {*recent, *run.kept_rounds(self._last), await self._best_round(self._last)} - {-1}
-        records = [await self._record(round_number) for round_number in sorted(rounds)]
-        named = (run.manifest.state, *(record.state for record in records if record))
-        return set(filter(None, named)) if all(records) else None
-
-    async def stale_states(self, keys: Iterable[str]) -> list[str]:
-        """Return the ``keys`` of states that no kept round names, and that no round can accept."""
-        states = await self.states() or ()
-        newest = max((state.number for state in states), default=-1)
-        needed = {state.payload.key for state in states}
-        blobs = ((key, layout.parse_blob_key(key)) for key in keys if key not in needed)
-        return [key for key, blob in blobs if blob and blob.index <= newest]
+    @override
+    async def _stale_payloads(self, round_number: int, keys: list[str]) -> list[str]:
+        if not await self._is_kept(round_number):
+            return keys
+        return await self._beside_parameters(round_number, keys) if len(keys) > 1 else []
 
     async def _beside_parameters(self, round_number: int, keys: list[str]) -> list[str]:
         """Return the ``keys`` of a kept round that are not needed to read its parameters."""
-        record = await self._record(round_number)
+        record = await self.record(round_number)
         if record is None:
             return []
         refs = {"theta": record.theta, "update": record.update.payload if record.update else None}
@@ -108,7 +70,7 @@ class Retention:
                 round_number = schedule.round_of(index, older)
                 is_due = (index, older) == (fragment, newest - 2)
                 if is_due or not await self._is_kept(round_number):
-                    record = await self._record(round_number)
+                    record = await self.record(round_number)
                     keys += [ref.key for ref in record.payloads] if record else []
         return await self.stale(dict.fromkeys(keys))
 
@@ -128,17 +90,12 @@ class Retention:
 
     async def _best_round(self, last: int) -> int:
         """The last round of the best state after round ``last``; −1 if there is none."""
-        record = await self._record(last) if last >= 0 else None
-        return record.best.round if record and record.best else -1
+        record = await self.record(last) if last >= 0 else None
+        return self._pinned(record) if record else -1
 
     async def _chain_start(self, fragment: int, version: int) -> int:
         """Return the oldest version whose payloads are needed to read ``version``."""
         if "theta" in self._run.storage.stored:
             return version
-        record = await self._record(self._run.schedule.round_of(fragment, version))
-        return 0 if record is None else record.whole
-
-    async def _record(self, round_number: int) -> RoundRecord | None:
-        if round_number not in self._records:
-            self._records[round_number] = await self._read(round_number)
-        return self._records[round_number]
+        record = await self.record(self._run.schedule.round_of(fragment, version))
+        return 0 if record is None else self._run.storage.base(record)

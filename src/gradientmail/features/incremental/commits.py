@@ -12,46 +12,59 @@ its own steps in those pseudo-gradients are lost.
 
 import asyncio
 from functools import partial
+from typing import override
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.payload import sha256_hex
 from gradientmail.core.exchange.records import RoundRecord, Update
 from gradientmail.core.exchange.sealing import Payload, Sealed
 from gradientmail.core.learner.shared_state import Outgoing, SharedState
-from gradientmail.core.syncer.commits import ComputedStep, SentDelta, StoredStep
+from gradientmail.core.syncer.commits import Commits, ComputedStep, SentDelta, StoredStep
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.own_deltas import OwnDeltas
-from gradientmail.core.syncer.whole import upload, upload_delta
 from gradientmail.features.incremental.full_versions import FullVersionUploader
+from gradientmail.features.incremental.storage import ThinStorage
 from gradientmail.utils.daemon_calls import all_ended
 
 
-class ThinCommits:
+class ThinCommits(Commits):
     """Incremental commits: the aggregator uploads only a quantized update for each round.
 
-    It keeps the outer state and its own pseudo-gradients in memory. This implements ``Commits``.
+    It keeps the outer state and its own pseudo-gradients in memory.
     """
 
     stores_outer = False
 
-    def __init__(self, context: Context, shared_state: SharedState, own_deltas: OwnDeltas) -> None:
-        self._context = context
+    def __init__(
+        self,
+        context: Context,
+        own_deltas: OwnDeltas,
+        *,
+        storage: ThinStorage,
+        shared_state: SharedState,
+    ) -> None:
+        super().__init__(context, own_deltas)
         self._shared_state = shared_state
-        self._own_deltas = own_deltas
-        self._held_back = own_deltas.held_back
-        self._full_versions = FullVersionUploader(context)
+        self._held_back: dict[int, tuple[Sealed, Payload]] = {}
+        """By round, the deltas that are not uploaded."""
+        self._full_versions = FullVersionUploader(context, storage)
         self._uploading = asyncio.Lock()
 
     # Deltas
 
-    @property
-    def holds_back_finals(self) -> bool:
-        """Only if quantized: otherwise a flush's deltas take as much memory as the model."""
-        return self._context.run.fragments[0].is_quantized and not self._shared_state.signal
+    def uploads_finals(self) -> bool:
+        """Unquantized deltas of a whole flush would take as much memory as the model."""
+        return not self._context.run.fragments[0].is_quantized or bool(self._shared_state.signal)
+
+    @override
+    def release_before(self, open_round: int) -> None:
+        super().release_before(open_round)
+        for closed in [number for number in self._held_back if number < open_round]:
+            del self._held_back[closed]
 
     def _holds_back(self, *, final: bool) -> bool:
         """Whether this node will merge a delta itself. After a signal, it may be killed first."""
-        can_hold_back = self.holds_back_finals if final else not self._shared_state.signal
+        can_hold_back = not self.uploads_finals() if final else not self._shared_state.signal
         return self._own_deltas.merges_them and can_hold_back
 
     async def before_snapshot(self, *, final: bool) -> None:
@@ -63,15 +76,15 @@ class ThinCommits:
             own_deltas.finals_sent.clear()  # the signal may have come during a flush
         while self._held_back:
             await own_deltas.retry_while_open(min(self._held_back), self._upload_held_back)
-            own_deltas.release_before(self._context.poller.next_round)
+            self.release_before(self._context.poller.next_round)
 
     async def send_delta(self, outgoing: Outgoing, sealed: Sealed, *, is_finite: bool) -> SentDelta:
         """Hold the delta back if this node will merge it; otherwise upload it."""
         if not (is_finite and self._holds_back(final=outgoing.final)):
-            return await upload_delta(self._context, outgoing, sealed)
+            return await super().send_delta(outgoing, sealed, is_finite=is_finite)
         payload = self._context.payloads.hold(sealed.ref, sealed.buffer, sealed.layout)
         self._held_back[outgoing.round] = sealed, payload
-        return SentDelta(payload, is_held_back=True)
+        return SentDelta(payload, {"kept": True})
 
     async def _upload_held_back(self) -> None:
         async with self._uploading:
@@ -88,7 +101,7 @@ class ThinCommits:
         context = self._context
         update, theta = await all_ended(
             (
-                upload(context, round_number, step.payloads["update"]),
+                self._upload(round_number, step.payloads["update"]),
                 self._hold_theta(round_number, step),
             )
         )
@@ -101,7 +114,7 @@ class ThinCommits:
         if step.clamped:  # an update cannot represent clamping
             await self._full_versions.store(fragment, theta)
             whole = context.run.schedule.version(round_number)
-        return StoredStep(theta, outer, Update(update.ref, theta.ref.sha256), whole)
+        return StoredStep(theta, outer, Update(update.ref, theta.ref.sha256), {"whole": whole})
 
     async def _hold_theta(self, round_number: int, step: ComputedStep) -> Payload:
         payloads = self._context.payloads

@@ -11,6 +11,7 @@ from functools import partial
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload, Sealed
 from gradientmail.core.syncer.context import Context
+from gradientmail.features.incremental.storage import ThinStorage
 
 
 class FullVersionUploader:
@@ -19,7 +20,8 @@ class FullVersionUploader:
     It uploads one at a time, and no round waits for it. Used on the background thread.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, storage: ThinStorage) -> None:
+        self._storage = storage
         self._context = context
         self._stored: dict[int, int] = {}
         """By fragment, the newest version that this node has stored."""
@@ -28,7 +30,7 @@ class FullVersionUploader:
     def newest(self, fragment: int) -> int:
         """Return the fragment's newest version that is known to be stored in full."""
         last = self._context.poller.commit_log.newest(fragment)
-        return max(self._stored.get(fragment, 0), 0 if last is None else last.whole)
+        return max(self._stored.get(fragment, 0), 0 if last is None else self._storage.base(last))
 
     def begin_if_due(self, record: RoundRecord, theta: Payload, *, is_ending: bool) -> None:
         """Start to upload this node's commit in full, if the fragment is due for that.
@@ -36,7 +38,7 @@ class FullVersionUploader:
         While a learner waits for its last rounds, the upload is due two periods later.
         """
         version = record.version - 2 if is_ending else record.version
-        due = self._context.run.storage.last_due(version, record.fragment)
+        due = self._storage.last_due(version, record.fragment)
         if due > self.newest(record.fragment) and (self._task is None or self._task.done()):
             work = partial(self._store_committed, record, theta)
             self._task = asyncio.ensure_future(self._context.attempt("store", work, record.round))

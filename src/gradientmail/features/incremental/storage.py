@@ -1,56 +1,41 @@
-"""Which payloads a run stores for each commit, with full (whole) or incremental (thin) commits.
+"""Which payloads a run with incremental (thin) commits stores.
 
-Uploads, downloads and garbage collection all follow these rules. A commit has the payloads
-``theta`` (the parameters), ``outer`` (the outer state) and perhaps ``update``. A version is read
-from the ``theta`` of its ``base``, plus the updates since. The argument ``whole`` is the last
-version that is stored in full, which each record names.
+Uploads, downloads and garbage collection all follow these rules. A version is read from the last
+``theta`` that is stored, which each record names as ``whole``, plus the updates since.
 """
 
 from dataclasses import dataclass
 
-
-@dataclass(frozen=True, slots=True)
-class WholeStorage:
-    """The storage rules of full commits: each stores the parameters and the outer state."""
-
-    every = 1
-    stored = ("theta", "outer", "update")
-    """The payloads that are stored before the record."""
-    kept = ("theta",)
-    """The payloads that an older version keeps."""
-
-    def base(self, version: int, _whole: int) -> int:
-        """The newest version up to ``version`` whose ``theta`` is stored."""
-        return version
-
-    def oldest_to_update(self, version: int, _whole: int) -> int:
-        """A node that holds this version or a later one reads updates instead of the base."""
-        return version - 1
-
-    def last_due(self, _version: int, _fragment: int) -> int:
-        """The last version whose ``theta`` is due to be stored after its commit; 0 for none."""
-        return 0
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.run import Fragment, Storage
+from gradientmail.features.incremental.fields import ThinRound
 
 
-@dataclass(frozen=True, slots=True)
-class ThinStorage:
+@dataclass
+class ThinStorage(Storage):
     """The storage rules of incremental commits: each stores only its update to the parameters.
 
     One version in ``every`` is also stored in full, after its commit.
     """
 
-    every: int
-    fragments: int
+    every: int = 1
+    fragments: int = 1
     stored = ("update",)
     kept = ("theta", "update")
 
-    def base(self, _version: int, whole: int) -> int:
-        """The newest version whose ``theta`` is stored, which the commit's record names."""
-        return whole
+    def mean_bytes(self, fragment: Fragment) -> float:
+        """The update, and its share of a full version."""
+        return (
+            fragment.update.nbytes if fragment.update else 0
+        ) + fragment.theta.nbytes / self.every
 
-    def oldest_to_update(self, _version: int, whole: int) -> int:
+    def base(self, record: RoundRecord) -> int:
+        """The newest version whose ``theta`` is stored, which the commit's record names."""
+        return ThinRound.of(record).whole
+
+    def oldest_to_update(self, record: RoundRecord) -> int:
         """The oldest version from which a node catches up by updates. Earlier ones may be gone."""
-        return whole - 2
+        return self.base(record) - 2
 
     def last_due(self, version: int, fragment: int) -> int:
         """The last version up to ``version`` whose ``theta`` is due to be stored."""

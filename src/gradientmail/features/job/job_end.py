@@ -15,15 +15,19 @@ through the fragments. A flush would end the run with rounds that have only one 
 import math
 from collections.abc import Callable
 
+from gradientmail.core.learner.due import NEVER
 from gradientmail.core.learner.flush import Flush
+from gradientmail.core.learner.hooks import Due, StepGate
 from gradientmail.core.learner.patience import Patience
-from gradientmail.core.learner.shared_state import SharedState, Supply
 from gradientmail.core.learner.snapshots import Snapshots
 from gradientmail.errors import TrainingIncomplete
 from gradientmail.events import WaitingForOtherData
 from gradientmail.features.job.holdings import CountReason
+from gradientmail.features.job.overrun import OVERRUN_STEPS, Overrun
 from gradientmail.features.job.pace import Pace
-from gradientmail.node.run import Run
+from gradientmail.features.job.state import JobState, Supply
+from gradientmail.features.options.run import ConfiguredRun
+from gradientmail.features.outages.watch import OutageState
 from gradientmail.utils.spans import union
 
 MOST_EXCESS = 2
@@ -37,7 +41,7 @@ NO_NODE_FOR_DATA = (
 )
 
 
-class JobEnd:
+class JobEnd(StepGate):
     """Decides whether a node's next step would be of use, and acts while it would not.
 
     The learner calls ``holds_back`` after each step that has work to do, and repeats the call
@@ -46,15 +50,29 @@ class JobEnd:
 
     def __init__(
         self,
-        run: Run,
-        shared_state: SharedState,
+        run: ConfiguredRun,
+        job: JobState,
         snapshots: Snapshots,
+        outage: OutageState,
+        *,
         name: str,
         now: Callable[[], float],
+        steps_after_stop: int,
+        is_uploading: Callable[[], bool],
     ) -> None:
+        """``is_uploading`` says whether this node is storing something that the rounds wait for."""
+        shared_state = job.shared
+        self._job = job
         self._shared_state = shared_state
-        self._counts = shared_state.counts
-        self._length = shared_state.length
+        self._outage = outage
+        self._is_uploading = is_uploading
+        self._schedule = run.schedule
+        self._steps_after_stop = steps_after_stop
+        self._overrun = Overrun(job)
+        self.came_late = job.length.is_reached
+        """Whether the run was finished before this learner joined."""
+        self._counts = job.counts
+        self._length = self._job.length
         self._snapshots = snapshots
         self._needs_others = run.algorithm.quorum_size > 1 and self._length.total is not None
         self._name = name
@@ -73,7 +91,30 @@ class JobEnd:
         self.delay = math.inf
         """While the node waits only to keep its pace, the seconds that remain."""
 
-    def due_tokens(self) -> float:
+    def next_call(self) -> Due:
+        """Return when a warning is due, and when the job may have nothing left for this node."""
+        return Due(self._overrun.warns_at, self._due_tokens())
+
+    def check(self) -> None:
+        """Warn if the script trains on after the job's end."""
+        self._overrun.check(self._counts.step)
+
+    def first_step_for(self, round_number: int) -> float:
+        """Keep the steps that a loop makes before it notices the end out of the run.
+
+        The round after a requested stop is due a period after that commit. So all nodes that leave
+        within those steps end with the same model. A node that stays longer resumes the exchange.
+        """
+        first = self._counts.resumed_at + OVERRUN_STEPS if self.came_late else 0
+        stop_round = self._job.stop_round
+        if stop_round is None or round_number != stop_round + 1:
+            return first
+        if self._shared_state.rounds_seen < stop_round:
+            return NEVER
+        loaded_at = self._counts.fragments[self._schedule.fragment(stop_round)].overwritten_at
+        return max(first, loaded_at + self._steps_after_stop)
+
+    def _due_tokens(self) -> float:
         """Return the node's count of samples from which on ``holds_back`` may be True."""
         length = self._length
         if length.total is None or length.is_reached:
@@ -83,11 +124,10 @@ class JobEnd:
         total = length.total * (MOST_EXCESS if length.ledger.goals else 1)
         return self._counts.tokens + total - length.estimate
 
-    @property
-    def is_reached(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether the job has nothing left for this node, if all steps on their way arrive."""
         length = self._length
-        supplies = self._shared_state.supplies
+        supplies = self._job.supplies
         goals = self._goals()
         if length.total is None:
             return False
@@ -125,7 +165,7 @@ class JobEnd:
             trail.end_by_count(CountReason.LEFT_OUT)
         elif has_made_all_steps:  # its loaders may be closed by now
             return
-        elif ledger.goals and not self._shared_state.supplies:
+        elif ledger.goals and not self._job.supplies:
             trail.end_by_count(CountReason.UNSHARDED)
         elif self._goals() and length.estimate >= MOST_EXCESS * length.total:
             trail.end_by_count(CountReason.EXCESS)
@@ -144,16 +184,15 @@ class JobEnd:
 
         A loop that ``is_done`` with its own steps also waits in an outage.
         """
-        shared_state = self._shared_state
         length = self._length
-        if length.total is None or shared_state.is_stopping():
+        if length.total is None or self._job.is_stopping():
             self._is_waiting = False
             return False  # a flush goes on in ``close``
         self._check_goals()
         if not self._is_waiting:
             self._begin()
         self.delay = math.inf
-        if self.would_flush() or (is_done and self._has_no_work() and not self._repeats()):
+        if self.will_flush() or (is_done and self._has_no_work() and not self._repeats()):
             self._is_waiting = self._await_end()
         else:
             self._is_waiting = self._keep_pace()
@@ -161,21 +200,20 @@ class JobEnd:
             self.stop_waiting()
         return self._is_waiting
 
-    def would_flush(self) -> bool:
+    def will_flush(self) -> bool:
         """Whether the node has no work left, and waits for the run's end.
 
         A job that ends by its samples trains on in an outage, since the store may be away for long.
         """
-        shared_state = self._shared_state
-        trains_on = self.patience.is_used_up or (shared_state.is_in_outage and not self._goals())
-        if not self.is_reached:
+        trains_on = self.patience.is_used_up or (self._outage.is_on and not self._goals())
+        if not self.is_closed():
             self._repeats_until = None
             return False
-        return not (trains_on or shared_state.is_stopping() or self._repeats())
+        return not (trains_on or self._job.is_stopping() or self._repeats())
 
     def _has_no_work(self) -> bool:
         has_goals = self._goals() and self._counts.trail.goals
-        return self.is_reached or bool(has_goals and self._has_all_positions())
+        return self.is_closed() or bool(has_goals and self._has_all_positions())
 
     def _repeats(self) -> bool:
         """Whether a node without work repeats its data, so that the last rounds have all data."""
@@ -198,9 +236,12 @@ class JobEnd:
         self._quiet_since = None
 
     def is_excused(self) -> bool:
-        """Whether the rounds wait for the state's upload, or for a node that may be evaluating."""
-        shared_state = self._shared_state
-        return shared_state.is_storing_state or (self._needs_others and shared_state.live > 1)
+        """Whether the rounds wait for an upload, or for a node that may be evaluating.
+
+        In an outage, nothing shows that a node is alive.
+        """
+        awaits_others = self._needs_others and self._shared_state.live > 1
+        return not self._outage.is_on and (self._is_uploading() or awaits_others)
 
     # Without work
 
@@ -220,7 +261,7 @@ class JobEnd:
         self.patience.tick()
         shared_state = self._shared_state
         waited = self._now() - self._looked_at if self._quiet_since is not None else 0.0
-        if self._quiet_since is None or waited > shared_state.usual_wait:
+        if self._quiet_since is None or waited > self._job.usual_wait:
             if self._quiet_since is not None or shared_state.live == 1:
                 self._look_for_work(self._quiet_since)
             self._quiet_since = shared_state.rounds_seen
@@ -232,7 +273,7 @@ class JobEnd:
         rounds_seen = self._shared_state.rounds_seen
         if quiet_since in (None, rounds_seen):
             self._length.expect(self._name, live=())
-        for supply in self._shared_state.supplies:
+        for supply in self._job.supplies:
             supply.take_over(rounds_seen if quiet_since is None else quiet_since)
 
     # Beside other data
@@ -240,7 +281,7 @@ class JobEnd:
     def _own_supply(self) -> Supply | None:
         """The node's data set, if the job has others too."""
         goals = self._length.ledger.goals
-        own = (supply for supply in self._shared_state.supplies if supply.cursor in goals)
+        own = (supply for supply in self._job.supplies if supply.cursor in goals)
         return next(own, None) if len(goals) > 1 else None
 
     def _keep_pace(self) -> bool:
@@ -267,15 +308,16 @@ class JobEnd:
             self._has_told = True
             shared_state.emit(WaitingForOtherData())
         # This node may have read the other data itself, before it was restarted with another.
-        other_nodes = shared_state.present - {self._name}
-        self.patience.tick(is_excused=ledger.newest(other).learner in other_nodes)
+        other_nodes = self._job.present - {self._name}
+        has_node = ledger.newest(other).learner in other_nodes
+        self.patience.tick(is_excused=has_node and not self._outage.is_on)
         self._silence.tick()
-        if self._silence.waited > shared_state.usual_wait:  # the others may wait for this node
+        if self._silence.waited > self._job.usual_wait:  # the others may wait for this node
             self.flush.begin()
         if self.flush.is_on:
             self.flush.publish()
         while self._counts.step >= self._snapshots.due_at():
             self._snapshots.take(final=False)
-        if self.patience.is_used_up and not shared_state.is_in_outage:
+        if self.patience.is_used_up and not self._outage.is_on:
             shared_state.fail(TrainingIncomplete(NO_NODE_FOR_DATA))
         return not self.patience.is_used_up

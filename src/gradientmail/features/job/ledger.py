@@ -17,7 +17,9 @@ from functools import cached_property, reduce
 from itertools import chain
 
 from gradientmail.core.exchange.records import Participant, RoundRecord
+from gradientmail.features.job.fields import JobManifest, JobParticipant, JobRound
 from gradientmail.features.job.holdings import CountReason, Goal, Holding, Positions
+from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.utils.spans import Spans, common, size_of, union
 
 ALMOST = math.nextafter(1.0, 0.0)
@@ -39,9 +41,9 @@ class Ledger:
         """A run begins with ``first`` samples, and has ``total`` as its length, if any."""
         self.total = total
         self.first = first
-        self.records: list[RoundRecord | None] = [None] * fragments
-        self.latest: RoundRecord | None = None
-        for record in sorted(records, key=lambda record: record.round):
+        self.records: list[JobRound | None] = [None] * fragments
+        self.latest: JobRound | None = None
+        for record in sorted(map(JobRound.of, records), key=lambda record: record.round):
             if record.fragment < fragments:  # otherwise it is damaged
                 self.records[record.fragment] = self.latest = record
         # A record from the published implementation, or an older one, counts for all fragments.
@@ -141,7 +143,7 @@ class Ledger:
 
         A node's newest contribution shows steps that the other fragments get in their next rounds.
         """
-        merged = [part for part in parts if part.scale]
+        merged = [part for part in parts if part.merged_share]
         return [
             holding.samples + self.scale * _pending(merged, record)
             for holding, record in zip(self.holdings, self.records, strict=True)
@@ -195,14 +197,22 @@ class Ledger:
         return tuple(entries)
 
 
+def ledger_of(run: ConfiguredRun, records: Iterable[RoundRecord]) -> Ledger:
+    """Return what a run holds, given the newest of its ``records`` for each fragment."""
+    first = JobManifest.of(run.manifest).samples
+    return Ledger(records, len(run.fragments), first, run.algorithm.total_samples)
+
+
 def _first_reason(holdings: Iterable[Holding]) -> str:
     return next((holding.reason for holding in holdings if holding.reason), "")
 
 
 def _pending(parts: Sequence[Participant], record: RoundRecord | None) -> int:
     """The samples that the nodes of ``parts`` have trained on since a fragment's ``record``."""
-    earlier = {part.learner: part for part in record.participants} if record else {}
-    return sum(part.samples_since(earlier.get(part.learner)) for part in parts)
+    earlier = (
+        {part.learner: JobParticipant.of(part) for part in record.participants} if record else {}
+    )
+    return sum(JobParticipant.of(part).samples_since(earlier.get(part.learner)) for part in parts)
 
 
 def _fewer(spans: Spans, most: int) -> Spans:

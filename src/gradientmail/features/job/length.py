@@ -3,7 +3,8 @@
 from collections.abc import Container
 
 from gradientmail.core.exchange.records import RoundRecord
-from gradientmail.core.learner.counts import Counts
+from gradientmail.features.job.counts import JobCounts
+from gradientmail.features.job.fields import JobRound
 from gradientmail.features.job.ledger import ALMOST, Ledger
 
 
@@ -14,7 +15,7 @@ class Length:
     have shown. Schedules follow it. Only the ledger says that the run is finished.
     """
 
-    def __init__(self, ledger: Ledger, counts: Counts) -> None:
+    def __init__(self, ledger: Ledger, counts: JobCounts) -> None:
         self.ledger = ledger
         self.total = ledger.total
         self._counts = counts
@@ -46,7 +47,7 @@ class Length:
     def commit(self, record: RoundRecord, learner: str, live: Container[str]) -> None:
         """Note that the model of ``learner`` holds this commit."""
         self._floor = max(self._floor, self.estimate)
-        self.committed = max(self.committed, record.samples_so_far)
+        self.committed = max(self.committed, JobRound.of(record).samples_so_far)
         self.ledger = self.ledger.after(record)
         self.expect(learner, live)
 

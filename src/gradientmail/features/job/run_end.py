@@ -5,16 +5,25 @@ A run's end is *due* once every fragment holds the whole job, or a node has requ
 the key of its record, in a race with the aggregator that only one can win.
 """
 
-from gradientmail.core.exchange import layout
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import override
+
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.run import Run
 from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.features.job.ledger import Ledger
-from gradientmail.node.run import Run
+from gradientmail.core.syncer.polling.ending import Lifespan
+from gradientmail.core.syncer.polling.run_poller import RunPoller
+from gradientmail.features.job.keys import END, out_among
+from gradientmail.features.job.ledger import Ledger, ledger_of
+from gradientmail.features.job.seals import RoundSealed, SealingExchange
+from gradientmail.features.job.stop_requests import StopRequests
+from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.utils.clock import Signal
 
 
-class RunEnd:
+class RunEnd(Lifespan):
     """Tracks whether a run should end, and whether its last round is committed.
 
     It also writes the objects that end a run: the request, and a seal. Used on the background
@@ -24,11 +33,15 @@ class RunEnd:
     def __init__(
         self, exchange: Exchange, run: Run, commit_log: CommitLog, changed: Signal
     ) -> None:
-        self._exchange = exchange
-        self._run = run
+        if not isinstance(exchange, SealingExchange):
+            raise TypeError("only an exchange that knows seals can end a run")
+        super().__init__(exchange, run, commit_log, changed)
+        self._exchange: SealingExchange = exchange
+        self._run = ConfiguredRun.of(run)
+        self.stops = StopRequests(run.algorithm.in_flight)
         self._commit_log = commit_log
         self._changed = changed
-        self._ledger = run.ledger(())
+        self._ledger = ledger_of(self._run, ())
         self.is_requested = False
         """Whether the mailbox holds a node's request to end the run."""
         self._barred_round: int | None = None
@@ -38,7 +51,7 @@ class RunEnd:
     def ledger(self) -> Ledger:
         """What the run holds, by its newest records."""
         if self._ledger.latest is not self._commit_log.latest:
-            self._ledger = self._run.ledger(self._commit_log.history.values())
+            self._ledger = ledger_of(self._run, self._commit_log.history.values())
         return self._ledger
 
     @property
@@ -56,6 +69,21 @@ class RunEnd:
         """Whether the run's last round is committed."""
         return self._barred_round == self._commit_log.next_round
 
+    @override
+    def begin(self) -> None:
+        self.stops.begin(self._commit_log.latest)
+
+    @override
+    def note_record(self, record: RoundRecord) -> None:
+        self.stops.decide(record)
+
+    @override
+    def read_leases(self, keys: Sequence[str]) -> frozenset[str]:
+        self.stops.observe(keys, self._commit_log.latest)
+        if END in keys:
+            self.note_request()
+        return out_among(keys)
+
     def note_request(self) -> None:
         """The mailbox holds a request for the end."""
         if not self.is_requested:
@@ -64,7 +92,7 @@ class RunEnd:
 
     async def request(self) -> None:
         """End the run for all nodes. They find the request when they list the leases."""
-        await self._exchange.mailbox.put_if_absent(layout.END, b"{}")
+        await self._exchange.mailbox.put_if_absent(END, b"{}")
         self.note_request()
 
     async def poll(self) -> None:
@@ -79,11 +107,11 @@ class RunEnd:
 
     async def commit(self, record: RoundRecord) -> RoundRecord | None:
         """Commit a round as ``Exchange.commit`` does. None if the run is over."""
-        is_sealed = self.is_complete and await self._exchange.seal(record.round)
-        stored = None if is_sealed else await self._exchange.commit(record)
-        if stored is None:
-            self._note_barred(record.round)
-        return stored
+        if not (self.is_complete and await self._exchange.seal(record.round)):
+            with suppress(RoundSealed):
+                return await self._exchange.commit(record)
+        self._note_barred(record.round)
+        return None
 
     async def seal(self) -> None:
         """Seal the next round. If an aggregator has committed it, read its record instead."""
@@ -98,3 +126,10 @@ class RunEnd:
         if not self.ledger.is_finished:
             self.is_requested = True  # no listing may have shown the request yet
         self._changed.set()
+
+
+def ending_of(poller: RunPoller) -> RunEnd:
+    """Return the ``RunEnd`` that was plugged into ``poller``."""
+    if not isinstance(poller.ending, RunEnd):
+        raise TypeError("this poller knows nothing of the job")
+    return poller.ending

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Annotated
 
-from gradientmail.core.exchange import fields, layout
+from gradientmail.core.exchange import fields
 from gradientmail.core.exchange.records import SMALL_LIMIT
+from gradientmail.features.job.keys import SCALE
 from gradientmail.mailbox.base import Mailbox, get_at_most
 
 
@@ -24,16 +25,16 @@ class _ScaleRecord:
 
 async def read_scale(mailbox: Mailbox) -> Fraction | None:
     """Return the run's scale, or None if it has none. A damaged one raises ``ProtocolError``."""
-    data = await get_at_most(mailbox, layout.SCALE, SMALL_LIMIT)
+    data = await get_at_most(mailbox, SCALE, SMALL_LIMIT)
     if data is None:
         return None
-    document = fields.parse(data, layout.SCALE, SMALL_LIMIT)
-    record = fields.annotated(_ScaleRecord)(document, layout.SCALE)
+    document = fields.parse(data, SCALE, SMALL_LIMIT)
+    record = fields.annotated(_ScaleRecord)(document, SCALE)
     return Fraction(record.samples, record.examples)
 
 
 async def propose_scale(mailbox: Mailbox, scale: Fraction) -> Fraction:
     """Store ``scale`` unless the run has one, and return the scale that holds."""
     record = _ScaleRecord(samples=scale.numerator, examples=scale.denominator)
-    await mailbox.put_if_absent(layout.SCALE, fields.canonical(record))
+    await mailbox.put_if_absent(SCALE, fields.canonical(record))
     return await read_scale(mailbox) or scale

@@ -4,8 +4,9 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import takewhile
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.features.job.fields import JobRound
+from gradientmail.features.job.keys import STOPS, parse_stop_key
 
 
 class StopRequests:
@@ -30,9 +31,9 @@ class StopRequests:
 
     def observe(self, keys: Sequence[str], last: RoundRecord | None) -> None:
         """Read the requests from a sorted listing of ``leases/``."""
-        later = keys[bisect_left(keys, layout.STOPS) :]
-        stops = takewhile(lambda key: key.startswith(layout.STOPS), later)
-        asked = {stop for stop in map(layout.parse_stop_key, stops) if stop is not None}
+        later = keys[bisect_left(keys, STOPS) :]
+        stops = takewhile(lambda key: key.startswith(STOPS), later)
+        asked = {stop for stop in map(parse_stop_key, stops) if stop is not None}
         if asked != self._asked:
             self._asked = asked
             self.round = None
@@ -40,7 +41,7 @@ class StopRequests:
 
     def is_passed(self, last: RoundRecord) -> bool:
         """Whether the run has reached the point of a request."""
-        reached = {"round": last.round, "samples": last.samples or 0}
+        reached = {"round": last.round, "samples": JobRound.of(last).samples or 0}
         return any(number <= reached[unit] for unit, number in self._asked)
 
     def decide(self, last: RoundRecord | None) -> None:
@@ -52,10 +53,12 @@ class StopRequests:
         joined_round, joined_samples = self._joined_at or _point_of(last)
         rounds = {number for unit, number in self._asked if unit == "round"}
         ends = {number for unit, number in self._asked if unit == "samples"}
-        if last is not None and any(joined_samples < end <= (last.samples or 0) for end in ends):
+        if last is not None and any(
+            joined_samples < end <= (JobRound.of(last).samples or 0) for end in ends
+        ):
             rounds.add(last.round + self._in_flight if self.round is None else self.round)
         self.round = min((number for number in rounds if number > joined_round), default=None)
 
 
 def _point_of(last: RoundRecord | None) -> tuple[int, int]:
-    return (-1, 0) if last is None else (last.round, last.samples or 0)
+    return (-1, 0) if last is None else (last.round, JobRound.of(last).samples or 0)

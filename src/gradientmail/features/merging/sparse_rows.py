@@ -9,7 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail.backend.base import Combination
-from gradientmail.core.algorithm.tensor_deltas import NOISE, TensorDeltas
+from gradientmail.core.algorithm.tensor_deltas import NOISE
+from gradientmail.features.merging.scaled import ScaledDeltas
 from gradientmail.utils.buffers import HOST
 from gradientmail.utils.pool import PIECE, spread
 from gradientmail.utils.schema import BLOCK
@@ -21,7 +22,7 @@ UNSHARED = 1 / 256
 """Its rows are sparse if the first node has left out this share of them, and others have not."""
 
 
-def merged_by_rows(deltas: TensorDeltas) -> Combination | None:
+def merged_by_rows(deltas: ScaledDeltas) -> Combination | None:
     """Merge the deltas of one tensor; None unless it is a table with sparse rows."""
     shape = whole_of(deltas.spec).shape
     if len(shape) != 2 or shape[0] < TALL * shape[1] or len(deltas.norms) < 2:
@@ -49,7 +50,7 @@ def merged_by_rows(deltas: TensorDeltas) -> Combination | None:
     return ((1.0, mean.array),)
 
 
-def _row_norms(deltas: TensorDeltas, number: int, width: int) -> NDArray[np.float64]:
+def _row_norms(deltas: ScaledDeltas, number: int, width: int) -> NDArray[np.float64]:
     """The norm of each row of one delta, which is decoded a piece at a time."""
     count = deltas.spec.count
     step = max(PIECE // (BLOCK * width), 1) * BLOCK * width

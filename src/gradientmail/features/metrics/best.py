@@ -13,13 +13,17 @@ evaluation ends, the run keeps the nearest remaining one.
 
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import override
 
-from gradientmail.core.exchange.records import Best, RoundRecord
+from gradientmail.core.exchange.records import Fields, RoundRecord, SnapshotRecord
+from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.features.metrics.evaluations import Evaluation, is_held_out_loss, loss_rank
-from gradientmail.node.run import Run
+from gradientmail.features.metrics.fields import Best, BestRound, MetricsSnapshot
+from gradientmail.features.options.run import ConfiguredRun
 
 
-def offers_in(run: Run, evaluations: Iterable[Evaluation]) -> list[Best]:
+def offers_in(run: ConfiguredRun, evaluations: Iterable[Evaluation]) -> list[Best]:
     """The finite values that may select the best state, each for the round that was measured."""
     if run.rules.keep_every == 0:
         return []
@@ -32,13 +36,15 @@ def offers_in(run: Run, evaluations: Iterable[Evaluation]) -> list[Best]:
     ]
 
 
-def recent_offers(run: Run, latest: RoundRecord | None, stored: Iterable[Evaluation]) -> list[Best]:
+def recent_offers(
+    run: ConfiguredRun, latest: RoundRecord | None, stored: Iterable[Evaluation]
+) -> list[Best]:
     """The offers among ``stored`` evaluations whose commits the mailbox still holds."""
     oldest = (latest.round if latest else -1) - len(run.fragments)
     return offers_in(run, (found for found in stored if found.round >= oldest))
 
 
-def better(run: Run, known: Best | None, offers: Iterable[Best]) -> Best | None:
+def better(run: ConfiguredRun, known: Best | None, offers: Iterable[Best]) -> Best | None:
     """The best of ``known`` and the ``offers``. Of two metrics of equal rank, the first counts."""
     sign = -1 if run.algorithm.best_mode == "max" else 1
     best = known
@@ -52,9 +58,11 @@ def better(run: Run, known: Best | None, offers: Iterable[Best]) -> Best | None:
     return best
 
 
-def best_after(run: Run, latest: RoundRecord | None, offers: Iterable[Best]) -> Best | None:
+def best_after(
+    run: ConfiguredRun, latest: RoundRecord | None, offers: Iterable[Best]
+) -> Best | None:
     """The run's best state, among those that the mailbox holds after the ``latest`` commit."""
-    known = latest.best if latest else None
+    known = best_of(latest)
     best = better(run, known, offers)
     if best is None or (best is known and best.merged is None):
         return best
@@ -65,7 +73,7 @@ def best_after(run: Run, latest: RoundRecord | None, offers: Iterable[Best]) -> 
     return replace(best, round=min(whole, key=lambda state: abs(state - merged)), merged=merged)
 
 
-def _merged_at(run: Run, offer: Best, last: int) -> int:
+def _merged_at(run: ConfiguredRun, offer: Best, last: int) -> int:
     """The first round whose state contains the steps of an offer made after round ``last``."""
     if offer.merged is not None:
         return offer.merged
@@ -73,3 +81,28 @@ def _merged_at(run: Run, offer: Best, last: int) -> int:
         return offer.measured
     # An offer comes with the next snapshot, unless it is late. Each fragment needs one more round.
     return min(last, offer.measured + run.in_flight) + len(run.fragments)
+
+
+def best_of(record: RoundRecord | None) -> Best | None:
+    """The run's best model after this round, if it has one."""
+    return BestRound.of(record).best if record else None
+
+
+def best_round(record: RoundRecord) -> int:
+    """The last round of the run's best model; −1 if it has none."""
+    best = best_of(record)
+    return best.round if best else -1
+
+
+class BestChoice(Attachment):
+    """Copies each node's metrics into the round's record, and names the run's best model."""
+
+    @override
+    def participant_fields(self, collector: Collector, snapshot: SnapshotRecord) -> Fields:
+        return {"metrics": MetricsSnapshot.of(snapshot).metrics}
+
+    @override
+    def round_fields(self, collector: Collector) -> Fields:
+        offers = (MetricsSnapshot.of(each).best for _, each in sorted(collector.accepted.items()))
+        run = ConfiguredRun.of(collector.context.run)
+        return {"best": best_after(run, collector.previous, filter(None, offers))}

@@ -8,16 +8,20 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
+from typing import override
 
-from gradientmail.core.exchange.records import Best, Metrics
+from gradientmail.core.exchange.records import Fields
 from gradientmail.core.learner.shared_state import Outgoing
 from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.plugins import Attachment, joined
+from gradientmail.core.syncer.tasks import Tasks
 from gradientmail.errors import GradientMailError
 from gradientmail.events import BestMetricChosen, TaskFailed
 from gradientmail.events.reporting import in_words
-from gradientmail.features.diagnostics.curves import LOSS
-from gradientmail.features.metrics.best import better, offers_in, recent_offers
+from gradientmail.features.metrics.best import best_of, better, offers_in, recent_offers
 from gradientmail.features.metrics.evaluations import MOST_IN_BATCH, Evaluation, EvaluationLog
+from gradientmail.features.metrics.fields import LOSS, Best, Metrics
+from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.utils.clock import Flag, wait_any, wait_or_sleep
 
 PAUSE_POLLS = 60
@@ -30,7 +34,7 @@ The pause is ``PAUSE_SHARE`` of the node's time in the run, up to this many seco
 """
 
 
-class EvaluationWriter:
+class EvaluationWriter(Attachment):
     """Queues a node's evaluation results, and writes them to the mailbox in batches.
 
     It also remembers the node's best result, as a candidate for the run's best model. Used on the
@@ -38,8 +42,9 @@ class EvaluationWriter:
     """
 
     def __init__(self, context: Context, leaving: Flag) -> None:
-        """Once ``leaving`` is set, ``run`` stores the rest at once, and returns."""
+        """Once ``leaving`` is set, the task stores the rest at once, and returns."""
         self._context = context
+        self._run = ConfiguredRun.of(context.run)
         self._log = EvaluationLog(context.exchange.mailbox, context.exchange.run_id)
         self._waiting = deque[Evaluation](maxlen=MOST_IN_BATCH)
         self._added = Flag()
@@ -50,17 +55,24 @@ class EvaluationWriter:
         """The metrics that were in every snapshot so far. The newest rounds record these."""
         self._best: Best | None = None
         self._emitted_metric = ""
+        self._metrics: Metrics = ()
+        """Those of the snapshot that is being published, in the order of the script."""
 
-    def offer(self) -> Best | None:
-        """This node's best evaluation, if it beats the run's."""
+    @override
+    def start(self, tasks: Tasks) -> None:
+        tasks.start_finite(self._write())
+
+    @override
+    def snapshot_fields(self, upload_seconds: float | None) -> Fields:
+        """Offer this node's best evaluation, if it beats the run's."""
         latest = self._context.poller.commit_log.latest
-        known = latest.best if latest else None
-        best = better(self._context.run, known, filter(None, [self._best]))
-        return None if best is known else best
+        known = best_of(latest)
+        best = better(self._run, known, filter(None, [self._best]))
+        return {"metrics": tuple(sorted(self._metrics)), "best": None if best is known else best}
 
     async def recall(self) -> None:
         """Offer stored evaluations that may have been in no snapshot. May raise store errors."""
-        run = self._context.run
+        run = self._run
         latest = self._context.poller.commit_log.latest
         if latest is not None and run.rules.keep_every != 0:
             with suppress(GradientMailError, OSError):
@@ -70,13 +82,13 @@ class EvaluationWriter:
         learner = self._context.learner
         poller = self._context.poller
         parts = (record.part_of(learner) for record in poller.commit_log.history.values())
-        return learner in poller.roster.out or any(part.scale == 0 for part in parts if part)
+        return learner in poller.roster.out or any(not part.merged_share for part in parts if part)
 
     def _note_best(self, offers: Iterable[Best]) -> None:
         latest = self._context.poller.commit_log.latest
-        earlier = [latest.best if latest else None, self._best]
+        earlier = [best_of(latest), self._best]
         candidates = [best for best in earlier if best is not None] + list(offers)
-        self._best = better(self._context.run, None, candidates)
+        self._best = better(self._run, None, candidates)
         has_choice = len({candidate.name for candidate in candidates}) > 1
         if self._best and has_choice and self._best.name != self._emitted_metric:
             self._emitted_metric = self._best.name
@@ -89,36 +101,37 @@ class EvaluationWriter:
         """
         is_out = self._is_out()
         counted = [found for found in evaluations if found.is_of_commit or not is_out]
-        offers = offers_in(self._context.run, counted)
+        offers = offers_in(self._run, counted)
         self._note_best(each if is_ahead else replace(each, merged=each.round) for each in offers)
         self._waiting.extend(counted)
         if self._waiting:
             self._added.set()
 
-    def add_rare(self, snapshot: Outgoing, metrics: Metrics) -> None:
+    async def before_upload(self, outgoing: Outgoing) -> None:
         """Queue a metric that was passed to ``step``, unless every snapshot so far has had it."""
+        self._metrics = joined(outgoing.fields).get("metrics", ())
         # no step, and so no new metric, since the last snapshot
-        if snapshot.local_step == self._step:
+        if outgoing.local_step == self._step:
             return
         learner = self._context.learner
         now = self._context.clock.wall() or 0.0
         current = {
-            name: Evaluation(name, value, learner, snapshot.rounds_seen, now)
-            for name, value in metrics
+            name: Evaluation(name, value, learner, outgoing.rounds_seen, now)
+            for name, value in self._metrics
             if name != LOSS
         }
         if not self._is_out():
-            self._note_best(offers_in(self._context.run, current.values()))
+            self._note_best(offers_in(self._run, current.values()))
         before = current if self._step is None else self._regular
         self._regular = {name: evaluation for name, evaluation in current.items() if name in before}
-        self._step = snapshot.local_step
+        self._step = outgoing.local_step
         self.add(
             evaluation
             for name, evaluation in (before | current).items()
             if name not in self._regular
         )
 
-    async def run(self) -> None:
+    async def _write(self) -> None:
         """Work until the node leaves. If the store refuses a batch, report that and drop it."""
         context = self._context
         began = context.clock.now()

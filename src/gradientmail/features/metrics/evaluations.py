@@ -15,8 +15,16 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from gradientmail.core.exchange import fields, layout, node_ids
-from gradientmail.core.exchange.records import ROUND_LIMIT, Best, is_metric
+from gradientmail.core.exchange.records import ROUND_LIMIT
 from gradientmail.errors import ProtocolError
+from gradientmail.features.metrics.fields import Best, is_metric
+from gradientmail.features.metrics.keys import (
+    EVALUATIONS_ALL,
+    EVALUATIONS_NEWEST,
+    best_key,
+    is_evaluations_key,
+    new_evaluations_key,
+)
 from gradientmail.mailbox.base import Mailbox, Unreadable, get_at_most
 from gradientmail.mailbox.retrying import optional_reads
 
@@ -132,9 +140,9 @@ class EvaluationLog:
 
     async def append(self, evaluations: Sequence[Evaluation]) -> None:
         """Store up to ``MOST_IN_BATCH`` evaluations, with five requests."""
-        await self._put(layout.EVALUATIONS_ALL, evaluations)
+        await self._put(EVALUATIONS_ALL, evaluations)
         replaced, known = await self._summaries()
-        await self._put(layout.EVALUATIONS_NEWEST, summarize([*known, *evaluations]))
+        await self._put(EVALUATIONS_NEWEST, summarize([*known, *evaluations]))
         if replaced:
             await self.mailbox.delete(replaced)
 
@@ -157,12 +165,12 @@ class EvaluationLog:
 
     async def settle(self, last: int, best: Best) -> Best:
         """Fix the best state after round ``last``, unless a node has. Return the one that holds."""
-        await self.mailbox.put_if_absent(layout.best_key(last + 1), fields.canonical(best))
+        await self.mailbox.put_if_absent(best_key(last + 1), fields.canonical(best))
         return await self.settled(last) or best
 
     async def settled(self, last: int) -> Best | None:
         """The best state that ``settle`` has fixed after round ``last``, if any."""
-        key = layout.best_key(last + 1)
+        key = best_key(last + 1)
         with suppress(ProtocolError, Unreadable), optional_reads():
             if data := await get_at_most(self.mailbox, key, ROUND_LIMIT):
                 return fields.annotated(Best)(fields.parse(data, key, ROUND_LIMIT), key)
@@ -173,8 +181,8 @@ class EvaluationLog:
         keys: list[str] = []
         known: list[Evaluation] = []
         for _ in range(LISTINGS):
-            listed = await self.mailbox.list(layout.EVALUATIONS_NEWEST)
-            keys = list(filter(layout.is_evaluations_key, listed))
+            listed = await self.mailbox.list(EVALUATIONS_NEWEST)
+            keys = list(filter(is_evaluations_key, listed))
             batches = await asyncio.gather(*map(self.read, keys))
             known += [evaluation for batch in batches for evaluation in batch or ()]
             if None not in batches:
@@ -183,4 +191,4 @@ class EvaluationLog:
 
     async def _put(self, prefix: str, evaluations: Sequence[Evaluation]) -> None:
         data = fields.canonical(_Batch(self.run_id, evaluations))
-        await self.mailbox.put_if_absent(layout.new_evaluations_key(prefix), data)
+        await self.mailbox.put_if_absent(new_evaluations_key(prefix), data)

@@ -11,8 +11,8 @@ import zlib
 from collections.abc import Container
 from pathlib import Path
 
-from gradientmail.core.exchange import layout
 from gradientmail.errors import ProtocolError
+from gradientmail.features.model_state.keys import MODEL_FILES
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.utils.safetensors_file import header_of, tensors_in
 
@@ -53,7 +53,7 @@ def pack(folder: Path, untrained: Container[str]) -> bytes:
 
 async def read(mailbox: Mailbox) -> bytes:
     """Return the packed files of a run; empty if it has none."""
-    return bytes(await get_at_most(mailbox, layout.MODEL_FILES, 2 * LIMIT) or b"")
+    return bytes(await get_at_most(mailbox, MODEL_FILES, 2 * LIMIT) or b"")
 
 
 def unpack(data: bytes, folder: Path) -> None:
@@ -61,10 +61,10 @@ def unpack(data: bytes, folder: Path) -> None:
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             if sum(member.file_size for member in archive.infolist()) > LIMIT:
-                raise ProtocolError(f"{layout.MODEL_FILES} is too large")
+                raise ProtocolError(f"{MODEL_FILES} is too large")
             archive.extractall(folder)
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
-        raise ProtocolError(f"{layout.MODEL_FILES} is damaged: {error}") from None
+        raise ProtocolError(f"{MODEL_FILES} is damaged: {error}") from None
 
 
 def _outline(path: Path, untrained: Container[str]) -> bytes:

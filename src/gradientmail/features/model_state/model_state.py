@@ -9,15 +9,20 @@ one of the fastest nodes, and one that has left is replaced.
 
 import math
 from collections.abc import Callable, Collection, Container
+from collections.abc import Set as AbstractSet
+from typing import override
 
 from gradientmail.backend.base import Parameters
 from gradientmail.backend.state import Checksum, State, has_nan, is_all_nan
-from gradientmail.core.learner.shared_state import SharedState, StateCopy
+from gradientmail.core.exchange.records import Fields
+from gradientmail.core.learner.hooks import LearnerListener, Taken
+from gradientmail.core.run import Run
 from gradientmail.events.base import shown_names
 from gradientmail.events.reporting import logger
 from gradientmail.events.spelling import as_user_writes
-from gradientmail.features.model_state.stored_state import StoredState
-from gradientmail.node.run import Run
+from gradientmail.features.job.state import JobState
+from gradientmail.features.model_state.fields import StateRound
+from gradientmail.features.model_state.stored_state import StateCopy, StateQueue, StoredState
 from gradientmail.utils.schema import OUTSIDE
 
 SCAN_SHARE = 0.01
@@ -33,26 +38,30 @@ FASTER = 1.5
 UNKNOWN = Checksum()
 
 
-class ModelState:
+class ModelState(LearnerListener):
     """Copies the state that this node has changed, and loads the run's. On the training thread."""
 
     def __init__(
         self,
         parameters: Parameters,
         run: Run,
-        shared_state: SharedState,
+        job: JobState,
+        queue: StateQueue,
         name: str,
         now: Callable[[], float],
     ) -> None:
         """Load the run's state, and note the values of all other tensors."""
         self._parameters = parameters
+        shared_state = job.shared
         self._shared_state = shared_state
+        self._job = job
+        self._queue = queue
         self._name = name
         self._now = now
         self._fragments = len(run.fragments)
         deltas = sum(fragment.delta.nbytes for fragment in run.fragments)
         self._bytes_per_interval = max(TRAFFIC_SHARE * deltas, FREE_BYTES)
-        self._held = shared_state.state
+        self._held = self._queue.newest
         self._held_since = shared_state.rounds_seen
         self._moving: Collection[str] = self._held.digests if self._held else ()
         """The tensors that the newest version has changed."""
@@ -72,26 +81,39 @@ class ModelState:
         """The newest version when ``recover`` last replaced the model's state."""
         self.keeps_own = False
         """Whether ``settle`` leaves the model's state alone, since the run's is out of date."""
-        self.is_unsent = False
+        self._is_unsent = False
         """Whether no snapshot has followed the last copy."""
         self._agreed: dict[str, Checksum] = {}
         """Each tensor's value when it was last equal to the run's."""
-        if not shared_state.keeps_state_local:
+        if not self._queue.is_local:
             self.settle()
             self._agreed = dict(parameters.checksums())
 
     # From the model to the run
 
-    def offer_if_due(self, *, is_flushing: bool) -> None:
+    @override
+    def note_snapshot(self, taken: Taken) -> Fields:
+        self._offer_if_due(is_flushing=taken.is_flushing)
+        self._is_unsent = False
+        return {}
+
+    @override
+    def needs_round(self, sent: AbstractSet[int]) -> bool:
+        self._offer_if_due(is_flushing=True)
+        # An ordinary snapshot does not wait for the upload of a large state.
+        is_in_flight = self._shared_state.publishing > self._shared_state.rounds_seen
+        return self._is_unsent or (self.has_open_offer and not is_in_flight)
+
+    def _offer_if_due(self, *, is_flushing: bool) -> None:
         """Copy what has changed, and queue it for upload, unless that is another node's job."""
         shared_state = self._shared_state
         step = shared_state.counts.step
-        if shared_state.keeps_state_local or shared_state.stands_by:
+        if self._queue.is_local or shared_state.stands_by:
             return
         if not (step > self._flushed_at if is_flushing else self._is_due()):
             return
         self._flushed_at = step if is_flushing else self._flushed_at
-        self._looked_at = shared_state.rounds_seen, shared_state.progress() or 0.0
+        self._looked_at = shared_state.rounds_seen, self._job.progress() or 0.0
         changes = self._changes(is_thorough=is_flushing or self._now() >= self._scan_at)
         newest_offer = self._offers.get(max(self._offers, default=0))
         if changes == newest_offer or not changes.keys() - self._kept_up_by_source():
@@ -102,8 +124,8 @@ class ModelState:
             takes_over = self._outpaces_source() and arrays.keys() >= set(self._moving)
             number = self._newest() + (2 if takes_over else 1)
             self._offers[number] = {name: changes[name] for name in arrays}
-            self.is_unsent = True
-            shared_state.state_copies.append(StateCopy(number, self._held, arrays))
+            self._is_unsent = True
+            self._queue.copies.append(StateCopy(number, self._held, arrays))
             shared_state.wake()
 
     def _unspoiled(self, arrays: State, *, is_last: bool) -> State:
@@ -135,19 +157,19 @@ class ModelState:
         """A large state waits for several sync intervals, but not until the job is nearly over."""
         round_number, progress = self._looked_at
         rounds = self._shared_state.rounds_seen - round_number
-        is_halfway = (self._shared_state.progress() or 0.0) > (1 + progress) / 2
+        is_halfway = (self._job.progress() or 0.0) > (1 + progress) / 2
         return rounds >= (self._fragments if is_halfway else self._rounds()) and self._is_decided()
 
     def _is_decided(self) -> bool:
         """Whether no offer of this node is open. It need not wait to load one that has won."""
-        states = filter(None, (record.state for record in self._shared_state.records[-1:]))
+        states = filter(None, (StateRound.of(record).state for record in self._job.records[-1:]))
         won = (state.number for state in states if state.learner == self._name)
         return max(self._offers, default=0) <= max(won, default=0)
 
     @property
     def has_open_offer(self) -> bool:
         """Whether this node has a copy that is newer than any that a round has accepted."""
-        states = filter(None, (record.state for record in self._shared_state.records[-1:]))
+        states = filter(None, (StateRound.of(record).state for record in self._job.records[-1:]))
         accepted = max((state.number for state in states), default=0)
         return max(self._offers, default=0) > max(accepted, self._undone)
 
@@ -183,8 +205,8 @@ class ModelState:
         """The tensors that another node is about to upload again."""
         shared_state = self._shared_state
         source = self._held.record.learner if self._held else self._name
-        parts = (record.part_of(source) for record in shared_state.records[-self._fragments :])
-        trains = source in shared_state.present and any(part and part.scale for part in parts)
+        parts = (record.part_of(source) for record in self._job.records[-self._fragments :])
+        trains = source in self._job.present and any(part and part.merged_share for part in parts)
         is_recent = shared_state.rounds_seen <= self._held_since + PATIENCE * self._rounds()
         is_good = trains and is_recent and not (self._is_outdated() or self._outpaces_source())
         return self._moving if source != self._name and is_good else ()
@@ -198,24 +220,24 @@ class ModelState:
             return False
 
         def steps_of(learner: str) -> int:
-            parts = (record.part_of(learner) for record in self._shared_state.records)
+            parts = (record.part_of(learner) for record in self._job.records)
             return sum(part.merged_steps for part in parts if part)
 
         return steps_of(self._name) > FASTER * steps_of(self._held.record.learner)
 
     def _is_outdated(self) -> bool:
         """Whether the mailbox has refused a copy that is newer than the run's version."""
-        return any(record.lacks_state for record in self._shared_state.records[-1:])
+        return any(StateRound.of(record).lacks_state for record in self._job.records[-1:])
 
     def is_lacking(self, *, is_finished: bool) -> bool:
         """Whether the run's version is out of date for good, or lacks a copy of this node."""
-        if self._shared_state.keeps_state_local:
+        if self._queue.is_local:
             return False
         return self._is_outdated() and (is_finished or self.has_open_offer)
 
     def whole(self) -> State:
         """Copy all of the model's state that training has changed, on any node."""
-        if self._shared_state.keeps_state_local:
+        if self._queue.is_local:
             return {}
         self._changes(is_thorough=True)
         present = self._parameters.checksums(self._changed)
@@ -225,7 +247,7 @@ class ModelState:
 
     def unshared(self) -> tuple[int, State]:
         """Return the newest version that this node knows of, and a copy of what it has changed."""
-        if self._shared_state.keeps_state_local:
+        if self._queue.is_local:
             return 0, {}
         return self._newest(), self._parameters.read_state(self._changes(is_thorough=True))
 
@@ -241,19 +263,18 @@ class ModelState:
 
     # From the run to the model
 
-    @property
-    def is_behind(self) -> bool:
-        """Whether ``load`` has work to do."""
-        return self._shared_state.state is not self._held
+    def has_news(self) -> bool:
+        """Whether the run has a version that the model lacks."""
+        return self._queue.newest is not self._held
 
     @property
     def names(self) -> Collection[str]:
         """The tensors that the model has from the run."""
         return self._held.digests.keys() if self._held else ()
 
-    def load(self) -> None:
+    def take_news(self) -> None:
         """Load what the run's newest version has changed, unless it is this node's own copy."""
-        new = self._shared_state.state
+        new = self._queue.newest
         if new is None or new is self._held:
             return
         before = self._held.digests if self._held else {}

@@ -7,8 +7,8 @@ nodes that start together, all get the values of one.
 import hashlib
 
 from gradientmail.backend.state import State, array_over
-from gradientmail.core.exchange import layout
 from gradientmail.errors import PayloadCorrupt
+from gradientmail.features.model_state.keys import CONSTANTS
 from gradientmail.mailbox.base import Mailbox, flat
 from gradientmail.utils.safetensors_file import MOST_HEADER, TensorEntry, header_of, read_header
 from gradientmail.utils.schema import NUMPY_NAMES, STATE_DTYPES
@@ -29,12 +29,12 @@ async def store_constants(mailbox: Mailbox, arrays: State) -> bool:
     for _, array in ordered:
         data += array.tobytes()
     data += hashlib.sha256(data).digest()
-    return await mailbox.put_if_absent(layout.CONSTANTS, data)
+    return await mailbox.put_if_absent(CONSTANTS, data)
 
 
 async def read_constants(mailbox: Mailbox) -> State | None:
     """Return the run's arrays; None if it has none. Raises ``PayloadCorrupt`` for damage."""
-    stored = await mailbox.get(layout.CONSTANTS)
+    stored = await mailbox.get(CONSTANTS)
     if stored is None:
         return None
     data = flat(stored)[:-HASH_BYTES]
@@ -48,6 +48,6 @@ async def read_constants(mailbox: Mailbox) -> State | None:
         }
     except (KeyError, ValueError) as error:
         raise PayloadCorrupt(
-            f"{layout.CONSTANTS} is damaged ({error}). Restore it from a copy. If all nodes load "
+            f"{CONSTANTS} is damaged ({error}). Restore it from a copy. If all nodes load "
             "the same frozen weights and buffers themselves, delete it instead"
         ) from None

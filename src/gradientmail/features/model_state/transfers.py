@@ -9,16 +9,22 @@ import math
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from typing import override
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import Manifest, StateRecord
+from gradientmail.core.exchange.records import Fields, Manifest
 from gradientmail.core.exchange.sealing import PayloadBuffer
-from gradientmail.core.learner.shared_state import SharedState, StateCopy
+from gradientmail.core.learner.shared_state import Outgoing, SharedState
 from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.plugins import Attachment
 from gradientmail.core.syncer.polling.commit_log import CommitLog
+from gradientmail.core.syncer.tasks import Tasks
 from gradientmail.errors import PayloadCorrupt
+from gradientmail.features.model_state.fields import StateRecord
+from gradientmail.features.model_state.keys import state_blob_key
 from gradientmail.features.model_state.stored_state import (
+    StateCopy,
+    StateQueue,
     StoredState,
     newest_state,
     packed,
@@ -32,14 +38,13 @@ AFTER_SIGNAL_SECONDS = 5.0
 """After a signal it waits this long at most, or for a quarter of the ``stop_timeout``."""
 
 
-class StateTransfers:
-    """Moves the model's state between ``SharedState`` and the mailbox. On the background thread."""
+class StateTransfers(Attachment):
+    """Moves the model's state between a ``StateQueue`` and the mailbox, in the background."""
 
-    def __init__(self, context: Context, shared_state: SharedState, woken: Signal) -> None:
-        """``woken`` is set whenever the shared state has changed."""
+    def __init__(self, context: Context, shared_state: SharedState, queue: StateQueue) -> None:
+        self._queue = queue
         self._context = context
         self._shared_state = shared_state
-        self._woken = woken
         self._payloads = replace(context.payloads, compressed=False)
         self._own: StoredState | None = None
         """This node's last copy that is stored, until the run has decided on it."""
@@ -51,19 +56,29 @@ class StateTransfers:
         self._attempted = Signal()
         self._downloading = asyncio.Lock()
 
-    async def upload(self) -> None:
+    @override
+    def start(self, tasks: Tasks) -> None:
+        if not self._queue.is_local:
+            tasks.start_endless(self._upload())
+            tasks.start_endless(self._download())
+
+    @override
+    def snapshot_fields(self, upload_seconds: float | None) -> Fields:
+        return {"state": self._own.record if self._own else None, "lacks_state": self._is_refused()}
+
+    async def _upload(self) -> None:
         """Store each copy that the learner queues, until cancelled."""
         context = self._context
-        copies = self._shared_state.state_copies
+        copies = self._queue.copies
         while True:
-            woken = self._woken.next
+            woken = self._context.woken.next
             while copies:
                 await context.attempt("state", self._store_copies, context.poller.next_round)
             await woken.wait()
 
     async def _store_copies(self) -> None:
         """Store the newest copy, which holds all that the older ones do."""
-        copies = self._shared_state.state_copies
+        copies = self._queue.copies
         async with self._uploading:
             while copies:
                 if len(copies) == 1:
@@ -72,19 +87,17 @@ class StateTransfers:
                 self._attempted.set()
 
     async def _store(self, copy: StateCopy) -> None:
-        self._shared_state.is_storing_state = not self._has_failed
+        self._queue.is_storing = not self._has_failed
         try:
             unsealed = await self._context.offload(self._packed, copy)
-            sealed = await self._payloads.seal(
-                unsealed, partial(layout.state_blob_key, copy.number)
-            )
+            sealed = await self._payloads.seal(unsealed, partial(state_blob_key, copy.number))
             payload = await self._payloads.store(sealed)
         except Exception:
             self._has_failed = True
             self._attempted.set()
             raise
         finally:
-            self._shared_state.is_storing_state = False
+            self._queue.is_storing = False
         record = StateRecord(payload.ref, self._context.learner)
         self._own = await self._context.offload(StoredState.of, record, payload)
         self._has_failed = False
@@ -94,14 +107,15 @@ class StateTransfers:
         unchanged = copy.base.arrays() if copy.base else {}
         return packed({**unchanged, **copy.arrays}, self._context.memory.take)
 
-    async def await_upload(self, *, is_final: bool) -> None:
+    async def before_upload(self, outgoing: Outgoing) -> None:
         """Before a snapshot, wait for an upload that is quick, or the last."""
+        is_final = outgoing.final
         clock = self._context.clock
-        copies = self._shared_state.state_copies
+        copies = self._queue.copies
         while copies and self._may_wait(is_final=is_final):
             await wait_or_sleep(clock, 0.2, self._attempted.next)
         if is_final and not self._shared_state.signal:
-            with suppress(Exception):  # ``upload`` reports it, and may be pausing before a retry
+            with suppress(Exception):  # ``_upload`` reports it, and may be pausing before a retry
                 await self._store_copies()
 
     def _may_wait(self, *, is_final: bool) -> bool:
@@ -117,26 +131,22 @@ class StateTransfers:
         if now > self._may_wait_until:
             return False
         if not self._has_failed:
-            return is_final or shared_state.state_copies[-1].nbytes <= QUICK_BYTES
+            return is_final or self._queue.copies[-1].nbytes <= QUICK_BYTES
         if is_final:
             self._retries_until = min(self._retries_until, now + shared_state.max_wait / 2)
         return is_final and now < self._retries_until
 
-    def is_refused(self) -> bool:
+    def _is_refused(self) -> bool:
         """Whether a copy could not be stored, and no other node's has taken its place since."""
-        copies = self._shared_state.state_copies
+        copies = self._queue.copies
         if not (copies and self._has_failed):
             return False
-        newest = self._shared_state.state
+        newest = self._queue.newest
         if newest is None or newest is copies[-1].base:
             return True
         return newest.record.learner == self._context.learner
 
-    def offer(self) -> StateRecord | None:
-        """Return what the next snapshot offers."""
-        return self._own.record if self._own else None
-
-    async def download(self) -> None:
+    async def _download(self) -> None:
         """Pass each version that the run accepts to the learner, until cancelled."""
         context = self._context
         while True:
@@ -148,17 +158,17 @@ class StateTransfers:
         """Pass the newest version to the learner. Raises ``PayloadCorrupt`` if it is damaged."""
         context = self._context
         shared_state = self._shared_state
-        if shared_state.keeps_state_local:
+        if self._queue.is_local:
             return
         async with self._downloading:
             manifest = context.run.manifest
-            known = shared_state.state
+            known = self._queue.newest
             new = await download_state(manifest, context.poller.commit_log, self._payloads, known)
             if new is not None and new is not known:
                 if self._own is not None and self._own.record.number <= new.record.number:
                     self._own = None
                 await context.memory.set_aside(new.payload)
-                shared_state.state = new
+                self._queue.newest = new
                 shared_state.notify_learner()
 
     def release(self) -> None:

@@ -5,19 +5,15 @@ other also has a ``format``, and each further option that is on.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, fields
-from typing import Any, get_args
+from dataclasses import asdict
+from typing import Any
 
-from gradientmail.core.algorithm.merge_rules import MergeRule
-from gradientmail.core.algorithm.partition import ByBytes, Strided
+from gradientmail.core.algorithm.options import CHOICES, decode_options
+from gradientmail.features.merging.rules import MERGE_RULES
 from gradientmail.upgrade.options import stored_options
 from gradientmail.utils.formats import FORMAT, check_format
 
-CHOICES: dict[str, tuple[Any, ...]] = {
-    "merge": get_args(MergeRule),
-    "partition": (ByBytes, Strided),
-}
-"""For each option that takes an instance of one of several classes: those classes."""
+_CHOICES = CHOICES | {"merge": MERGE_RULES}
 
 DEFAULT_WARMUPS = {"momentum_warmup": 60, "sync_warmup": 0}
 """The warmups of a new run whose creator has passed none."""
@@ -66,13 +62,8 @@ def decode(stored: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
         raise ValueError(f"algorithm is not an object of options: {stored!r}")  # noqa: TRY004
     stored = stored_options(stored)
     check_format(stored.get("format", FORMAT))
-    _refuse_unknown(stored, {"format", "exact_buffers", *names})
-    options = {name: stored[name] for name in names if name in stored}
-    for name in ("sync_every", "fragments"):
-        if options.get(name) is None:
-            raise ValueError(f"{name} is missing from the algorithm's options")
-    for name in CHOICES.keys() & options.keys():
-        options[name] = _decode_choice(name, options[name])
+    row = {name: value for name, value in stored.items() if name not in ("format", "exact_buffers")}
+    options = decode_options(row, names, _CHOICES)
     for name, default in DEFAULT_WARMUPS.items():
         # The JSON does not tell whether a default was passed, so it yields to a run's value.
         warmup = options.setdefault(name, 0)
@@ -84,21 +75,3 @@ def decode(stored: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
 def has_exact_buffers(stored: Mapping[str, Any]) -> bool:
     """Whether a manifest's ``algorithm`` keeps the changes of averaged buffers in F32."""
     return stored_options(stored).get("exact_buffers") is True
-
-
-def _decode_choice(name: str, stored: Any) -> object:
-    classes = {choice.kind: choice for choice in CHOICES[name]}
-    kind = stored.get("kind") if isinstance(stored, Mapping) else None
-    if not isinstance(kind, str) or kind not in classes:
-        raise ValueError(f"{name}={stored!r} is not a known kind; known: {', '.join(classes)}")
-    names = {field.name for field in fields(classes[kind])}
-    _refuse_unknown(stored, {"kind", *names}, prefix=f"{name}.")
-    return classes[kind](**{key: stored[key] for key in names & stored.keys()})
-
-
-def _refuse_unknown(stored: Mapping[str, object], known: set[str], *, prefix: str = "") -> None:
-    """A node that ignored an option would train differently from the others."""
-    unknown = sorted(map(str, stored.keys() - known))
-    if unknown:
-        listed = ", ".join(f"{prefix}{name[:80]}" for name in unknown[:5])
-        raise ValueError(f"it has {listed}, which needs a newer version of gradientmail; upgrade")

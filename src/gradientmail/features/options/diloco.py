@@ -5,23 +5,23 @@ Pseudo-gradients are merged by radial-directional averaging (decoupled DiLoCo, a
 An outer Nesterov step applies the result (DiLoCo, arXiv 2311.08105).
 
 ``given`` returns what the user has asked for. ``resolve`` in ``auto.py`` fills in the rest once,
-when a run is created, and ``option_codec.py`` stores the result.
+when a run is created, and ``codec.py`` stores the result.
 """
 
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast, override
 
 from gradientmail.core.algorithm import option_checks as checks
-from gradientmail.core.algorithm.merge_rules import MergeRule, Rda, Spectral, Sum, WeightedMean
+from gradientmail.core.algorithm.merge_rules import Rda, WeightedMean
+from gradientmail.core.algorithm.options import PUBLISHED_CHECKS, PublishedOptions
 from gradientmail.core.algorithm.partition import ByBytes, Strided
 from gradientmail.features.merging.rate_factor import MEASURED, SQRT
+from gradientmail.features.merging.rules import MERGE_RULES, Spectral, Sum
 from gradientmail.features.options import codec as option_codec
 from gradientmail.features.options.codec import DEFAULT_WARMUPS
 from gradientmail.upgrade.options import pickled_options
-
-OUTER_LR = 0.7
-"""The default ``outer_lr``."""
 
 SYNC_EVERY = 100
 """The default ``sync_every`` of a plain ``DiLoCo``."""
@@ -35,12 +35,6 @@ LARGEST_SYNC_WARMUP = 1000
 LARGEST_FULL_EVERY = 1000
 """A node that joins reads about this many updates of each fragment at most."""
 
-PAYLOAD_DTYPES = (None, "F32", "F16", "BF16", "F8_E4M3", "F4")
-"""The values of ``delta_dtype`` and ``commit_dtype``.
-
-With ``None``, deltas use each parameter's own dtype, and commits carry only the parameters, without
-an update.
-"""
 
 _UNSET = cast("int", None)  # ``__post_init__`` replaces it
 
@@ -50,13 +44,8 @@ else:  # configuration libraries validate the argument's default, which is None
     _FilledInt = int | None
 
 
-# Pickles, and PyTorch's list of classes that are safe to load, know these by this module's name.
-for _choice in (Rda, Spectral, Sum, WeightedMean, ByBytes, Strided):
-    _choice.__module__ = __name__
-
-
 @dataclass(frozen=True, slots=True)
-class DiLoCo:
+class DiLoCo(PublishedOptions):
     """The algorithm's options, shared by all nodes of a run. A bad value raises ``ValueError``.
 
     A session uses ``DiLoCo.auto()`` by default, which fits many options to the model and the
@@ -126,17 +115,7 @@ class DiLoCo:
     sync_every: _FilledInt = _UNSET
     fragments: _FilledInt = _UNSET
     in_flight: _FilledInt = _UNSET
-    overlap_steps: int | None = None
-    mixing: float = 0.0
-    quorum_size: int = 1
-    outer_lr: float = OUTER_LR
-    outer_momentum: float = 0.9
-    merge: MergeRule = field(default_factory=Rda)
-    partition: ByBytes | Strided = field(default_factory=ByBytes)
-    global_batch_size: int | None = None
-    delta_dtype: str | None = None
-    commit_dtype: str | None = None
-    flush_on_close: bool = False
+    merge: Rda | Spectral | Sum | WeightedMean = field(default_factory=Rda)
     momentum_warmup: int | None = None
     sync_warmup: int | None = None
     weights: str = "samples**2/steps"
@@ -209,19 +188,9 @@ class DiLoCo:
         if self.in_flight is None:
             object.__setattr__(self, "in_flight", min(2, self.fragments))
 
+    @override
     def _check_together(self) -> None:
-        if self.fragments > self.sync_every:
-            raise ValueError(
-                f"fragments={self.fragments!r} must be at most sync_every={self.sync_every!r}: "
-                "each step exchanges at most one fragment. Pass fragments=None for a default that "
-                "fits sync_every"
-            )
-        if self.in_flight > self.fragments:
-            limit = "sync_every" if self.fragments == self.sync_every else "fragments"
-            raise ValueError(
-                f"in_flight={self.in_flight!r} must be at most {limit}={self.fragments!r}. Pass "
-                "in_flight=None for a default that fits fragments"
-            )
+        PublishedOptions._check_together(self)  # noqa: SLF001 - slots rule out ``super()``
         if self.full_every and not (self.commit_dtype and self.full_every <= LARGEST_FULL_EVERY):
             raise ValueError(
                 f"full_every={self.full_every!r} must be at most {LARGEST_FULL_EVERY}, and needs a "
@@ -287,20 +256,8 @@ class DiLoCo:
 
 
 _CHECKS: dict[str, checks.OptionCheck] = {
-    "sync_every": checks.count(least=1, optional=True),
-    "fragments": checks.count(least=1, optional=True),
-    "in_flight": checks.count(least=1, optional=True),
-    "overlap_steps": checks.count(least=0, optional=True),
-    "mixing": checks.share,
-    "quorum_size": checks.count(least=1),
-    "outer_lr": checks.positive,
-    "outer_momentum": checks.share,
-    "merge": checks.instance_of(*option_codec.CHOICES["merge"]),
-    "partition": checks.instance_of(*option_codec.CHOICES["partition"]),
-    "global_batch_size": checks.count(least=1, optional=True),
-    "delta_dtype": checks.one_of(*PAYLOAD_DTYPES),
-    "commit_dtype": checks.one_of(*PAYLOAD_DTYPES),
-    "flush_on_close": checks.flag,
+    **PUBLISHED_CHECKS,
+    "merge": checks.instance_of(*MERGE_RULES),
     "momentum_warmup": checks.count(least=0, optional=True),
     "sync_warmup": checks.count(least=0, optional=True),
     "weights": checks.one_of("samples**2/steps", "samples"),
@@ -317,6 +274,11 @@ _CHECKS: dict[str, checks.OptionCheck] = {
     "best_mode": checks.one_of("min", "max"),
     "raises_rate": checks.optional_flag,
 }
+
+# Pickles, and PyTorch's list of classes that are safe to load, know these by this alias.
+for _pickled in (DiLoCo, Rda, Spectral, Sum, WeightedMean, ByBytes, Strided):
+    _pickled.__module__ = "gradientmail.algorithm.diloco"
+sys.modules[DiLoCo.__module__] = sys.modules[__name__]
 
 _DEFAULTS = {option.name: option.default for option in fields(DiLoCo)}
 

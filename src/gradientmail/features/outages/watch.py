@@ -1,12 +1,14 @@
 """Notices when an outage of the mailbox begins and ends, and reports how much is not uploaded."""
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.errors import MailboxRefused, MailboxUnavailable
-from gradientmail.events import Callback, Outage, OutageEnded
+from gradientmail.events import Callback, Outage, OutageEnded, StoreOverdue
 from gradientmail.mailbox.base import Mailbox, Throttled, Unreadable
+from gradientmail.mailbox.overdue import OverdueMailbox
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
 from gradientmail.utils.clock import Clock
 
@@ -19,8 +21,18 @@ LONGEST_PAUSE_SECONDS = 600.0
 ANY_CALL = ""
 
 
+@dataclass(slots=True)
+class OutageState:
+    """What the training thread knows of outages. The background thread writes it."""
+
+    is_on: bool = False
+    """Whether the store fails now."""
+    step: int = 0
+    """The node's step when the store has last failed."""
+
+
 class OutageWatch(WrappedMailbox):
-    """A wrapper below the retries that emits ``Outage`` and ``OutageEnded``.
+    """A wrapper below the retries that emits ``Outage``, ``OutageEnded`` and ``StoreOverdue``.
 
     An outage begins when the store is unavailable, refuses a write, or falls silent. It counts the
     ticks of a timer, so a suspended process does not blame the store. Used on the background
@@ -28,9 +40,23 @@ class OutageWatch(WrappedMailbox):
     """
 
     def __init__(
-        self, mailbox: Mailbox, shared_state: SharedState, clock: Clock, emit: Callback
+        self,
+        mailbox: Mailbox,
+        state: OutageState,
+        shared_state: SharedState,
+        clock: Clock,
+        emit: Callback,
     ) -> None:
-        super().__init__(mailbox)
+        def report_overdue(call: str, seconds: float) -> None:
+            emit(StoreOverdue(operation=call, seconds=seconds))
+
+        slow = (layout.BLOBS,)
+        super().__init__(
+            OverdueMailbox(mailbox, clock=clock, slow_prefixes=slow, on_overdue=report_overdue)
+        )
+        self._state = state
+        self.total: int | None = None
+        """The job's length in samples, if it has one."""
         self._shared_state = shared_state
         self._clock = clock
         self._emit = emit
@@ -81,25 +107,24 @@ class OutageWatch(WrappedMailbox):
         if not self.is_training:
             return
         now = self._clock.now()
-        self._shared_state.outage_step = self._shared_state.counts.step
+        self._state.step = self._shared_state.counts.step
         if self._failing != layout.BLOBS:
             self._failing = written or self._failing
         if self._began_at is None:
             self._began_at = now
             self._report_at = now
-            self._shared_state.is_in_outage = True
+            self._state.is_on = True
         if now >= self._report_at:
             seconds = now - self._began_at
             pause = min(max(2 * seconds, FIRST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
             self._report_at = now + pause
             steps, samples = self._shared_state.counts.mean_unmerged()
-            total = self._shared_state.length.total
-            share = None if total is None else samples / total
+            share = None if self.total is None else samples / self.total
             self._emit(Outage(error=error, seconds=seconds, steps=steps, share=share))
 
     def _note_success(self) -> None:
         if self._began_at is not None:
             self._emit(OutageEnded(seconds=self._clock.now() - self._began_at))
-        self._shared_state.is_in_outage = False
+        self._state.is_on = False
         self._began_at = None
         self._failing = ANY_CALL

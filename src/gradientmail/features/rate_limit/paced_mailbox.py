@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.syncer.polling.polls import LONGEST_PAUSE
+from gradientmail.core.syncer.polling.run_poller import RunPoller
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.events import Event, StoreThrottled
 from gradientmail.features.timing.period import ROUND_POLLS
@@ -34,7 +35,7 @@ SETTLING_PERIODS = 2
 """After a slowdown, throttling is ignored for this many periods, while the period adapts."""
 
 
-class Pace(NamedTuple):
+class RunSize(NamedTuple):
     """The run's current size and speed, from which a node derives its share of the requests."""
 
     nodes: int = 2
@@ -52,14 +53,22 @@ class PacedMailbox(WrappedMailbox):
     """
 
     def __init__(
-        self, mailbox: Mailbox, settings: Settings, clock: Clock, emit: Callable[[Event], None]
+        self,
+        mailbox: Mailbox,
+        settings: Settings,
+        clock: Clock,
+        emit: Callable[[Event], None],
+        *,
+        per_minute: int | None,
     ) -> None:
+        """``per_minute`` is the budget of all nodes together, if there is one."""
         super().__init__(mailbox)
+        self._per_minute = per_minute
         self._settings = settings
         self._clock = clock
         self._emit = emit
-        self.pace = Pace()
-        """The ``RunPoller`` keeps this up to date."""
+        self.size = RunSize()
+        """``least_poll`` keeps this up to date."""
         self._spent_until = -math.inf
         """The calls so far have used the budget up to this time."""
         self._slowed_poll = 0.0
@@ -74,17 +83,27 @@ class PacedMailbox(WrappedMailbox):
         for_budget = self._round_requests() / self._run_rate() / ROUND_POLLS
         return max(self._slowed_poll * 0.5**recovered, for_budget)
 
+    def least_poll(self, poller: RunPoller, *, fragments: int) -> float:
+        """Note the run's size, as ``poller`` knows it, and return ``shortest_poll``."""
+        self.size = RunSize(
+            nodes=len(poller.roster.live) + len(poller.roster.merger_beats()),
+            is_aggregator=poller.is_aggregator,
+            periods=poller.next_round // fragments,
+            round_seconds=poller.round_seconds,
+        )
+        return self.shortest_poll
+
     def _run_rate(self) -> float:
         """Return the requests per second of all nodes that keep each minute within budget."""
-        return (self._settings.max_requests_per_minute or math.inf) / (60 + 2 * BURST_SECONDS)
+        return (self._per_minute or math.inf) / (60 + 2 * BURST_SECONDS)
 
     def _round_requests(self) -> int:
-        return AGGREGATOR_REQUESTS + (self.pace.nodes - 1) * (MERGED_REQUESTS + FOLLOWER_REQUESTS)
+        return AGGREGATOR_REQUESTS + (self.size.nodes - 1) * (MERGED_REQUESTS + FOLLOWER_REQUESTS)
 
     def _own_rate(self) -> float:
-        as_aggregator = AGGREGATOR_REQUESTS + (self.pace.nodes - 1) * MERGED_REQUESTS
+        as_aggregator = AGGREGATOR_REQUESTS + (self.size.nodes - 1) * MERGED_REQUESTS
         own = (
-            as_aggregator if self.pace.is_aggregator or self.pace.nodes == 1 else FOLLOWER_REQUESTS
+            as_aggregator if self.size.is_aggregator or self.size.nodes == 1 else FOLLOWER_REQUESTS
         )
         # otherwise lease renewals would starve all other calls
         least = 2 * LEASE_REQUESTS / self._settings.lease_every
@@ -92,7 +111,7 @@ class PacedMailbox(WrappedMailbox):
 
     async def around[T](self, call: Call, act: Callable[[], Awaitable[T]]) -> T:
         """Make the call once the budget allows it, and slow down if the store throttles it."""
-        if self._settings.max_requests_per_minute is not None:
+        if self._per_minute is not None:
             wait = self._spend(1 + _parts(call.sent))
             if wait > 0 and not call.key.startswith(layout.LEASES):
                 await self._clock.sleep(wait)
@@ -116,13 +135,13 @@ class PacedMailbox(WrappedMailbox):
         """Double the poll interval, and so the duration of rounds that last only a few polls."""
         if self._slowed_in is None:
             self._emit(StoreThrottled(error=str(error)))
-        elif self.pace.periods < self._slowed_in + SETTLING_PERIODS:
+        elif self.size.periods < self._slowed_in + SETTLING_PERIODS:
             return
-        of_round = min(self.pace.round_seconds / ROUND_POLLS, self._settings.poll_interval)
+        of_round = min(self.size.round_seconds / ROUND_POLLS, self._settings.poll_interval)
         poll = max(self.shortest_poll, self._settings.shortest_poll, of_round)
         self._slowed_poll = min(2 * poll, LONGEST_PAUSE)
         self._slowed_at = self._clock.now()
-        self._slowed_in = self.pace.periods
+        self._slowed_in = self.size.periods
 
 
 def _parts(nbytes: int) -> int:

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from gradientmail.core.algorithm.merge_rules import MergeRule
+from gradientmail.core.algorithm.options import OUTER_LR
 from gradientmail.features.merging.rate_factor import effective_nodes, rounded_nodes
 from gradientmail.features.merging.summing import DeltaCounts
-from gradientmail.features.options.diloco import OUTER_LR, DiLoCo
+from gradientmail.features.options.diloco import DiLoCo
 
 FEWEST_MEASURED = 8
 """The fewest elements of a fragment that ``measure`` is called for, but for the largest.
@@ -38,7 +39,7 @@ class Measured(NamedTuple):
     turning: float = 0.0
 
 
-class History(NamedTuple):
+class RecentRounds(NamedTuple):
     """What the aggregator knows of the run before it merges a round."""
 
     is_alone: bool
@@ -79,7 +80,7 @@ class Norms(NamedTuple):
     deltas: float
 
 
-class Signal(NamedTuple):
+class Cosines(NamedTuple):
     """What a merge of several deltas has shown. ``gain.py`` explains the two cosines."""
 
     agreement: float
@@ -144,7 +145,7 @@ class Recipe(ABC):
     # On the aggregator, and in ``verify``
 
     @abstractmethod
-    def choose(self, history: History, merged: Sequence[DeltaCounts]) -> Choice:
+    def choose(self, history: RecentRounds, merged: Sequence[DeltaCounts]) -> Choice:
         """Choose the kind of a round's outer step."""
 
     @abstractmethod
@@ -160,7 +161,7 @@ class Recipe(ABC):
         """The outer momentum β; None if the options alone decide it. ``norms`` reads tensors."""
 
     @abstractmethod
-    def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
+    def measure(self, round_: Round, before: Measured, signal: Cosines) -> Measured:
         """Update a fragment's measurement after a round with several deltas."""
 
     @property

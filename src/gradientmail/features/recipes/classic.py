@@ -8,20 +8,21 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import override
 
-from gradientmail.core.algorithm.merge_rules import MergeRule, Sum, WeightedMean
+from gradientmail.core.algorithm.merge_rules import MergeRule, WeightedMean
 from gradientmail.features.merging import summing
 from gradientmail.features.merging.rate_factor import LARGEST, SQRT, rounded_nodes
+from gradientmail.features.merging.rules import Sum
 from gradientmail.features.merging.summing import DeltaCounts
 from gradientmail.features.options.diloco import is_published
 from gradientmail.features.recipes.base import (
     Choice,
-    History,
+    Cosines,
     LateSteps,
     Measured,
     Norms,
+    RecentRounds,
     Recipe,
     Round,
-    Signal,
 )
 
 CARRY = 0.5
@@ -97,7 +98,7 @@ class Classic(Recipe):
         return usual + (1 - usual) * early
 
     @override
-    def choose(self, history: History, merged: Sequence[DeltaCounts]) -> Choice:
+    def choose(self, history: RecentRounds, merged: Sequence[DeltaCounts]) -> Choice:
         alone = self._follows_lone_node and history.is_alone
         mean = self._is_auto and not self._sums and history.is_ending
         return Choice(mean, alone)
@@ -137,7 +138,7 @@ class Classic(Recipe):
         return beta * longest / momentum if momentum > longest else beta
 
     @override
-    def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
+    def measure(self, round_: Round, before: Measured, signal: Cosines) -> Measured:
         return before
 
     @override

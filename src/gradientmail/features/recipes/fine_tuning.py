@@ -15,20 +15,21 @@ from dataclasses import dataclass
 from statistics import geometric_mean
 from typing import override
 
-from gradientmail.core.algorithm.merge_rules import MergeRule, Spectral, Sum, WeightedMean
+from gradientmail.core.algorithm.merge_rules import MergeRule, WeightedMean
 from gradientmail.features.merging import summing
 from gradientmail.features.merging.rate_factor import LARGEST, rounded_nodes
+from gradientmail.features.merging.rules import Spectral, Sum
 from gradientmail.features.merging.summing import DeltaCounts
 from gradientmail.features.recipes import gain
 from gradientmail.features.recipes.base import (
     Choice,
-    History,
+    Cosines,
     LateSteps,
     Measured,
     Norms,
+    RecentRounds,
     Recipe,
     Round,
-    Signal,
 )
 
 SMALLEST_GAIN = 0.5
@@ -65,7 +66,7 @@ class FineTuning(Recipe):
         return 1.0
 
     @override
-    def choose(self, history: History, merged: Sequence[DeltaCounts]) -> Choice:
+    def choose(self, history: RecentRounds, merged: Sequence[DeltaCounts]) -> Choice:
         """All fragments back off together, since a node has one learning rate."""
         shared = geometric_mean(fragment.next_gain for fragment in history.fragments)
         shared = max(shared, SMALLEST_GAIN)  # the mean may be rounded down
@@ -102,7 +103,7 @@ class FineTuning(Recipe):
         return min(max(round(rest, 6), 1.0), LARGEST)
 
     @override
-    def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
+    def measure(self, round_: Round, before: Measured, signal: Cosines) -> Measured:
         shared = gain.shared_fraction(signal.cosine, len(round_.merged))
         if shared < LEAST_SHARED or round_.commits < MEASURED_FROM:
             return before

@@ -2,9 +2,14 @@
 
 from collections import deque
 from statistics import fmean
-from typing import NamedTuple
+from typing import NamedTuple, override
 
+from gradientmail.core.exchange.records import Fields
+from gradientmail.core.learner.hooks import LearnerListener, Loaded, Taken
+from gradientmail.features.job.state import JobState
 from gradientmail.features.recipes.base import Recipe
+from gradientmail.features.recipes.fields import RecipeRound
+from gradientmail.features.recipes.run import RecipeRun, facts_of
 
 CHANGE = 0.25
 """A factor that ramps changes by at most this much in a step."""
@@ -75,3 +80,27 @@ class RateFactor:
         """The sum of the targets of all steps before ``step``."""
         since, _, target, total = self._course
         return total + target * (step - since)
+
+
+class RateListener(LearnerListener):
+    """Feeds a node's ``RateFactor`` with commits, and reports the factor in each snapshot."""
+
+    def __init__(self, run: RecipeRun, job: JobState) -> None:
+        self._recipe = run.recipe
+        self._job = job
+        self.factor = RateFactor(run.recipe, len(run.fragments))
+
+    @override
+    def note_snapshot(self, taken: Taken) -> Fields:
+        return {
+            "rate_factor": self.factor.applied(taken.fragment, self._job.counts.step),
+            "repeats": self._recipe.is_repeated(self._job.passes),
+        }
+
+    @override
+    def note_commit(self, loaded: Loaded) -> None:
+        record = RecipeRound.of(loaded.record)
+        nodes = facts_of(record).nodes
+        self.factor.note_round(
+            record.fragment, self._job.counts.step, nodes=nodes, gain=record.next_gain
+        )

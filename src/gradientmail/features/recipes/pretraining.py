@@ -19,13 +19,13 @@ from gradientmail.features.merging.summing import DeltaCounts
 from gradientmail.features.recipes import gain
 from gradientmail.features.recipes.base import (
     Choice,
-    History,
+    Cosines,
     LateSteps,
     Measured,
     Norms,
+    RecentRounds,
     Recipe,
     Round,
-    Signal,
 )
 
 KEPT = 0.7
@@ -65,7 +65,7 @@ class Pretraining(Recipe):
         return passes > FRESH_PASSES
 
     @override
-    def choose(self, history: History, merged: Sequence[DeltaCounts]) -> Choice:
+    def choose(self, history: RecentRounds, merged: Sequence[DeltaCounts]) -> Choice:
         """A fragment's gain may fall behind the others', but not run ahead of them.
 
         The last rounds take the plain mean, since a longer step needs training to pay off. A
@@ -120,7 +120,7 @@ class Pretraining(Recipe):
         return max(MOMENTUM_CAP * warmup / commits, LATE_MOMENTUM_CAP)
 
     @override
-    def measure(self, round_: Round, before: Measured, signal: Signal) -> Measured:
+    def measure(self, round_: Round, before: Measured, signal: Cosines) -> Measured:
         """On repeated data, the gain never takes the run beyond the sum of the nodes' steps."""
         turning = gain.turning(signal.agreement, signal.cosine)
         if self.options.rate_factor != MEASURED:

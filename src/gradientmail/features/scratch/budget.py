@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Literal, Self
 
 from gradientmail.core.algorithm.precision import QUANTIZED
-from gradientmail.core.syncer.memory import deltas_in_memory
+from gradientmail.core.syncer.memory import DOWNLOADS, deltas_in_memory
 from gradientmail.events import Event, MemoryPlanned, MemoryShort, ScratchFailed
 from gradientmail.features.scratch.machine import IN_MEMORY, available_memory, file_system
 from gradientmail.features.scratch.mapped_files import MappedFiles, room_in
@@ -22,8 +22,6 @@ SCRATCH_FROM = 640 * 2**20
 """If anchors and outer state take this many bytes or more, "auto" looks for a scratch folder."""
 REPORTED_FROM = 64 * 2**20
 """If a joining node expects to need this many bytes or more, it reports its estimate."""
-DOWNLOADS = 4
-"""A joining node downloads up to this many fragments at a time."""
 STAGING = 32
 """A thread of the pool takes up to this many bytes for each element of a piece."""
 

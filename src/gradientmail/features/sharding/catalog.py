@@ -8,7 +8,6 @@ import asyncio
 from dataclasses import dataclass
 from typing import Annotated
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.fields import (
     annotated,
     any_text,
@@ -22,6 +21,7 @@ from gradientmail.core.exchange.fields import (
 )
 from gradientmail.core.exchange.records import ROUND_LIMIT
 from gradientmail.errors import ProtocolError
+from gradientmail.features.sharding.keys import CATALOG, catalog_key, cursor_key, parse_cursor_key
 from gradientmail.mailbox.base import Mailbox, get_at_most
 
 SLOTS = 64
@@ -37,7 +37,7 @@ class Sketch:
 
     field: _Text
     kind: _Text
-    """What is compared. ``session/data/sketches.py`` lists the kinds."""
+    """What is compared. ``features/sharding/sketches.py`` lists the kinds."""
     bits: _Text
     """The digits 0 and 1."""
 
@@ -103,7 +103,7 @@ class DataDescription:
 
 
 def _is_cursor_name(name: str) -> bool:
-    return layout.parse_cursor_key(layout.cursor_key(name, 0)) is not None
+    return parse_cursor_key(cursor_key(name, 0)) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,12 +138,12 @@ class Catalog:
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox
-        self._keys = [layout.catalog_key(slot) for slot in range(SLOTS)]
+        self._keys = [catalog_key(slot) for slot in range(SLOTS)]
         self._entries: dict[str, CatalogEntry | None] = {}
 
     async def read(self) -> list[CatalogEntry]:
         """All entries, oldest first."""
-        stored = set(await self._mailbox.list(layout.CATALOG))
+        stored = set(await self._mailbox.list(CATALOG))
         new = [key for key in self._keys if key in stored and key not in self._entries]
         await asyncio.gather(*map(self._fetch, new))
         return list(filter(None, map(self._entries.get, self._keys)))

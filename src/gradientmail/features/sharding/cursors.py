@@ -28,6 +28,7 @@ from gradientmail.core.exchange.fields import (
 from gradientmail.core.exchange.records import ROUND_LIMIT
 from gradientmail.errors import ProtocolError
 from gradientmail.features.job.holdings import Goal
+from gradientmail.features.sharding.keys import cursor_key, cursor_prefix, parse_cursor_key
 from gradientmail.mailbox.base import Mailbox, get_at_most
 from gradientmail.upgrade import records as upgrade
 from gradientmail.utils.spans import Span, Spans, without
@@ -132,7 +133,7 @@ class Chain:
         self._previous = None
         for index in reversed(self._numbers):
             try:
-                key = layout.cursor_key(self._name, index)
+                key = cursor_key(self._name, index)
                 self._previous = await read_cursor(self._mailbox, key)
             except ProtocolError as error:
                 on_damage(error)
@@ -142,7 +143,7 @@ class Chain:
 
     async def append(self, cursor: Cursor) -> bool:
         """Create the next record; False if another node has done so first."""
-        key = layout.cursor_key(self._name, max(self._numbers, default=-1) + 1)
+        key = cursor_key(self._name, max(self._numbers, default=-1) + 1)
         if await self._mailbox.put_if_absent(key, canonical(cursor)):
             return True
         try:  # the answer to an earlier attempt may have been lost
@@ -158,11 +159,11 @@ class Chain:
         previous = self._previous
         fragments = self._fragments
         if previous and previous.round // fragments < appended.round // fragments:
-            key = layout.cursor_key(self._name, previous.round, "past")
+            key = cursor_key(self._name, previous.round, "past")
             await self._mailbox.put_if_absent(key, canonical(previous))
         if len(self._numbers) >= 2 * RETAINED:
             old = self._numbers[:-RETAINED]
-            await self._mailbox.delete([layout.cursor_key(self._name, index) for index in old])
+            await self._mailbox.delete([cursor_key(self._name, index) for index in old])
             await self._sweep_past(fork_rounds)
 
     async def _sweep_past(self, fork_rounds: Sequence[int]) -> None:
@@ -172,12 +173,12 @@ class Chain:
         stale = [past[index] for index in range(max(needed)) if index not in needed][:MOST_SWEPT]
         if stale:
             await self._mailbox.delete(
-                [layout.cursor_key(self._name, round_number, "past") for round_number in stale]
+                [cursor_key(self._name, round_number, "past") for round_number in stale]
             )
         self._past = sorted(set(past).difference(stale))
 
     async def _list(self, kind: str, first: int) -> list[int]:
         """The records' numbers from ``first`` on. A versioned bucket lists deleted keys slowly."""
-        after = layout.cursor_key(self._name, first - 1, kind) if first else ""
-        keys = await self._mailbox.list(layout.cursor_prefix(self._name, kind), after=after)
-        return [found[2] for found in map(layout.parse_cursor_key, keys) if found]
+        after = cursor_key(self._name, first - 1, kind) if first else ""
+        keys = await self._mailbox.list(cursor_prefix(self._name, kind), after=after)
+        return [found[2] for found in map(parse_cursor_key, keys) if found]

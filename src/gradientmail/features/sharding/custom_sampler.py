@@ -20,7 +20,7 @@ from gradientmail.features.sharding.assignments import Assignment, Bookmark, num
 from gradientmail.features.sharding.catalog import DataDescription
 from gradientmail.features.sharding.contents import digest
 from gradientmail.features.sharding.generators import RandomScope, generators_of, global_generators
-from gradientmail.features.sharding.grant_queue import PositionRange, Source
+from gradientmail.features.sharding.grant_queue import GrantSource, PositionRange
 from gradientmail.features.sharding.loader_shard import ShardOptions
 from gradientmail.features.sharding.pairs import BY_NUMBER, Pairing
 from gradientmail.features.sharding.parts import length_of, parts_of
@@ -91,7 +91,7 @@ class CustomSamplerOrder:
         """Start claiming index lists from ``cursor``."""
         per_step = max(self._reader.accumulation // self._repeats, 1) * self._size
         start = self._options.done // self._repeats * self._size
-        source = Source(
+        source = GrantSource(
             cursor.name,
             length=None,
             per_batch=per_step,

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
-from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.features.job.holdings import Goal
+from gradientmail.features.job.state import JobState
 from gradientmail.features.sharding.order import POSITIONS, random_epoch
 from gradientmail.utils.spans import Span, Spans, size_of, split, union, without
 
@@ -26,7 +26,7 @@ FEW_BATCHES = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class GrantSource:
     """Describes a data set to the ``ShardCoordinator``: its cursor, length and batch size."""
 
     name: str
@@ -79,12 +79,12 @@ class GrantQueue:
     """
 
     def __init__(
-        self, source: Source, shared_state: SharedState, random: Random, wake: Callable[[], None]
+        self, source: GrantSource, job: JobState, random: Random, wake: Callable[[], None]
     ) -> None:
         self.source = source
         self.cursor = source.name
-        self._shared_state = shared_state
-        self._counts = shared_state.counts
+        self._job = job
+        self._counts = job.counts
         self._random = random
         self._wake = wake
 
@@ -240,7 +240,7 @@ class GrantQueue:
         self.trained += size_of(spans)
         self._draw(min(self.trained + ahead, self._granted))
         if self.is_used_up:
-            self._shared_state.news = True  # so that the step looks at that
+            self._job.shared.news = True  # so that the step looks at that
 
     def _note_complete_steps(self) -> None:
         is_first = not self.stepped

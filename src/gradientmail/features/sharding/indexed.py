@@ -13,7 +13,7 @@ from gradientmail.features.sharding import samplers
 from gradientmail.features.sharding.assignments import Assignment, Bookmark, numbered
 from gradientmail.features.sharding.catalog import DataDescription
 from gradientmail.features.sharding.custom_sampler import CustomSamplerOrder
-from gradientmail.features.sharding.grant_queue import PositionRange, Source
+from gradientmail.features.sharding.grant_queue import GrantSource, PositionRange
 from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions, WholeLoader
 from gradientmail.features.sharding.order import random_epoch, shuffled
 from gradientmail.features.sharding.pairs import BY_NUMBER, Pairing, have_one_order
@@ -89,7 +89,7 @@ class ListShard(LoaderShard):
         if not self.is_dealt:
             return self._open_undealt(pairing)
         cursor = reader.find_cursor(self._query)
-        source = Source(
+        source = GrantSource(
             cursor.name,
             length,
             per_batch=1,

@@ -15,7 +15,7 @@ from gradientmail.features.sharding import samplers
 from gradientmail.features.sharding.assignments import Assignment, Bookmark, numbered
 from gradientmail.features.sharding.catalog import DataDescription, Sketch
 from gradientmail.features.sharding.catalog_match import is_same_data
-from gradientmail.features.sharding.grant_queue import PositionRange, Source
+from gradientmail.features.sharding.grant_queue import GrantSource, PositionRange
 from gradientmail.features.sharding.loader_shard import ShardOptions
 from gradientmail.features.sharding.order import new_ones_first
 from gradientmail.features.sharding.pairs import BY_NUMBER, Pairing
@@ -135,7 +135,7 @@ class PlainOrder:
         if is_trimmed:
             self.length = cursor.pass_positions
         done = self._options.done % self._batches
-        source = Source(
+        source = GrantSource(
             cursor.name,
             length=None if self._is_sequential else self.length,
             per_batch=self._batch_positions,

@@ -23,8 +23,8 @@ from gradientmail.features.sharding.generators import SEEDS, global_generators
 from gradientmail.features.sharding.grant_queue import (
     TIMEOUT_SECONDS,
     GrantQueue,
+    GrantSource,
     PositionRange,
-    Source,
 )
 from gradientmail.features.sharding.pairs import (
     Pairing,
@@ -135,7 +135,7 @@ class Reader:
     def open(
         self,
         cursor: FoundCursor,
-        source: Source,
+        source: GrantSource,
         cut: Callable[[Iterator[PositionRange]], Iterator[Assignment]],
         pairing: Pairing,
     ) -> Bookmark:

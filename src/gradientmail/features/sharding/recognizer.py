@@ -4,12 +4,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.fields import canonical
 from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.events import JobCaution
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
+from gradientmail.features.job.run_end import ending_of
+from gradientmail.features.queues.keys import QUEUE_OPEN
 from gradientmail.features.sharding import catalog_match
 from gradientmail.features.sharding.catalog import (
     Catalog,
@@ -19,6 +20,7 @@ from gradientmail.features.sharding.catalog import (
 )
 from gradientmail.features.sharding.contents import digest
 from gradientmail.features.sharding.cursors import Chain, Cursor
+from gradientmail.features.sharding.keys import cursor_prefix
 from gradientmail.features.sharding.refusals import refusal
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.utils.spans import Span, size_of
@@ -153,7 +155,7 @@ class Recognizer:
         if partner := catalog_match.partner_of(query.data, entries):
             return CatalogEntry(self._learner, query.stored, partner.cursor, partner.inherited)
         may_inherit = former_name and all(entry.cursor != former_name for entry in entries)
-        if may_inherit and await self._mailbox.list(layout.cursor_prefix(former_name)):
+        if may_inherit and await self._mailbox.list(cursor_prefix(former_name)):
             return CatalogEntry(self._learner, query.stored, former_name, inherited=True)
         return None
 
@@ -166,7 +168,7 @@ class Recognizer:
         alike = [entry for entry in others if entry.data.name == data.name]
         if self._changes_data and len({entry.cursor for entry in others}) == 1:
             alike = others  # the change may be that of the name
-        if not alike or await self._mailbox.list(layout.QUEUE_OPEN):
+        if not alike or await self._mailbox.list(QUEUE_OPEN):
             return []
         await poller.refresh_leases()  # a node may have joined since the last listing
         return [
@@ -182,7 +184,7 @@ class Recognizer:
         return [entry for entry in entries if not (entry.cursor in passed or entry.from_parent)]
 
     def _trained(self, cursor: str) -> int:
-        return size_of(self._context.poller.ending.ledger.everywhere(cursor))
+        return size_of(ending_of(self._context.poller).ledger.everywhere(cursor))
 
     def _entry_beside(
         self, query: CursorQuery, rivals: Sequence[CatalogEntry]
@@ -231,7 +233,7 @@ class Recognizer:
             others = [entry for entry in others if query.epoch in (None, entry.epoch)]
         if others and not (self._has_told or query.data.name):
             self._has_told = True
-            if not await self._mailbox.list(layout.QUEUE_OPEN):
+            if not await self._mailbox.list(QUEUE_OPEN):
                 detail = NOT_SHARDED.format(other=others[0].learner)
                 advice = as_user_writes(NOT_SHARDED_ADVICE)
                 self._context.emit(JobCaution(subject="data", detail=detail, advice=advice))
@@ -247,4 +249,4 @@ async def has_several_data_sets(mailbox: Mailbox) -> bool:
             firsts.setdefault(entry.cursor, entry.data)
     own = list(firsts.values())
     are_several = not all(catalog_match.is_same_data(own[0], other) for other in own)
-    return are_several or bool(await mailbox.list(layout.QUEUE_OPEN))
+    return are_several or bool(await mailbox.list(QUEUE_OPEN))

@@ -9,7 +9,14 @@ from collections.abc import Callable, Sequence
 from gradientmail.events.spelling import as_user_writes, changes_as_user_writes
 from gradientmail.features.sharding.catalog import CatalogEntry, DataDescription
 from gradientmail.features.sharding.catalog_match import is_cut_otherwise, is_same_data
-from gradientmail.features.sharding.differences import DATA_ADVICE
+
+DATA_ADVICE = (
+    "If the data should be the same, seed its split, sort its lists of files and labels, and use "
+    "the same dataset_num_proc wherever examples are packed. If this node adds data of its own, "
+    'while other nodes go on with the run\'s, give that a name: deal="name".'
+)
+"""The likely causes of a difference in data. Pass it through ``as_user_writes``."""
+
 
 OTHER_SAMPLER = (
     "this node's sampler cuts or orders the examples differently from that of {other}, so the "

@@ -11,19 +11,23 @@ from random import Random
 from statistics import median_low
 from typing import Any
 
-from gradientmail.core.exchange import layout
-from gradientmail.core.learner.shared_state import SharedState
 from gradientmail.core.syncer.syncer import Syncer
 from gradientmail.errors import ProtocolError
 from gradientmail.events import CursorDamaged
+from gradientmail.features.job.fields import JobManifest
 from gradientmail.features.job.holdings import CountReason, Goal
+from gradientmail.features.job.run_end import ending_of
+from gradientmail.features.job.state import JobState
 from gradientmail.features.job.trail import Trail
+from gradientmail.features.metrics.best import best_of
+from gradientmail.features.options.run import ConfiguredRun
+from gradientmail.features.queues.keys import QUEUE_OPEN
 from gradientmail.features.sharding import claims
 from gradientmail.features.sharding.account import Account, Moment
 from gradientmail.features.sharding.catalog import CatalogEntry
 from gradientmail.features.sharding.contents import digest
 from gradientmail.features.sharding.cursors import Chain, Cursor, Grant
-from gradientmail.features.sharding.grant_queue import Bounds, GrantQueue, Source
+from gradientmail.features.sharding.grant_queue import Bounds, GrantQueue, GrantSource
 from gradientmail.features.sharding.order import EPOCH_CYCLE, random_epoch
 from gradientmail.features.sharding.recognizer import CursorQuery, FoundCursor, Recognizer
 from gradientmail.features.sharding.upgrade import cursors as upgrade
@@ -47,7 +51,7 @@ class ShardCoordinator:
     def __init__(
         self,
         syncer: Syncer,
-        shared_state: SharedState,
+        job: JobState,
         random: Random,
         notify: Callable[[Callable[[], None]], None],
         *,
@@ -59,11 +63,11 @@ class ShardCoordinator:
         """
         self._context = syncer.context
         self._token = syncer.token
-        self._shared_state = shared_state
+        self._job = job
         self._random = random
         self._notify = notify
         self._fragments = len(self._context.run.fragments)
-        self._trail = shared_state.counts.trail
+        self._trail = job.counts.trail
         self._job_cursor = ""
         """The cursor of the data that this node has first read for whole epochs."""
         self._accounts: list[Account] = []
@@ -75,7 +79,7 @@ class ShardCoordinator:
         self._recognizer = Recognizer(syncer, changes_data=changes_data)
         self._earlier: list[CatalogEntry] | None = None
         """The catalog's entries when this node first asked for them."""
-        manifest = self._context.run.manifest
+        manifest = JobManifest.of(self._context.run.manifest)
         ancestors = manifest.parent.lineage if manifest.parent else ()
         self.first_run_id = ancestors[-1] if ancestors else manifest.checkpoint_id
         """The id of this run or, if it is a fork, of its oldest ancestor."""
@@ -85,7 +89,7 @@ class ShardCoordinator:
         former = query.former_name() if upgrade.may_have_cursors(self._context.run.manifest) else ""
         if any(entry.data.fields for entry in self.earlier_entries()):
             query = query._replace(data=replace(query.data, fields=query.former_hashes() or ()))
-        counts = self._shared_state.counts
+        counts = self._job.counts
         query = query._replace(is_first_step=counts.step == counts.resumed_at)
         found = self._ask(partial(self._recognizer.find, query, former, self._chain))
         return found or FoundCursor(query.new_name, query.data.batch_size)
@@ -106,9 +110,9 @@ class ShardCoordinator:
         except queue.Empty:
             return None
 
-    def open(self, source: Source) -> GrantQueue:
+    def open(self, source: GrantSource) -> GrantQueue:
         """Start claiming positions of ``source`` for a loader. Call it on the training thread."""
-        shared_state = self._shared_state
+        job = self._job
         if (start := self._recognizer.resumes_at.get(source.name)) is not None:
             source = replace(source, start=start, job_positions=0)
             self._trail.end_by_count(CountReason.OTHER_DATA)  # the former goal is out of reach
@@ -116,9 +120,9 @@ class ShardCoordinator:
             self._job_cursor = self._job_cursor or source.name
             if source.name != self._job_cursor:
                 self._trail.end_by_count(CountReason.OTHER_DATA)
-        grant_queue = GrantQueue(source, shared_state, self._random, self._wake)
-        supplies = (one for one in shared_state.supplies if not one.is_released)
-        shared_state.supplies = (*supplies, grant_queue)
+        grant_queue = GrantQueue(source, job, self._random, self._wake)
+        supplies = (one for one in job.supplies if not one.is_released)
+        job.supplies = (*supplies, grant_queue)
         chain = self._chain(source.name)
         # A loader that follows another on the same data takes over its grant, or a script that
         # makes one in each epoch would have an account for each epoch since the last commit.
@@ -138,12 +142,12 @@ class ShardCoordinator:
         self._notify(self._woken.set)
 
     def _now(self) -> Moment:
-        progress = self._shared_state.progress() or 0.0
+        progress = self._job.progress() or 0.0
         return Moment(self._context.clock.now(), self._context.poller.next_round, progress)
 
     async def run(self) -> None:
         """Serve claims and catalog queries until the node ends."""
-        while self._shared_state.failure is None:  # otherwise the mailbox may hold another run
+        while self._job.shared.failure is None:  # otherwise the mailbox may hold another run
             woken = self._woken.next
             queries = len(self._queries)  # first, loops that have ended write their last records
             async with self._turn:
@@ -198,14 +202,14 @@ class ShardCoordinator:
         finally:
             grant_queue.take_overs.clear()
             grant_queue.bell.put(None)
-            self._shared_state.notify_learner()
+            self._job.shared.notify_learner()
 
-    async def _comes_from_queue(self, source: Source) -> bool:
+    async def _comes_from_queue(self, source: GrantSource) -> bool:
         """Whether ``source`` is a stream that a shared queue already shards.
 
         Sharding it again would skip examples that the queue then counts as finished.
         """
-        return source.is_stream and bool(await self._context.exchange.keys(layout.QUEUE_OPEN))
+        return source.is_stream and bool(await self._context.exchange.keys(QUEUE_OPEN))
 
     def _usual_seconds(self) -> float:
         return median_low(self._claim_seconds or [0.0])
@@ -221,7 +225,7 @@ class ShardCoordinator:
         if cursor.start is None:
             cursor = replace(cursor, start=min((cursor.end, *(at for at, _ in cursor.returned))))
         cursor = await self._without(cursor, await self._abandoned(cursor, account))
-        if not (cursor.grants or account.granted or context.poller.ending.ledger.latest):
+        if not (cursor.grants or account.granted or ending_of(context.poller).ledger.latest):
             # An attempt that has trained nothing does not fix the job's epochs.
             cursor = replace(cursor, goal=self._goal(source, cursor.start or 0))
 
@@ -232,7 +236,7 @@ class ShardCoordinator:
         live = max(len(context.poller.roster.present), 1)
         wanted = 0 if is_released else account.wanted(now, self._usual_seconds(), live)
         if grant_queue.take_overs and not claims.free(cursor, done):
-            trained = union(context.poller.ending.ledger.anywhere(source.name) + kept)
+            trained = union(ending_of(context.poller).ledger.anywhere(source.name) + kept)
             cursor = claims.relieve(cursor, trained, self._worth_taking(account, now))
         least = max(grant_queue.reached, account.highest) if grant_queue.is_forward_only else 0
         lost = account.held if account.others else ()
@@ -252,16 +256,16 @@ class ShardCoordinator:
                 await account.chain.sweep(cursor, self._fork_rounds())
         return is_written
 
-    def _new_cursor(self, source: Source) -> Cursor:
+    def _new_cursor(self, source: GrantSource) -> Cursor:
         cycle = 1 if source.epoch is None else EPOCH_CYCLE
         first = random_epoch(source.length * cycle, self._random) if source.length else 0
         first += (source.epoch or 0) * source.pass_positions
         start = first + source.start
         return Cursor(start, start=start, goal=self._goal(source, first))
 
-    def _goal(self, source: Source, first: int) -> Goal | None:
+    def _goal(self, source: GrantSource, first: int) -> Goal | None:
         """Return the goal of data that begins at ``first``, if all of its epochs lie ahead."""
-        ledger = self._context.poller.ending.ledger
+        ledger = ending_of(self._context.poller).ledger
         is_fresh = bool(ledger.goals) or ledger.latest is None
         has_goal = source.job_positions and is_fresh and not source.start and ledger.total
         if not has_goal:
@@ -271,7 +275,7 @@ class ShardCoordinator:
 
     def _done(self, account: Account, kept: Spans) -> Spans:
         """Return the positions that every fragment holds."""
-        ledger = self._context.poller.ending.ledger
+        ledger = ending_of(self._context.poller).ledger
         done = ledger.everywhere(account.grant_queue.cursor)
         if ledger.knows_positions:
             return done
@@ -296,7 +300,7 @@ class ShardCoordinator:
     def _with_stop(self, cursor: Cursor, account: Account, done: Spans) -> Cursor:
         """Tell the cursor where the job ends: at its goal, or where its samples are complete."""
         grant_queue = account.grant_queue
-        ledger = self._context.poller.ending.ledger
+        ledger = ending_of(self._context.poller).ledger
         if grant_queue.is_forward_only or ledger.total is None or not ledger.knows_positions:
             return replace(cursor, stop=None)
         if cursor.goal and not (ledger.by_count or self._trail.by_count):
@@ -314,7 +318,7 @@ class ShardCoordinator:
         """Return how many positions a live node must have left for this one to share them."""
         grant_queue = account.grant_queue
         per_second = grant_queue.trained / max(now.seconds - account.opened.seconds, 1e-9)
-        in_time = 2 * per_second * self._shared_state.usual_wait
+        in_time = 2 * per_second * self._job.usual_wait
         return max(round(in_time), 2 * grant_queue.source.per_batch)
 
     def _with_notes(self, cursor: Cursor, grant_queue: GrantQueue) -> Cursor:
@@ -335,7 +339,7 @@ class ShardCoordinator:
         account.others = tuple(one for one in cursor.grants if (one.token, one.loop) != own)
         grant_queue.readers = len(account.others) + 1
         if any(grant.token != self._token for grant in cursor.grants):
-            self._shared_state.shares_data = True
+            self._job.shares_data = True
         grant_queue.goal = cursor.goal
         account.receive(claimed)
         if cursor.stop is None:
@@ -351,7 +355,7 @@ class ShardCoordinator:
             grant_queue.bounds = Bounds(span, spare, is_all_given=not free)
         if source.length:
             passes = account.granted * grant_queue.readers / source.length
-            self._shared_state.passes = max(self._shared_state.passes, passes)
+            self._job.passes = max(self._job.passes, passes)
 
     def _fork_rounds(self) -> list[int]:
         """Return the rounds for which a copy of the cursor is kept, so that forks can resume.
@@ -360,8 +364,13 @@ class ShardCoordinator:
         """
         last = self._context.poller.next_round - 1
         latest = self._context.poller.commit_log.latest
-        best = [latest.best.round] if latest and latest.best else []
-        return [-1, *self._context.run.kept_rounds(last), *best, last - 2 * self._fragments]
+        best = [found.round] if (found := best_of(latest)) else []
+        return [
+            -1,
+            *ConfiguredRun.of(self._context.run).kept_rounds(last),
+            *best,
+            last - 2 * self._fragments,
+        ]
 
     async def _abandoned(self, cursor: Cursor, account: Account) -> list[Grant]:
         """Return the grants of nodes that are gone.

@@ -13,7 +13,7 @@ from gradientmail.features.sharding.assignments import Bookmark, numbered_as
 from gradientmail.features.sharding.contents import digest
 from gradientmail.features.sharding.example_values import read_example
 from gradientmail.features.sharding.generators import RandomScope, generators_of, global_generators
-from gradientmail.features.sharding.grant_queue import Source
+from gradientmail.features.sharding.grant_queue import GrantSource
 from gradientmail.features.sharding.loader_shard import LoaderShard, ShardOptions
 from gradientmail.features.sharding.pairs import BY_NUMBER, Pairing
 from gradientmail.features.sharding.parts import length_of, parts_of
@@ -112,7 +112,7 @@ class StreamShard(LoaderShard):
                 self._passes.follow(joined.assignments)
             return joined
         size = self._shape.batch_positions
-        source = Source(
+        source = GrantSource(
             cursor.name,
             length=None,
             per_batch=reader.accumulation * size,

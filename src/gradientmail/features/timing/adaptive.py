@@ -6,8 +6,9 @@ from statistics import median_low
 from typing import override
 
 from gradientmail.core.exchange.node_ids import is_merger
-from gradientmail.core.exchange.records import Period
-from gradientmail.features.timing.controller import LONGEST_SECONDS, capacity_of
+from gradientmail.core.syncer.waits import LONGEST_SECONDS
+from gradientmail.features.timing.controller import capacity_of
+from gradientmail.features.timing.fields import Period
 from gradientmail.features.timing.period import BY_SIZE, STEADY, Limit, approach
 from gradientmail.features.timing.policy import NextRounds, RoundReview, SinceSnapshot, TimingPolicy
 

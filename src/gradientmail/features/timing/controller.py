@@ -8,23 +8,20 @@ still writes its snapshot's record, so that the aggregator learns how much time 
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from statistics import fmean
 
 from gradientmail.core.exchange.node_ids import is_merger
-from gradientmail.core.exchange.records import RoundRecord, SnapshotRecord
-from gradientmail.core.syncer.waits import RoundDurations
+from gradientmail.core.syncer.waits import LONGEST_SECONDS, RoundDurations, mean_step
 from gradientmail.features.timing import period
+from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
 from gradientmail.features.timing.period import Capacity
 from gradientmail.features.timing.policy import NextRounds, RoundReview, TimingPolicy
 
 MISSES = 2
 """A learner that is silent for this many rounds is no longer awaited. The period still allows for
 its link, or it could never catch up."""
-LONGEST_SECONDS = 86_400.0
-"""No node's report lengthens a period beyond this many seconds."""
 
 
-def capacity_of(record: SnapshotRecord) -> Capacity:
+def capacity_of(record: TimedSnapshot) -> Capacity:
     """Return the speeds that a snapshot reports. An unmeasured downlink equals the uplink."""
     return Capacity(
         uplink=record.uplink or math.inf,
@@ -37,13 +34,6 @@ def capacity_of(record: SnapshotRecord) -> Capacity:
     )
 
 
-def mean_step(records: Iterable[SnapshotRecord]) -> float | None:
-    """The mean seconds per step of the snapshots that report a plausible time."""
-    reported = (record.step_seconds for record in records)
-    known = [seconds for seconds in reported if seconds and seconds <= LONGEST_SECONDS]
-    return fmean(known) if known else None
-
-
 class PeriodController:
     """The aggregator's choice of the sync interval (period), and of the nodes that rounds wait for.
 
@@ -51,7 +41,7 @@ class PeriodController:
     """
 
     def __init__(
-        self, policy: TimingPolicy, aggregator: str, last: RoundRecord | None, *, is_billed: bool
+        self, policy: TimingPolicy, aggregator: str, last: TimedRound | None, *, is_billed: bool
     ) -> None:
         """``last`` is the newest record before this aggregator's term.
 
@@ -61,7 +51,7 @@ class PeriodController:
         self._policy = policy
         self._aggregator = aggregator
         self._is_billed = is_billed
-        self._reports: dict[str, SnapshotRecord] = {}
+        self._reports: dict[str, TimedSnapshot] = {}
         self._misses = Counter[str]()
         """For each live learner, the number of consecutive rounds without a report from it."""
         self._too_slow = set(last.period.too_slow if last and last.period else ())
@@ -73,10 +63,10 @@ class PeriodController:
 
     def next_rounds(
         self,
-        previous: RoundRecord | None,
+        previous: TimedRound | None,
         *,
-        accepted: Mapping[str, SnapshotRecord],
-        late: Iterable[SnapshotRecord],
+        accepted: Mapping[str, TimedSnapshot],
+        late: Iterable[TimedSnapshot],
         live: Collection[str],
         own_capacity: Capacity,
         durations: RoundDurations,
@@ -121,7 +111,7 @@ class PeriodController:
         )
         return policy.next_rounds(review)
 
-    def _note_reports(self, heard: Mapping[str, SnapshotRecord], live: Collection[str]) -> None:
+    def _note_reports(self, heard: Mapping[str, TimedSnapshot], live: Collection[str]) -> None:
         self._reports = {
             learner: report for learner, report in self._reports.items() if learner in live
         }
@@ -145,7 +135,7 @@ class PeriodController:
         return None if schedule.is_open and all_keep_up else schedule.sync_every
 
 
-def _real_steps(record: RoundRecord | None) -> int:
+def _real_steps(record: TimedRound | None) -> int:
     """The steps that the run had made at a round. The record's ``step`` may be ahead of them."""
     if record is None:
         return 0

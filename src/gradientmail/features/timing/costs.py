@@ -1,14 +1,16 @@
 """Predicts a run's traffic, sync interval (period) and bill from its tensors and options alone."""
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from gradientmail.core.algorithm.merge_rules import Spectral
 from gradientmail.core.algorithm.precision import QUANTIZED
-from gradientmail.core.syncer.waits import STRETCH
+from gradientmail.core.run import Fragment
+from gradientmail.features.merging.rules import Spectral
 from gradientmail.features.options.diloco import DiLoCo, shortest_period
 from gradientmail.features.timing import period
 from gradientmail.features.timing.period import Capacity, Limit, Traffic
+from gradientmail.features.timing.policy import STRETCH
 from gradientmail.utils.schema import Schema
 
 GB = 1e9
@@ -143,3 +145,18 @@ SOFT_DELETE_SECONDS = 7 * 86_400
 def soft_delete_dollars(bytes_per_second: float, price: float = 0.023) -> str:
     """The monthly bill for deleting at this rate, at ``price`` per GB and month."""
     return f"${bytes_per_second * SOFT_DELETE_SECONDS / 1e9 * price:,.2f}"
+
+
+def costs_of(fragments: Sequence[Fragment], algorithm: DiLoCo) -> Costs:
+    """The costs of a run with these fragments."""
+    parts = (
+        Sizes(
+            specs=fragment.specs,
+            theta=fragment.theta.nbytes,
+            delta=fragment.delta.nbytes,
+            update=fragment.update.nbytes if fragment.update else 0,
+            outer=fragment.outer.nbytes,
+        )
+        for fragment in fragments
+    )
+    return Costs(tuple(parts), algorithm)

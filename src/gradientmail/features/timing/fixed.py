@@ -4,10 +4,16 @@ import math
 from dataclasses import dataclass
 from typing import override
 
-from gradientmail.core.exchange.records import Period
-from gradientmail.core.syncer import waits
+from gradientmail.core.syncer.waits import RoundDurations, grace
+from gradientmail.features.timing.fields import Period, TimedSnapshot
 from gradientmail.features.timing.period import ROUND_POLLS
-from gradientmail.features.timing.policy import NextRounds, RoundReview, SinceSnapshot, TimingPolicy
+from gradientmail.features.timing.policy import (
+    STRETCH,
+    NextRounds,
+    RoundReview,
+    SinceSnapshot,
+    TimingPolicy,
+)
 
 DELAYS_A_PERIOD = 2
 """During warmup, a period lasts at least this multiple of the commit delay.
@@ -32,7 +38,7 @@ class FixedPolicy(TimingPolicy):
     """Whether a round stays open beyond its grace for a learner whose transfers are slow."""
 
     weighs_costs = False
-    stretch = waits.STRETCH
+    stretch = STRETCH
     # the published implementation reports no missed rounds in a run with a fixed period
     drops_silent_learners = False
 
@@ -61,10 +67,17 @@ class FixedPolicy(TimingPolicy):
         slow_links = tuple(
             learner
             for learner in review.counted
-            if waits.is_link_slow(review.durations, review.reports[learner], largest_delta)
+            if is_link_slow(review.durations, review.reports[learner], largest_delta)
         )
         return NextRounds(
             step=self.schedule.due_step(review.round),
             step_seconds=review.step_seconds,
             awaited=slow_links if self.awaits_slow_links else (),
         )
+
+
+def is_link_slow(durations: RoundDurations, report: TimedSnapshot, delta_bytes: float) -> bool:
+    """Whether the usual grace may be too short for a learner, because of its transfers."""
+    upload = report.upload_seconds or delta_bytes / (report.uplink or math.inf)
+    seconds = max(upload, delta_bytes / (report.downlink or math.inf))
+    return seconds > max(report.step_seconds or 0.0, grace(durations, patient=False) / 2)

@@ -6,12 +6,17 @@ A policy is stateless, so both threads of a node use the same one. Times are in 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple, override
 
-from gradientmail.core.algorithm.schedule import Schedule
-from gradientmail.core.exchange.records import Period, RoundRecord, SnapshotRecord
+from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.syncer.waits import RoundDurations
+from gradientmail.core.timing import Timing
+from gradientmail.features.options.schedule import FlexibleSchedule
+from gradientmail.features.timing.fields import Period, TimedRound, TimedSnapshot
 from gradientmail.features.timing.period import PeriodChoice, Traffic
+
+STRETCH = 4
+"""For a learner with a slow link, a round stays open up to this multiple of its usual gap."""
 
 
 class SinceSnapshot(NamedTuple):
@@ -35,12 +40,12 @@ class RoundReview:
     """What the aggregator knows of the round it commits, for ``TimingPolicy.next_rounds``."""
 
     round: int
-    previous: RoundRecord | None
+    previous: TimedRound | None
     aggregator: str
     steps_before: int
     """The steps that the run had really made at the previous round."""
-    accepted: Mapping[str, SnapshotRecord]
-    reports: Mapping[str, SnapshotRecord]
+    accepted: Mapping[str, TimedSnapshot]
+    reports: Mapping[str, TimedSnapshot]
     """The newest snapshot of each live learner, whether it has reached its round or not."""
     choice: PeriodChoice
     counted: tuple[str, ...]
@@ -60,10 +65,10 @@ class NextRounds(NamedTuple):
 
 
 @dataclass(frozen=True)
-class TimingPolicy(ABC):
+class TimingPolicy(Timing, ABC):
     """Decides how far apart a run's rounds are: by a fixed sync interval, or an adaptive one."""
 
-    schedule: Schedule
+    schedule: FlexibleSchedule
     traffic: Traffic
     sums: bool = field(default=False, kw_only=True)
     """Whether the run merges by ``Sum``, which needs fewer periods."""
@@ -74,6 +79,37 @@ class TimingPolicy(ABC):
     """No round waits for a learner that needs over this multiple of the fastest one's period."""
     drops_silent_learners: ClassVar[bool]
     """Whether rounds stop waiting for a live learner that has missed a few of them."""
+
+    @override
+    def gap_after(self, latest: RoundRecord | None, step_seconds: float) -> int:
+        return self.expected_gap(
+            latest.round + 1 if latest else 0, _period_of(latest), step_seconds
+        )
+
+    @override
+    def awaited(self, latest: RoundRecord | None) -> set[str]:
+        if latest is None:
+            return set()
+        parts = latest.participants if _period_of(latest) else ()
+        return {*TimedRound.of(latest).awaited, *(part.learner for part in parts)}
+
+    @override
+    def stretch_after(
+        self, latest: RoundRecord | None, *, gap: int, step: float, poll: float
+    ) -> float:
+        if period := _period_of(latest):
+            return period.wait + 3 * poll + 2 * step
+        return STRETCH * gap * step if self.awaited(latest) else 0.0
+
+    @override
+    def has_bursts(self, latest: RoundRecord | None) -> bool:
+        period = _period_of(latest)
+        return period is not None and period.bursts > 0
+
+    @override
+    def is_link_bound(self, latest: RoundRecord | None) -> bool:
+        period = _period_of(latest)
+        return period is not None and 2 * period.sized > period.even
 
     @abstractmethod
     def gap_seconds(self, period: Period, round_number: int) -> float:
@@ -94,3 +130,7 @@ class TimingPolicy(ABC):
     @abstractmethod
     def next_rounds(self, review: RoundReview) -> NextRounds:
         """Decide the timing that the aggregator writes into the round's record."""
+
+
+def _period_of(record: RoundRecord | None) -> Period | None:
+    return TimedRound.of(record).period if record else None

@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Mapping
 
 from gradientmail.core.exchange.node_ids import is_merger
-from gradientmail.core.exchange.records import RoundRecord, SnapshotRecord
 from gradientmail.core.syncer.polling.roster import Roster
 from gradientmail.features.options.diloco import shortest_period
+from gradientmail.features.options.run import ConfiguredRun
 from gradientmail.features.timing import period
 from gradientmail.features.timing.controller import capacity_of
-from gradientmail.node.run import Run
+from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
 
 QUICKER = 1.5
 """A successor's link must close rounds this many times as fast as the aggregator's."""
@@ -33,11 +33,19 @@ class Succession:
     """
 
     def __init__(
-        self, run: Run, own: str, roster: Roster, predecessor: str = "", *, is_remote: bool = False
+        self,
+        run: ConfiguredRun,
+        traffic: period.Traffic,
+        own: str,
+        roster: Roster,
+        predecessor: str = "",
+        *,
+        is_remote: bool = False,
     ) -> None:
         """``predecessor`` has handed the role to this node. ``is_remote`` is as in ``Settings``."""
         self._is_remote = is_remote
         self._run = run
+        self._traffic = traffic
         self._own = own
         self._roster = roster
         self._outpaced = predecessor
@@ -48,7 +56,7 @@ class Succession:
         """By learner, the consecutive rounds in which its link was clearly faster."""
 
     def choose(
-        self, record: RoundRecord, snapshots: Mapping[str, SnapshotRecord], own: period.Capacity
+        self, record: TimedRound, snapshots: Mapping[str, TimedSnapshot], own: period.Capacity
     ) -> str | None:
         """The node that should close the round after this node's commit; None for this one."""
         return self._live_merger() or self._quicker_learner(record, snapshots, own)
@@ -64,14 +72,14 @@ class Succession:
         return None
 
     def _quicker_learner(
-        self, record: RoundRecord, snapshots: Mapping[str, SnapshotRecord], own: period.Capacity
+        self, record: TimedRound, snapshots: Mapping[str, TimedSnapshot], own: period.Capacity
     ) -> str | None:
         """Return the learner with the fastest link, if a change of aggregator is worthwhile."""
 
         def period_as_aggregator(node: str, link: period.Capacity) -> float:
             link = period.Capacity(link.uplink, link.downlink)
             trains = not is_merger(node)
-            limits = period.limits(self._run.traffic, link, trains=trains, merges=len(snapshots))
+            limits = period.limits(self._traffic, link, trains=trains, merges=len(snapshots))
             return max(limits).seconds
 
         own_period = period_as_aggregator(self._own, own)

@@ -10,14 +10,14 @@ from typing import Any
 
 import torch.distributed as dist
 
-from gradientmail.core.exchange.exchange import Exchange
-from gradientmail.core.exchange.records import Best
 from gradientmail.core.syncer.polling.commit_log import CommitLog
 from gradientmail.errors import GradientMailError
 from gradientmail.events import CheckpointCaution
 from gradientmail.features.metrics.best import best_after, better, recent_offers
 from gradientmail.features.metrics.evaluations import EvaluationLog
+from gradientmail.features.metrics.fields import Best
 from gradientmail.integrations.common.trainer_session import TrainerSession
+from gradientmail.node.records import Exchange
 from gradientmail.node.run import Run, read_run
 from gradientmail.session import lookup
 from gradientmail.session.align import align_to

@@ -9,12 +9,12 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.errors import GradientMailError
 from gradientmail.features.admission.admission import LATE
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.browsing import Subfolder, url_below
 from gradientmail.mailbox.urls import path_of
+from gradientmail.node.records import Exchange
 from gradientmail.session.lateness import is_unfinished, sees_unfinished
 
 _begun = Counter[str]()

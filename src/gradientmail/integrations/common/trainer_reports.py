@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from gradientmail.core.exchange.records import MOST_METRICS, is_metric
 from gradientmail.events import Event, TrainingProgress
 from gradientmail.events.reporting import is_printing, logger
 from gradientmail.events.terminal import write_line
+from gradientmail.features.metrics.fields import MOST_METRICS, is_metric
 from gradientmail.session.session import Session
 
 

@@ -26,6 +26,7 @@ from gradientmail.features.admission.admission import Statement
 from gradientmail.features.admission.comparison import ROUNDING
 from gradientmail.features.admission.jobs import Job, Settings
 from gradientmail.features.departures.causes import SIGNAL_STATUS, UNFINISHED_STATUS
+from gradientmail.features.job.stop_reasons import StopReason
 from gradientmail.features.sharding.fingerprint import fingerprints_of
 from gradientmail.features.sharding.loader_shard import LoaderShard
 from gradientmail.integrations.common.advice import Advice
@@ -37,7 +38,6 @@ from gradientmail.integrations.common.own_limit import fail_at_own_limit, tell_o
 from gradientmail.integrations.common.planned_session import PlannedSession, statement_of
 from gradientmail.integrations.common.trainer_reports import pass_evaluation, show_progress
 from gradientmail.integrations.common.weights import WeightSample
-from gradientmail.node.states import StopReason
 from gradientmail.session.job.checks import warn_if_short
 from gradientmail.session.job.plan import JobPlan
 from gradientmail.session.job.progress import JobProgress

@@ -5,9 +5,9 @@ from typing import Any
 
 import torch
 
-from gradientmail.core.exchange.records import Best, is_metric
 from gradientmail.errors import GradientMailError
 from gradientmail.events.reporting import inform
+from gradientmail.features.metrics.fields import Best, is_metric
 from gradientmail.integrations.common.best import find_best, load_round, settle, warn
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.lightning_trainer import internals

@@ -4,8 +4,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from gradientmail.core.exchange.records import Best
 from gradientmail.events.reporting import inform
+from gradientmail.features.metrics.fields import Best
 from gradientmail.integrations.common.best import Candidate, find_best, load_round, settle, warn
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.integrations.transformers import internals

@@ -9,12 +9,12 @@ import torch
 from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
-from gradientmail.core.exchange import layout
 from gradientmail.events import CheckpointCaution
 from gradientmail.events.base import shown_bytes
 from gradientmail.events.reporting import inform
 from gradientmail.events.spelling import as_user_writes
 from gradientmail.features.model_state import model_files
+from gradientmail.features.model_state.keys import MODEL_FILES
 from gradientmail.integrations.common.trainer_session import TrainerSession
 from gradientmail.session.lookup import read_run
 
@@ -28,12 +28,12 @@ def store_model_files(trainer: Any, trainer_session: TrainerSession) -> None:
     session = trainer_session.session
     try:
         if session is not None and session.has_described:  # a fork has its parent's files
-            read_run(mailbox, lambda exchange: exchange.delete([layout.MODEL_FILES]))
-        elif read_run(mailbox, lambda exchange: exchange.mailbox.list(layout.MODEL_FILES)):
+            read_run(mailbox, lambda exchange: exchange.delete([MODEL_FILES]))
+        elif read_run(mailbox, lambda exchange: exchange.mailbox.list(MODEL_FILES)):
             return
         if (data := _packed(trainer, model)) is None:
             return
-        read_run(mailbox, lambda exchange: exchange.mailbox.put_if_absent(layout.MODEL_FILES, data))
+        read_run(mailbox, lambda exchange: exchange.mailbox.put_if_absent(MODEL_FILES, data))
     except Exception as error:  # a model's save_pretrained may raise anything
         detail = f"the run cannot keep the model's configuration and tokenizer ({error})"
         advice = "Export it with --like"

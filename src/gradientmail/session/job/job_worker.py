@@ -5,11 +5,11 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from gradientmail.core.exchange.records import LoopState, Unit
-from gradientmail.core.learner.learner import RunState
 from gradientmail.errors import RunConfigMismatch
 from gradientmail.events import Event
 from gradientmail.features.admission.admission import Statement
+from gradientmail.features.job.fields import LoopState, Unit
+from gradientmail.features.job.state import RunState
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.base import Mailbox
 from gradientmail.mailbox.blocking import BlockingMailbox

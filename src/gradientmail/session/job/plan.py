@@ -3,9 +3,9 @@
 import math
 from dataclasses import dataclass
 
-from gradientmail.core.exchange.records import Unit
-from gradientmail.core.syncer.run_creation import Counting
+from gradientmail.features.job.fields import Unit
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.node.counting import Counting
 
 UNITS = {
     "trainer": "the examples in a trainer's batch size",

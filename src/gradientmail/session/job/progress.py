@@ -3,15 +3,15 @@
 A run may count samples in another unit than a node does, and the *scale* is the ratio of the two. A
 loop over ``Session.epochs`` or ``Session.steps`` picks the scale at which it spans the whole run.
 The trainers of a run share one scale instead, which the first to make a step stores: see
-``exchange/scale.py``.
+``features/job/scale.py``.
 """
 
 import math
 from fractions import Fraction
 from functools import partial
 
-from gradientmail.core.learner.learner import RunState
 from gradientmail.features.job.scale import propose_scale, read_scale
+from gradientmail.features.job.state import RunState
 from gradientmail.session.job.job_worker import JobWorker, JoinResult, ask_store
 from gradientmail.session.job.plan import UNITS, JobPlan
 from gradientmail.upgrade import records as upgrade

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
-from gradientmail.core.exchange.records import LoopState
 from gradientmail.events.reporting import logger
+from gradientmail.features.job.fields import LoopState
 from gradientmail.session.job.progress import JobProgress
 from gradientmail.session.loop.rates import innermost
 

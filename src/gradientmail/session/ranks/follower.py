@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from contextlib import suppress
 
-from gradientmail.core.learner.learner import RunState
 from gradientmail.errors import SessionClosed
+from gradientmail.features.job.state import RunState
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Order, Part
 from gradientmail.session.ranks.rank import CollectiveEnd, CollectiveStart, JointCall, Rank, Skip

@@ -5,8 +5,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from gradientmail.backend.base import Backend, Parameters
-from gradientmail.core.learner.learner import Learner, RunState
 from gradientmail.errors import SessionClosed
+from gradientmail.features.job.state import RunState
+from gradientmail.node.learner import Learner
 from gradientmail.session.ranks.link import Link, portable
 from gradientmail.session.ranks.part import Part
 from gradientmail.session.ranks.rank import CollectiveEnd, CollectiveStart, JointCall, Rank, Skip

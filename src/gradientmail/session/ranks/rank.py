@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-from gradientmail.core.learner.learner import RunState
+from gradientmail.features.job.state import RunState
 from gradientmail.session.ranks.broadcast import StoreBroadcast
 from gradientmail.session.ranks.link import Link
 from gradientmail.session.ranks.part import Part

@@ -8,8 +8,8 @@ from tests.node.syncer.worlds import Archive, World
 from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.node.records import Exchange
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=2)
 

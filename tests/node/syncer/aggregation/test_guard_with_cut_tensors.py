@@ -15,10 +15,9 @@ from tests.sizes import full_size
 
 import gradientmail as gm
 from gradientmail.backend import NumpyBackend
-from gradientmail.core.algorithm.merge import Merge
 from gradientmail.core.algorithm.precision import Encoded
-from gradientmail.core.algorithm.tensor_deltas import Delta
-from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.features.merging.scaled import ScaledDelta, ScaledMerge
+from gradientmail.node.records import RoundRecord
 from gradientmail.utils.clock import at_once
 from gradientmail.utils.schema import TensorSpec
 from gradientmail.utils.slices import slice_of
@@ -126,9 +125,9 @@ def test_a_clipped_slice_counts_like_a_delta_of_the_clipped_length():
             values = np.zeros(spec.shape, np.float32)
             values[row] = length
             tensors = Encoded(lambda _, values=values: memoryview(values.tobytes()), None)
-            deltas.append(Delta(tensors, tensors.squares(backend, [spec]), 1.0, factor))
+            deltas.append(ScaledDelta(tensors, tensors.squares(backend, [spec]), 1.0, factor))
         found = []
-        merge = Merge(gm.Rda(), deltas, backend, take, (), theta={})
+        merge = ScaledMerge(gm.Rda(), deltas, backend, take, (), theta={})
         merge.run([spec], lambda _, terms: found.extend(factor * array for factor, array in terms))
         return sum(found)
 

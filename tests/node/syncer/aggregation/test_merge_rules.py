@@ -15,9 +15,9 @@ from tests.simulator.world import train_together
 from gradientmail import DiLoCo, Spectral, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.commands.runs.learners import Fleet, Rounds, learners_of
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.mailbox.memory import MemoryMailbox
 from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.node.records import RoundRecord
 from gradientmail.verification import verify
 
 FLUSHING = DiLoCo(sync_every=20, fragments=2, flush_on_close=True)

@@ -6,8 +6,8 @@ from tests.node.syncer.worlds import World
 from tests.simulator.virtual_time import run_virtual
 
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.features.options.diloco import DiLoCo
+from gradientmail.node.records import Exchange
 
 
 def test_a_new_closer_commits_while_it_lists_old_rounds(monkeypatch):

@@ -24,10 +24,10 @@ from tests.simulator.world import train_together
 from gradientmail import DiLoCo, GradientMailError, events
 from gradientmail.backend import NumpyBackend
 from gradientmail.core.exchange import layout
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.core.running_node import Executors
 from gradientmail.mailbox.wrapped import WrappedMailbox
 from gradientmail.node.dedicated_aggregator import DedicatedAggregator
-from gradientmail.node.running_node import Executors
+from gradientmail.node.settings import Settings
 from gradientmail.utils.clock import inline
 from gradientmail.verification import verify
 

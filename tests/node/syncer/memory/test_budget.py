@@ -14,9 +14,10 @@ import gradientmail as gm
 from gradientmail import events
 from gradientmail.commands import main
 from gradientmail.core.syncer import run_discovery
+from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.scratch import budget
 from gradientmail.features.scratch.machine import available_memory
-from gradientmail.node.run import costs_of, cut_into_fragments
+from gradientmail.features.timing.costs import costs_of
 from gradientmail.utils.buffers import BufferPool
 from gradientmail.utils.schema import TensorSpec
 

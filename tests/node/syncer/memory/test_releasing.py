@@ -21,20 +21,23 @@ from gradientmail.backend.numpy.backend import NumpyBackend
 from gradientmail.backend.torch.backend import TorchBackend
 from gradientmail.core.algorithm.precision import encode_tensors
 from gradientmail.core.exchange import layout
-from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.payload_cache import PayloadCache
-from gradientmail.core.exchange.records import Manifest, Ref, SnapshotRecord
+from gradientmail.core.exchange.records import Ref
 from gradientmail.core.exchange.sealing import Payload, PayloadBuffer
+from gradientmail.core.run import arrays_over
 from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.aggregation.round_record import participants_of
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.memory import Memory
 from gradientmail.core.syncer.polling.commit_log import CommitLog
-from gradientmail.core.syncer.settings import Settings
+from gradientmail.features.options.run import cut_into_fragments
 from gradientmail.features.recipes import base as recipes
 from gradientmail.features.scratch.folder import Scratch
 from gradientmail.features.scratch.mapped_files import MappedFiles
 from gradientmail.mailbox.wrapped import Call, WrappedMailbox
-from gradientmail.node.run import arrays_over, cut_into_fragments, read_run
+from gradientmail.node.records import Exchange, Manifest, SnapshotRecord
+from gradientmail.node.run import read_run
+from gradientmail.node.settings import Settings
 from gradientmail.utils.buffers import HOST, BufferPool
 from gradientmail.utils.clock import MonotonicClock, inline
 
@@ -146,7 +149,9 @@ class Round:
     def merged(self) -> float:
         """The value that all elements of the merge have."""
         out = np.zeros(SHAPE, np.float32)
-        parts = ((x, self.collector.payloads[x.learner]) for x in self.collector.participants())
+        parts = (
+            (x, self.collector.payloads[x.learner]) for x in participants_of(self.collector, ())
+        )
         first = recipes.Round(0, (), recipes.Choice())
         merge = self.run.merge(BACKEND, parts, HOST.take, first, theta={})
         merge.run(self.fragment.specs, lambda _, delta: BACKEND.combine(delta, out))
@@ -285,7 +290,6 @@ def test_the_memory_of_a_round_does_not_grow_with_its_contributions(
             payload = await round_.stored(f"n{number}", value)
             round_.payloads.forget(payload)  # another node has stored it
             await round_.take(f"n{number}", payload)
-        await round_.collector.settle()
         assert round_.merged() == pytest.approx(sum(values) / contributions)
         return pool._most
 

@@ -6,11 +6,11 @@ import pytest
 from tests.node.syncer.worlds import World, happened
 from tests.simulator.virtual_time import run_virtual
 
-from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.errors import LearnerReplaced, MailboxRefused, ProtocolError
 from gradientmail.events import MailboxCaution, TaskFailed
 from gradientmail.features.options.diloco import DiLoCo
 from gradientmail.mailbox.wrapped import WrappedMailbox
+from gradientmail.node.records import RoundRecord
 
 
 async def wipe(world) -> None:

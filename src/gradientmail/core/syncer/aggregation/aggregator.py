@@ -2,8 +2,7 @@
 
 It imports no framework: the backend handles tensors, the ``Exchange`` reads and writes the mailbox,
 and the ``RunPoller`` polls it. Any node can take over after any commit, because the aggregator's
-whole state is also in the mailbox. The exception is the outer optimizer's state, which incremental
-commits do not store.
+whole state is also in the mailbox.
 
 An aggregator's *term* is the rounds that one node commits in a row, and its work between them.
 """
@@ -19,10 +18,9 @@ from gradientmail.core.syncer.aggregation.sweeper import Sweeper
 from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.own_deltas import OwnDeltas
+from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.core.syncer.round import Commit, RoundParts
-from gradientmail.features.timing.controller import PeriodController
-from gradientmail.features.timing.succession import Succession
 from gradientmail.utils.clock import Flag
 
 
@@ -38,6 +36,7 @@ class AggregatorParts(NamedTuple):
     outer_state: OuterStateCache
     sweeper: Sweeper
     commits: Commits
+    plugins: Plugins
     stopping: Flag
     first_round: int
     """The round that was open when this node joined."""
@@ -55,28 +54,23 @@ class AggregatorTerm:
         self._poller = context.poller
         self._parts = parts
         self.claim = claim
-        latest = context.poller.commit_log.latest
-        predecessor = latest.merger if latest and claim.attempt == 1 else ""
-        self._succession = Succession(
-            context.run,
-            context.learner,
-            context.poller.roster,
-            predecessor,
-            is_remote=context.settings.is_remote,
-        )
-        controller = PeriodController(
-            context.run.timing, context.learner, latest, is_billed=bool(context.settings.is_billed)
-        )
+        self._pacing = parts.plugins.pacing(context, claim)
         waiter = SnapshotWaiter(
             context,
-            controller,
+            self._pacing,
             parts.commits,
             finals_sent=parts.own_deltas.finals_sent,
             stopping=parts.stopping,
             first_round=parts.first_round,
         )
         round_parts = RoundParts(
-            waiter, controller, parts.outer_state, parts.own_deltas, parts.commits, parts.identity
+            waiter,
+            self._pacing,
+            parts.outer_state,
+            parts.own_deltas,
+            parts.commits,
+            parts.identity,
+            parts.plugins,
         )
         self._pipeline = Pipeline(context, round_parts)
         self._handover: tuple[str, CollectedRound] | None = None
@@ -111,7 +105,7 @@ class AggregatorTerm:
         parts = self._parts
         record, theta, collected = commit
         snapshots = collected.collector.accepted
-        successor = self._succession.choose(record, snapshots, self._context.capacity())
+        successor = self._pacing.successor(record, collected.collector)
         if successor is not None:
             parts.commits.yield_uplink()
             self._handover = successor, collected
@@ -145,6 +139,7 @@ class Aggregator:
         context: Context,
         own_deltas: OwnDeltas,
         commits: Commits,
+        plugins: Plugins,
         identity: RunIdentity,
         stopping: Flag,
     ) -> None:
@@ -167,8 +162,9 @@ class Aggregator:
             own_deltas=own_deltas,
             identity=identity,
             outer_state=OuterStateCache(context, is_stored=commits.stores_outer),
-            sweeper=Sweeper(context, identity),
+            sweeper=Sweeper(context, identity, plugins),
             commits=commits,
+            plugins=plugins,
             stopping=self._stopping,
             first_round=context.poller.next_round,
         )

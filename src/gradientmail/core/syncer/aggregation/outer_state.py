@@ -11,11 +11,11 @@ from gradientmail.core.exchange.exchange import REPAIR
 from gradientmail.core.exchange.payload import CACHE_LINE
 from gradientmail.core.exchange.records import RoundRecord
 from gradientmail.core.exchange.sealing import Payload
+from gradientmail.core.run import Fragment, payload_arrays
 from gradientmail.core.syncer.context import Context
 from gradientmail.errors import PayloadCorrupt
 from gradientmail.events import MomentumLost, MomentumReset
 from gradientmail.mailbox.download import Download
-from gradientmail.node.run import Fragment, payload_arrays
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,9 +22,8 @@ from gradientmail.utils.daemon_calls import all_ended
 def _pays_to_prefetch(context: Context, round_number: int) -> bool:
     """Whether deltas are small enough to hold, and transfers or merges nearly limit the period."""
     latest = context.poller.commit_log.latest
-    period = latest.period if latest else None
     fragment = context.run.fragments[context.run.schedule.fragment(round_number)]
-    return fragment.is_quantized and period is not None and 2 * period.sized > period.even
+    return fragment.is_quantized and context.run.timing.is_link_bound(latest)
 
 
 async def _download_deltas(context: Context, round_number: int) -> list[Payload | None]:

@@ -1,6 +1,6 @@
 """Waits for a round's snapshots: first for a quorum, then a grace period for stragglers.
 
-``PeriodController`` says which nodes are worth waiting for, and ``timing.waits`` for how long.
+The ``Pacing`` says which nodes are worth waiting for, and ``waits.py`` for how long.
 """
 
 from enum import Enum, auto
@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.aggregation.pacing import Pacing
 from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.facts import QuorumLacking
-from gradientmail.features.timing.controller import PeriodController, mean_step
 from gradientmail.utils.clock import Flag, wait_any, wait_or_sleep
 from gradientmail.utils.daemon_calls import all_ended
 
@@ -74,7 +74,7 @@ class SnapshotWaiter:
     def __init__(
         self,
         context: Context,
-        controller: PeriodController,
+        pacing: Pacing,
         commits: Commits,
         *,
         finals_sent: Flag,
@@ -84,7 +84,7 @@ class SnapshotWaiter:
         """``first_round`` is the round that was open when this node joined."""
         self._context = context
         self._poller = context.poller
-        self._controller = controller
+        self._pacing = pacing
         self._commits = commits
         self._stopping = stopping
         self._first_round = first_round
@@ -149,14 +149,13 @@ class SnapshotWaiter:
         )
 
     async def _finish(self, collector: Collector, *, everyone: bool) -> None:
-        """Fetch remaining snapshots, unless ``everyone`` has reported, and end the collection."""
+        """Fetch remaining snapshots, unless ``everyone`` has reported."""
         if not everyone:  # a poll requests only some of the snapshots
             await self._poller.snapshots.ask_for_all(collector.round)
             await collector.take_new()
-        await collector.settle()
 
     def _tell_what_lacks(self, collector: Collector) -> None:
-        durations = self._context.measurements.slowest(mean_step(collector.accepted.values()))
+        durations = self._context.measurements.slowest(waits.mean_step(collector.accepted.values()))
         live = self._poller.roster.live
         accepted = collector.accepted.keys()
         rejected = collector.rejected.keys()
@@ -198,7 +197,7 @@ class SnapshotWaiter:
 
     def _missing(self, collector: Collector) -> set[str]:
         """Return the learners that are worth waiting for and have not reported."""
-        return self._controller.expected(self._training(collector) - collector.reported)
+        return self._pacing.expected(self._training(collector) - collector.reported)
 
     def _grace(self, collector: Collector) -> float:
         round_number = collector.round
@@ -206,12 +205,16 @@ class SnapshotWaiter:
         accepted = collector.accepted
         is_new = self._is_new(round_number)
         history = self._poller.commit_log.history
+        last = [history[past] for past in (round_number - 1, round_number - 2) if past in history]
         # With these two options, merging every step matters more than speed.
         is_in_step = options.flush_on_close and options.overlap_steps == 0
         return waits.stays_open(
-            self._context.measurements.durations(mean_step(accepted.values()) if is_new else None),
+            self._context.measurements.durations(
+                waits.mean_step(accepted.values()) if is_new else None
+            ),
             self._missing(collector),
-            [history[past] for past in (round_number - 1, round_number - 2) if past in history],
+            last,
+            awaited=self._context.run.timing.awaited(last[0] if last else None),
             is_new=is_new,
             is_ending=is_in_step or any(snapshot.final for snapshot in accepted.values()),
         )

@@ -1,20 +1,23 @@
 """Garbage collection: deletes objects that no node needs, so that only the records accumulate.
 
-``node/syncer/retention.py`` defines what is stale. After each commit, one pass (a sweep) deletes
+``retention.py`` defines what is stale. After each commit, one pass (a sweep) deletes
 the stale keys that the aggregator knows, which needs no listing. A *thorough* pass lists the
 mailbox to find the rest: late snapshots, leftovers of a crash, and the payloads of an aggregator
 that lost a race.
 """
 
 import asyncio
+from collections.abc import Collection
 
 from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.exchange import LISTED_ROUNDS
 from gradientmail.core.exchange.lease import sweep_beats
+from gradientmail.core.exchange.records import SnapshotRecord
 from gradientmail.core.syncer.aggregation.round_record import CollectedRound
 from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.core.syncer.polling.identity import RunIdentity
-from gradientmail.features.history.retention import Retention
+from gradientmail.core.syncer.retention import Retention
 
 RACERS = 4
 """A sweep also deletes this many claims on the previous round, without listing them first."""
@@ -26,7 +29,8 @@ class Sweeper:
     It runs while the aggregator works on the next round. Used on the background thread.
     """
 
-    def __init__(self, context: Context, identity: RunIdentity) -> None:
+    def __init__(self, context: Context, identity: RunIdentity, plugins: Plugins) -> None:
+        self._plugins = plugins
         self._identity = identity
         self._context = context
         self._fragments = len(context.run.fragments)
@@ -79,8 +83,10 @@ class Sweeper:
         if (is_due or context.poller.snapshots.were_late) and not self._is_catching_up():
             context.poller.snapshots.were_late = False
             await self._sweep_thoroughly(round_number)
-        elif any(one.final and one.state for one in collected.collector.accepted.values()):
-            await self._sweep_states(Retention(context.run, round_number, context.record))
+        else:
+            await self._sweep_attachments(
+                self._retention(round_number), collected.collector.accepted.values()
+            )
         if beats := context.poller.roster.silent_beats():
             await sweep_beats(context.exchange.mailbox, beats)
             await context.poller.refresh_leases()
@@ -101,7 +107,7 @@ class Sweeper:
             keys += [
                 layout.claim_key(round_number - 1, attempt) for attempt in range(1, RACERS + 1)
             ]
-        retention = Retention(self._context.run, round_number, self._context.record)
+        retention = self._retention(round_number)
         return [*await retention.stale(keys), *await retention.expired()]
 
     async def _sweep_thoroughly(self, round_number: int) -> None:
@@ -114,18 +120,18 @@ class Sweeper:
             return
         since = (self._listed or 0) - 2 * self._fragments - LISTED_ROUNDS
         blobs = (layout.BLOBS_ROUNDS, layout.BLOBS_SNAPSHOTS) if since > 0 else (layout.BLOBS,)
-        retention = Retention(context.run, round_number, context.record)
+        retention = self._retention(round_number)
         for prefix in (layout.SNAPSHOTS, *blobs, layout.CLAIMS):
             keys = await exchange.keys(prefix, since)
             await exchange.delete(await retention.stale(keys))
-        await self._sweep_states(retention)
+        await self._sweep_attachments(retention, None)
         self._listed = round_number
 
-    async def _sweep_states(self, retention: Retention) -> None:
-        """Delete the replaced versions of the model's state, and the offers that have lost."""
-        exchange = self._context.exchange
-        latest = self._context.poller.commit_log.latest
-        if latest is not None and latest.state is not None:
-            await exchange.delete(
-                await retention.stale_states(await exchange.keys(layout.BLOBS_STATES))
-            )
+    def _retention(self, last: int) -> Retention:
+        return self._plugins.retention(self._context.run, last, self._context.record)
+
+    async def _sweep_attachments(
+        self, retention: Retention, snapshots: Collection[SnapshotRecord] | None
+    ) -> None:
+        for attachment in self._plugins.attachments:
+            await attachment.sweep(retention, snapshots)

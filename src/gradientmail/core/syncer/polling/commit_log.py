@@ -9,7 +9,6 @@ from gradientmail.core.exchange.records import RoundRecord, expect_place
 from gradientmail.errors import ProtocolError
 from gradientmail.mailbox.base import Unreadable
 from gradientmail.mailbox.retrying import optional_reads
-from gradientmail.utils.formats import FORMAT
 
 AT_ONCE = 8
 """A node that catches up reads at most this many records concurrently."""
@@ -93,17 +92,8 @@ class CommitLog:
         It costs one more LIST. Raises ``ProtocolError`` if a fragment's newest record is gone.
         """
         await self.catch_up(listing=True)
-        if error := self.newer_format():
+        if self.latest and (error := self.latest.refusal()):
             raise error
-
-    def newer_format(self) -> ProtocolError | None:
-        """Return the error for a run that a newer version has continued; None for any other."""
-        if self.latest is None or self.latest.format <= FORMAT:
-            return None
-        return ProtocolError(
-            f"a newer version of gradientmail has committed {self.latest.key}, in format "
-            f"{self.latest.format}; upgrade"
-        )
 
     async def catch_up(self, *, listing: bool = False) -> None:
         """Find the newest record, and read the latest record of each fragment.

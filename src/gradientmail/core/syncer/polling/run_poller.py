@@ -1,7 +1,7 @@
 """Polls the mailbox for one node: new records, leases, and the snapshots of open rounds.
 
 The poller requests objects by key where it can, and only when it expects them (``agenda.py``). The
-formulas for its pauses are in ``timing.polls``.
+formulas for its pauses are in ``polls.py``.
 """
 
 import asyncio
@@ -15,22 +15,19 @@ from typing import Literal
 from gradientmail.core.exchange import layout, node_ids
 from gradientmail.core.exchange.exchange import Exchange
 from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.run import Run
 from gradientmail.core.syncer.facts import LeasesRead, Observe, RoundRead
 from gradientmail.core.syncer.failures import Failures
 from gradientmail.core.syncer.polling import polls
 from gradientmail.core.syncer.polling.agenda import Agenda
 from gradientmail.core.syncer.polling.commit_log import CommitLog
+from gradientmail.core.syncer.polling.ending import Lifespan
 from gradientmail.core.syncer.polling.identity import RunIdentity
 from gradientmail.core.syncer.polling.roster import Roster
 from gradientmail.core.syncer.polling.snapshots import ASKED_BY_KEY, SHARE, FoundSnapshots
 from gradientmail.core.syncer.settings import Settings
 from gradientmail.errors import ProtocolError
 from gradientmail.events import Event, RoundSeen
-from gradientmail.features.diagnostics.curves import mean_loss
-from gradientmail.features.job.run_end import RunEnd
-from gradientmail.features.job.stop_requests import StopRequests
-from gradientmail.features.rate_limit.paced_mailbox import Pace, PacedMailbox
-from gradientmail.node.run import Run
 from gradientmail.utils.clock import Clock, Flag, Signal, wait_or_sleep
 
 LISTING_SHARE = 0.1
@@ -48,6 +45,8 @@ class Listeners:
     observe: Observe
     on_leases: Callable[[Sequence[str]], None]
     """Gets the keys of all leases whenever they are listed."""
+    least_poll: Callable[["RunPoller"], float] = lambda _: 0.0
+    """Is asked before each poll for the shortest time between polls that the store allows."""
 
 
 class RunPoller:
@@ -64,15 +63,13 @@ class RunPoller:
         settings: Settings,
         identity: RunIdentity,
         listeners: Listeners,
-        paced: PacedMailbox,
+        make_ending: Callable[[Exchange, Run, CommitLog, Signal], Lifespan] = Lifespan,
     ) -> None:
         self._exchange = exchange
         self._clock = clock
         self._settings = settings
         self._identity = identity
         self._listeners = listeners
-        self._paced = paced
-        self._fragments = len(run.fragments)
         self.changed = Signal()
         """Set whenever a record, a snapshot or a live learner is new, or a learner is gone."""
         self.commit_log = CommitLog(exchange, len(run.fragments), self._on_record)
@@ -80,8 +77,7 @@ class RunPoller:
         self.snapshots = FoundSnapshots(
             exchange, self.commit_log, self.roster, settings.learner, self.changed
         )
-        self.stops = StopRequests(run.algorithm.in_flight)
-        self.ending = RunEnd(exchange, run, self.commit_log, self.changed)
+        self.ending = make_ending(exchange, run, self.commit_log, self.changed)
         self._commits = polls.CommitTimes(settings.shortest_poll, clock.now())
         self._latencies = deque([0.0] * 2, maxlen=polls.TIMED_REQUESTS)
         """The latencies of recent record requests. The zeros offset a slow start in the median."""
@@ -114,6 +110,16 @@ class RunPoller:
     def stands_by(self) -> bool:
         """Whether this node neither publishes nor closes: it was removed, or the run is over."""
         return self.roster.is_out or self.ending.is_over
+
+    @property
+    def is_aggregator(self) -> bool:
+        """Whether this node is closing a round."""
+        return self._sought.get("aggregator") is not None
+
+    @property
+    def round_seconds(self) -> float:
+        """The mean time between the recent commits; 0 until that is known."""
+        return fmean(self._commits.lengths or (0.0,))
 
     @property
     def poll(self) -> float:
@@ -210,14 +216,11 @@ class RunPoller:
             await self.refresh_leases()
 
     def observe_leases(self, keys: Sequence[str]) -> None:
-        """Update the live learners and the requests to stop from a fresh listing of all leases."""
+        """Update the live learners from a fresh listing of all leases."""
         is_first = math.isinf(self._leases_listed_at)
         self._leases_listed_at = self._clock.now()
         self._leases_listed_in = self.next_round
-        self.stops.observe(keys, self.commit_log.latest)
-        if layout.END in keys:
-            self.ending.note_request()
-        self.roster.out = layout.out_among(keys)
+        self.roster.out = self.ending.read_leases(keys)
         self.roster.book.observe(keys, self._leases_listed_at)
         if is_first:
             self.roster.find_left_over(keys, self.commit_log.history.values())
@@ -233,7 +236,7 @@ class RunPoller:
 
     async def run(self, failures: Failures) -> None:
         """Poll until cancelled. If a poll fails, report it and continue."""
-        self.stops.begin(self.commit_log.latest)
+        self.ending.begin()
         while True:
             poke = self._poke.next
             try:
@@ -317,14 +320,8 @@ class RunPoller:
             self._latencies.append(self._clock.now() - now)
 
     def _update_pace(self) -> None:
-        self._paced.pace = Pace(
-            nodes=len(self.roster.live) + len(self.roster.merger_beats()),
-            is_aggregator=self._sought.get("aggregator") is not None,
-            periods=self.next_round // self._fragments,
-            round_seconds=fmean(self._commits.lengths or (0.0,)),
-        )
         for_latency = polls.REQUESTS_A_POLL * median_low(self._latencies)
-        least = max(self._settings.shortest_poll, self._paced.shortest_poll)
+        least = max(self._settings.shortest_poll, self._listeners.least_poll(self))
         self.shortest_poll = max(least, for_latency)
 
     async def _poll_others(self) -> None:
@@ -378,7 +375,7 @@ class RunPoller:
         if not self._is_joining:
             self._commits = self._commits.after_commit(self._clock.now())
             self._listeners.observe(RoundRead(record, self.roster.present, self.roster.out))
-        self.stops.decide(record)
+        self.ending.note_record(record)
         self._poke.set()
         self.changed.set()
 
@@ -392,5 +389,5 @@ def seen(record: RoundRecord) -> RoundSeen:
         learners=tuple(part.learner for part in record.participants),
         rejected=record.rejected,
         cosine=record.cosine,
-        loss=mean_loss([record], most=32),
+        loss=record.loss,
     )

@@ -96,7 +96,7 @@ class FoundSnapshots:
                 late[learner] = listed_round
         for raw in await asyncio.gather(*map(self._exchange.snapshot, late.values(), late)):
             with suppress(ProtocolError):
-                report = SnapshotRecord.from_bytes(raw or b"")
+                report = self._exchange.types.snapshot.from_bytes(raw or b"")
                 self._late[report.learner] = report
         # Set this only after reading them, since it makes garbage collection delete them.
         swept_round = self._commit_log.next_round - 2  # the last commit's deletions may be running

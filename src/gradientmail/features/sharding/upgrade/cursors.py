@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from gradientmail.core.exchange.records import Manifest
+from gradientmail.features.job.fields import JobManifest
 from gradientmail.features.sharding.contents import VALUES, digest, fields_of
 from gradientmail.features.sharding.order import shuffled
 from gradientmail.features.sharding.samplers import Sampling, class_of, plain_sampling
@@ -23,7 +24,7 @@ LENGTH_GROUP = 1024
 
 def may_have_cursors(manifest: Manifest) -> bool:
     """Whether the run may have cursors that its catalog lacks."""
-    return "format" not in manifest.algorithm or manifest.parent is not None
+    return "format" not in manifest.algorithm or JobManifest.of(manifest).parent is not None
 
 
 def name_of_stream(name: str, examples: Sequence[str], turns: object) -> str:

@@ -4,16 +4,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from gradientmail.core.algorithm.merge_rules import Sum
-from gradientmail.features.merging.rate_factor import MEASURED
 from gradientmail.features.options import codec as option_codec
-from gradientmail.features.options.auto import suits_recipe
 from gradientmail.features.options.diloco import DiLoCo, with_warmups
 from gradientmail.features.options.rules import Rules, rules_of
-from gradientmail.features.recipes.base import Recipe
-from gradientmail.features.recipes.classic import Classic
-from gradientmail.features.recipes.fine_tuning import FineTuning
-from gradientmail.features.recipes.pretraining import Pretraining
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +16,6 @@ class ResolvedOptions:
     options: DiLoCo
     """Every option has the run's value, also the warmups and what ``DiLoCo.auto`` left open."""
     rules: Rules
-    recipe: Recipe
     exact_buffers: bool
     """Whether the changes of averaged buffers stay in F32, whatever the run's dtypes."""
 
@@ -43,14 +35,5 @@ def read_options(stored: Mapping[str, Any]) -> ResolvedOptions:
     return ResolvedOptions(
         options=options,
         rules=rules_of(options),
-        recipe=recipe_of(options),
         exact_buffers=option_codec.has_exact_buffers(stored),
     )
-
-
-def recipe_of(options: DiLoCo) -> Recipe:
-    """Return the update rule of a run with these options. Only a recipe measures a gain."""
-    if isinstance(options.merge, Sum):
-        return FineTuning(options) if suits_recipe(options) else Classic(options)
-    is_measured = options.rate_factor == MEASURED
-    return Pretraining(options) if is_measured or suits_recipe(options) else Classic(options)

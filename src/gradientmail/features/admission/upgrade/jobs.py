@@ -8,22 +8,22 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from gradientmail.core.exchange import layout
 from gradientmail.core.exchange.fields import annotated, any_text, mapping, parse
 from gradientmail.core.exchange.records import ROUND_LIMIT, Manifest
 from gradientmail.errors import ProtocolError
 from gradientmail.features.admission.jobs import Job, Revision, early_stop
+from gradientmail.features.admission.keys import JOBS
+from gradientmail.features.admission.upgrade.frozen import frozen_in
 from gradientmail.features.sharding.catalog import Catalog, DataDescription
 from gradientmail.mailbox.base import Mailbox, get_at_most
-from gradientmail.upgrade.frozen import frozen_in
 
 
 async def descriptions(mailbox: Mailbox, manifest: Manifest) -> list[Revision]:
     """Return a description for each job that has joined the run, and at least one."""
     jobs: list[Job] = []
     stops: list[str] = []
-    keys = await mailbox.list(layout.JOBS)
-    for key in (key for key in keys if "/" not in key.removeprefix(layout.JOBS)):
+    keys = await mailbox.list(JOBS)
+    for key in (key for key in keys if "/" not in key.removeprefix(JOBS)):
         with suppress(ProtocolError, AttributeError, TypeError, ValueError):  # it is damaged
             data = await get_at_most(mailbox, key, ROUND_LIMIT)
             members: Any = parse(data or b"{}", key, ROUND_LIMIT)  # that of 0.7.0 is empty

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from gradientmail.backend.fingerprints import END, SKETCH
 from gradientmail.core.exchange.records import Manifest
+from gradientmail.features.options.fields import ModelManifest
 
 HASHED = 4
 """A row of hashes has this many members: the shape, two hashes of values, and one of signs."""
@@ -15,7 +16,7 @@ HASHED = 4
 
 def frozen_in(manifest: Manifest) -> dict[str, tuple[str, ...]]:
     """Return the manifest's hashes as a job's ``frozen``."""
-    entries = dict(manifest.untrained)
+    entries = dict(ModelManifest.of(manifest).untrained)
     return {
         name: ("", value, entries.get(name + END, ""), _signs_of(entries, name))
         for name, value in entries.items()

@@ -8,13 +8,6 @@ from gradientmail.features.sharding.catalog import DataDescription
 from gradientmail.features.sharding.catalog_match import differing_field
 from gradientmail.features.sharding.contents import digest
 
-DATA_ADVICE = (
-    "If the data should be the same, seed its split, sort its lists of files and labels, and use "
-    "the same dataset_num_proc wherever examples are packed. If this node adds data of its own, "
-    'while other nodes go on with the run\'s, give that a name: deal="name".'
-)
-"""The likely causes of a difference in data. Pass it through ``as_user_writes``."""
-
 
 def data_differences(own: Job, run: Job) -> Iterator[tuple[str, str, str]]:
     """Yield what differs, the node's value and the run's, for each data set that both have."""

@@ -1,0 +1,72 @@
+"""Defines which objects of a run are still needed, for both garbage collection and ``verify``.
+
+A round's snapshots and claims are stale once it is committed. Its payloads stay for two versions,
+so that a node that has just read a record still finds them.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+
+from gradientmail.core.exchange import layout
+from gradientmail.core.exchange.records import RoundRecord
+from gradientmail.core.run import Run
+
+type ReadRecord = Callable[[int], Awaitable[RoundRecord | None]]
+"""Returns a round's record; None if it is unreadable."""
+
+
+def round_of(key: str) -> int | None:
+    """Return the round of a snapshot, claim or payload; None for an object that is always kept."""
+    if record := layout.parse_snapshot_key(key) or layout.parse_claim_key(key):
+        return record[0]
+    blob = layout.parse_blob_key(key)
+    return None if blob is None or blob.kind == "init" else blob.index
+
+
+class Retention:
+    """Tells which of a run's objects garbage collection may delete after round ``last``.
+
+    If in doubt, an object is kept.
+    """
+
+    def __init__(self, run: Run, last: int, read: ReadRecord) -> None:
+        """``read`` is called once at most for a round."""
+        self._run = run
+        self._last = last
+        self._read = read
+        self._records: dict[int, RoundRecord | None] = {}
+
+    async def stale(self, keys: Iterable[str]) -> list[str]:
+        """Return the ``keys`` that no node needs any more."""
+        stale = list[str]()
+        payloads = dict[int, list[str]]()
+        for key in keys:
+            round_number = round_of(key)
+            if round_number is None or round_number > self._last:
+                continue
+            if not key.startswith(layout.BLOBS_ROUNDS):
+                stale.append(key)
+            elif round_number + 2 * len(self._run.fragments) <= self._last:
+                payloads.setdefault(round_number, []).append(key)
+        for round_number, round_keys in payloads.items():
+            stale += await self._stale_payloads(round_number, round_keys)
+        return stale
+
+    async def _stale_payloads(self, round_number: int, keys: list[str]) -> list[str]:  # noqa: ARG002
+        """Return the stale ones among the payloads of a round that has two newer versions."""
+        return keys
+
+    async def expired(self) -> list[str]:
+        """The payloads that the commit of round ``last`` has made stale. It needs no listing."""
+        older = self._last - 2 * len(self._run.fragments)
+        record = await self.record(older) if older >= 0 else None
+        return [ref.key for ref in record.payloads] if record else []
+
+    async def whole_rounds(self) -> set[int]:
+        """The rounds whose payloads are kept."""
+        return set(range(self._last + 1)[-2 * len(self._run.fragments) :])
+
+    async def record(self, round_number: int) -> RoundRecord | None:
+        """A round's record; None if it is unreadable."""
+        if round_number not in self._records:
+            self._records[round_number] = await self._read(round_number)
+        return self._records[round_number]

@@ -1,0 +1,1 @@
+"""Reads what earlier releases have stored about a job, in place of its description."""

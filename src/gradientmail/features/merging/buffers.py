@@ -1,0 +1,68 @@
+"""Sets a model's averaged buffers, such as batch norm's statistics, to the nodes' mean."""
+
+from collections.abc import Container
+from dataclasses import dataclass
+from typing import override
+
+from gradientmail.backend.base import Backend
+from gradientmail.core.algorithm.outer import OuterStep, Transition
+from gradientmail.core.algorithm.precision import format_of, theta_is_master
+from gradientmail.utils.schema import TensorSpec
+
+
+class ExactSpec(TensorSpec):
+    """A tensor whose pseudo-gradients and updates stay F32, even if the run quantizes the others.
+
+    Rounding the change of a running variance could make the variance negative.
+    """
+
+    is_exact = True
+
+
+@dataclass(frozen=True)
+class MeanStep(OuterStep):
+    """An outer step whose result is the learners' mean. It needs η = 1 and β = 0."""
+
+    @override
+    def _move(self, backend: Backend, spec: TensorSpec, change: Transition) -> bool:
+        if self._starts_from_theta(spec):
+            return self._mean_step(backend, spec.name, change)
+        return super()._move(backend, spec, change)
+
+    def _starts_from_theta(self, spec: TensorSpec) -> bool:
+        """Whether the step must subtract the delta from the old Θ, and not from the old master.
+
+        Learners measure their deltas from Θ, so their mean is ``Θ − Δ``. The master differs from Θ
+        by a rounding error, which could make a small variance negative. Only a tensor with rounded
+        updates still starts from its master, so that later updates make up for their rounding.
+        """
+        if theta_is_master(spec, self.commit_dtype):
+            return False
+        return self.commit_dtype is None or format_of(spec, self.commit_dtype) == "F32"
+
+    def _mean_step(self, backend: Backend, name: str, change: Transition) -> bool:
+        """Write ``Θ − Δ`` as the new master. Return whether it is finite.
+
+        With β = 0, no later step depends on the momentum. It is set to how far the master moved,
+        as in a Nesterov step with β = 0, because ``verify`` compares the two.
+        """
+        theta = change.old.theta[name]
+        master = change.new.master(name)
+        if change.final:
+            return self._final_step(backend, name, change, theta)
+        momentum = change.new.outer[f"momentum.{name}"]
+        backend.subtract(change.old.master(name), theta, momentum)
+        backend.combine(change.deltas[name], master)  # holds Δ until the last subtraction
+        backend.accumulate(momentum, master, keep=1.0, scale=1.0)
+        backend.subtract(theta, master, master)
+        return backend.is_finite(master) and backend.is_finite(momentum)
+
+
+def step_of(trained: OuterStep, spec: TensorSpec, averaged: Container[str]) -> OuterStep:
+    """The outer step of one tensor: ``trained``, unless it is one of the ``averaged`` buffers.
+
+    Buffers are statistics and are not trained, so they are set to the learners' weighted mean
+    (η = 1, β = 0). Momentum could push a running variance below zero.
+    """
+    mean = MeanStep(lr=1.0, momentum=0.0, commit_dtype=trained.commit_dtype)
+    return mean if spec.name in averaged else trained

@@ -1,0 +1,1 @@
+"""What a node and the shared queues and barriers of ``gradientmail.patterns`` have in common."""

@@ -1,0 +1,123 @@
+"""Reports each node's speeds in its snapshots, and times the rounds by those reports."""
+
+import math
+from typing import override
+
+from gradientmail.core.exchange import node_ids
+from gradientmail.core.exchange.records import Fields, RoundRecord
+from gradientmail.core.learner.shared_state import Outgoing
+from gradientmail.core.syncer.aggregation.collector import Collector
+from gradientmail.core.syncer.aggregation.election import RoundClaim
+from gradientmail.core.syncer.aggregation.pacing import Pacing, RoundTiming
+from gradientmail.core.syncer.context import Context
+from gradientmail.core.syncer.plugins import Attachment
+from gradientmail.features.job.fields import JobManifest, JobRound
+from gradientmail.features.options.run import ConfiguredRun
+from gradientmail.features.timing.controller import PeriodController
+from gradientmail.features.timing.fields import TimedRound, TimedSnapshot
+from gradientmail.features.timing.loop_load import LoopCosts
+from gradientmail.features.timing.period import Capacity
+from gradientmail.features.timing.policy import TimingPolicy
+from gradientmail.features.timing.succession import Succession
+
+
+def own_capacity(context: Context) -> Capacity:
+    """Return this node's measured bandwidth, poll interval and compute time per round."""
+    measurements = context.measurements
+    return Capacity(
+        uplink=measurements.uplink.rate or math.inf,
+        downlink=measurements.downlink.rate or math.inf,
+        poll=context.poller.shortest_poll,
+        arithmetic=measurements.worker.per_round,
+    )
+
+
+class SpeedReport(Attachment):
+    """Adds to each snapshot what the aggregator needs to choose the sync interval."""
+
+    def __init__(
+        self, context: Context, policy: TimingPolicy, costs: LoopCosts, *, is_billed: bool
+    ) -> None:
+        self._context = context
+        self._weighs_costs = policy.weighs_costs
+        self._costs = costs
+        self._is_billed = is_billed
+
+    @override
+    def note_snapshot(self, outgoing: Outgoing) -> None:
+        self._costs.began_snapshot(len(self._context.run.fragments))
+
+    @override
+    def snapshot_fields(self, upload_seconds: float | None) -> Fields:
+        context = self._context
+        speeds = {
+            "upload_seconds": upload_seconds,
+            "uplink": context.measurements.uplink.rate,
+            "downlink": context.measurements.downlink.rate,
+            "remote": context.settings.is_remote,
+            "billed": self._is_billed,
+        }
+        if not self._weighs_costs:
+            return speeds
+        return speeds | {
+            "poll_seconds": context.poller.shortest_poll,
+            "copy_seconds": self._costs.load.overhead(self._costs.background_seconds),
+            "work_seconds": context.measurements.worker.per_round,
+        }
+
+
+class MeasuredPacing(Pacing):
+    """Asks a ``PeriodController`` about the rounds, and ``Succession`` about the aggregator."""
+
+    def __init__(
+        self, context: Context, claim: RoundClaim, *, policy: TimingPolicy, is_billed: bool
+    ) -> None:
+        super().__init__(context, claim)
+        self._run = ConfiguredRun.of(context.run)
+        latest = context.poller.commit_log.latest
+        latest = TimedRound.of_optional(latest)
+        self._controller = PeriodController(policy, context.learner, latest, is_billed=is_billed)
+        self._succession = Succession(
+            self._run,
+            policy.traffic,
+            context.learner,
+            context.poller.roster,
+            predecessor=latest.merger if latest and claim.attempt == 1 else "",
+            is_remote=context.settings.is_remote,
+        )
+
+    @override
+    def expected(self, missing: set[str]) -> set[str]:
+        return self._controller.expected(missing)
+
+    @override
+    def timing(self, collector: Collector) -> RoundTiming:
+        context = self._context
+        previous = collector.previous
+        samples = (
+            JobRound.of(previous).samples_so_far
+            if previous
+            else JobManifest.of(self._run.manifest).samples
+        )
+        chosen = self._controller.next_rounds(
+            TimedRound.of_optional(previous),
+            accepted=_reports(collector),
+            late=map(TimedSnapshot.of, context.poller.snapshots.take_late()),
+            live=context.poller.roster.live,
+            own_capacity=own_capacity(context),
+            durations=context.measurements.durations(),
+            samples_left=(self._run.algorithm.total_samples or math.inf) - samples,
+        )
+        merger = context.learner if node_ids.is_merger(context.learner) else ""
+        fields = {"awaited": chosen.awaited, "period": chosen.period, "merger": merger}
+        return RoundTiming(chosen.step, chosen.step_seconds, fields)
+
+    @override
+    def successor(self, record: RoundRecord, collector: Collector) -> str | None:
+        return self._succession.choose(
+            TimedRound.of(record), _reports(collector), own_capacity(self._context)
+        )
+
+
+def _reports(collector: Collector) -> dict[str, TimedSnapshot]:
+    return {learner: TimedSnapshot.of(record) for learner, record in collector.accepted.items()}

@@ -1,0 +1,158 @@
+"""The learner with all features, and the run's state as a training loop sees it."""
+
+import secrets
+from collections.abc import Callable, Sequence
+from functools import partial
+from time import perf_counter, thread_time
+
+from gradientmail.backend.base import Parameters
+from gradientmail.core.learner import learner as core
+from gradientmail.core.learner.hooks import Hooks, LearnerListener
+from gradientmail.core.learner.loader import Loader
+from gradientmail.core.learner.shared_state import SnapshotBuffer
+from gradientmail.core.run import Fragment
+from gradientmail.features.job.bookkeeping import LedgerListener
+from gradientmail.features.job.counts import JobCounts, SavedCounts
+from gradientmail.features.job.elders import Elders
+from gradientmail.features.job.job_end import JobEnd
+from gradientmail.features.job.state import RunState
+from gradientmail.features.metrics.sums import MetricSums
+from gradientmail.features.model_state.model_state import ModelState
+from gradientmail.features.recipes.node_rates import RateListener
+from gradientmail.features.timing.loop_load import LoadListener
+from gradientmail.features.timing.timer import PeriodTimer
+from gradientmail.node.run import Run
+from gradientmail.node.shared_state import SharedState
+
+MOST_DISCARDS = 3
+"""After this many NaNs in a row, a loop no longer tries to make up for the steps that they cost."""
+SEED_BITS = 31
+"""NumPy's global generator takes 32 bits, and scripts add a rank or an epoch to their seed."""
+
+
+class Learner(core.Learner):
+    """The half of a node that runs inside ``step``. This class plugs the features into it."""
+
+    def __init__(
+        self,
+        parameters: Parameters,
+        run: Run,
+        shared_state: SharedState,
+        *,
+        name: str,
+        make_buffer: Callable[[Fragment], SnapshotBuffer],
+        loader: Loader | None = None,
+        poll_interval: float = 0.0,
+        now: Callable[[], float] = perf_counter,
+        cpu_time: Callable[[], float] = thread_time,
+        blocks: bool = True,
+    ) -> None:
+        """The model must already hold the shared state's anchors."""
+        job = shared_state.job
+        self._job = job
+        self.seed = secrets.randbits(SEED_BITS)
+        self._keeps_seeds = False
+        self.elders = Elders(job, name, len(run.fragments))
+        self.metrics = MetricSums(parameters)
+        self.rates = RateListener(run, job)
+        self.model_state = ModelState(parameters, run, job, shared_state.model_state, name, now)
+        listeners: list[LearnerListener] = [
+            LoadListener(shared_state.costs, shared_state, now, cpu_time),
+            self.metrics,
+            self.model_state,
+            LedgerListener(job, name),
+            self.rates,
+        ]
+        timer = PeriodTimer(run.timing, poll_interval, now)
+        hooks = Hooks(timer, self.metrics.copy, loader or Loader(), listeners=listeners)
+        super().__init__(
+            parameters,
+            run,
+            shared_state,
+            name=name,
+            make_buffer=make_buffer,
+            hooks=hooks,
+            now=now,
+            blocks=blocks,
+        )
+        self.counts: JobCounts = job.counts
+        self.job_end = JobEnd(
+            run,
+            job,
+            self.snapshots,
+            shared_state.outage,
+            name=name,
+            now=now,
+            steps_after_stop=run.timing.steps_after_stop(),
+            is_uploading=lambda: shared_state.model_state.is_storing,
+        )
+        hooks.gate = self.job_end
+
+    def keep_seeds(self, seed: int) -> None:
+        """Use this ``seed``, and leave the script's own random generators alone."""
+        self.seed = seed
+        self._keeps_seeds = True
+
+    def await_end(self) -> bool:
+        """Wait until the run holds all steps of a loop that has ended. Return if it lacks others.
+
+        The loop must then go on, since a node has died with some steps, or a NaN has spoiled them.
+        """
+        job_end = self.job_end
+        job_end.note_own_end()
+        with self.using_model():
+            self._parameters.finish_steps()
+            self._wait_while(partial(job_end.holds_back, is_done=True))
+            self.schedule_publish()
+        has_length = self._job.length.total is not None
+        is_futile = job_end.patience.is_used_up or self.counts.futile_discards >= MOST_DISCARDS
+        return has_length and not (is_futile or self._job.is_stopping())
+
+    def run_state(self) -> RunState:
+        """Return the current state of the run, as the training loop sees it."""
+        shared_state = self._shared_state
+        return RunState(
+            rounds_seen=shared_state.rounds_seen,
+            live=max(shared_state.live, 1),
+            stop_reason=self._job.stop_reason(),
+            samples_seen=self._job.length.committed,
+            signal=shared_state.signal,
+            progress=self._job.progress(),
+            seed=self.seed,
+            rate_factor=self.rates.factor.at(self.counts.step),
+            loops=self._job.loops,
+            momentum_power=self.rates.factor.momentum_power,
+            keeps_seeds=self._keeps_seeds,
+            scale=self._job.length.ledger.scale,
+            is_newcomer=not self._keeps_seeds and bool(self.elders.present()),
+        )
+
+    def resume(self, step: int, published_at: int, rows: Sequence[SavedCounts]) -> None:
+        """Resume from a checkpoint, before the first step. ``rows`` is for ``JobCounts.resume``.
+
+        Rounds in flight are forgotten: their snapshots may never have been uploaded. The learner
+        publishes the first uncommitted round next. If the mailbox already holds its snapshot for
+        that round, the stored snapshot is used.
+        """
+        self.snapshots.published_at = published_at
+        self._act_at = 0
+        self.counts.resume(step, rows)
+        self._job.length.resume()
+
+    def discard_steps(self) -> None:
+        """Replace the model's weights by the last commits, and forget the steps that they lack."""
+        self.settle()
+        self.counts.discard(range(len(self.counts.fragments)))
+
+    def publish_ahead(self) -> None:
+        """Flush without leaving, since no more steps may follow. Repeat it as commits arrive."""
+        snapshots = self.snapshots
+        with self.using_model(), self._shared_state.copying():
+            try:
+                snapshots.is_flushing = True
+                self.take_news()
+                while snapshots.can_take(self._schedule.fragments):
+                    snapshots.take(final=False)
+            finally:
+                snapshots.is_flushing = False
+            self.schedule_publish()

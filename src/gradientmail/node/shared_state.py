@@ -1,0 +1,30 @@
+"""What a node's two threads share: the core's state, and that of each feature."""
+
+from collections.abc import Callable
+from typing import override
+
+from gradientmail.core.learner import shared_state as core
+from gradientmail.events import Event
+from gradientmail.features.job.state import JobState
+from gradientmail.features.model_state.stored_state import StateQueue
+from gradientmail.features.outages.watch import OutageState
+from gradientmail.features.timing.loop_load import LoopCosts
+
+
+class SharedState(core.SharedState):
+    """The queues and flags through which a node's training thread and background thread talk."""
+
+    def __init__(
+        self, wake: Callable[[], None], emit_here: Callable[[Event], object] | None = None
+    ) -> None:
+        super().__init__(wake, emit_here)
+        self.job = JobState(self)
+        self.model_state = StateQueue()
+        self.outage = OutageState()
+        self.costs = LoopCosts()
+
+    @override
+    def release(self) -> None:
+        super().release()
+        self.model_state.copies.clear()
+        self.model_state.newest = None
