@@ -24,6 +24,7 @@ from gradientmail.features.queues.keys import BARRIERS, QUEUE, UNITS
 from gradientmail.features.sharding.keys import SEEDS
 from gradientmail.node.run_keys import FOLDERS, is_run_key
 from gradientmail.utils.clock import Clock
+from gradientmail.utils.process_marks import is_other_live_process
 
 CHECKPOINTED = "checkpointed"
 """The mark of a run whose training is in a node's checkpoint, which loads in no other run."""
@@ -54,6 +55,10 @@ async def remove_if_failed(
 
     If another node is removing it, wait for that one.
     """
+    # An older process with this node's name may commit until it notices that it is replaced.
+    namesakes = await read_beats(exchange, await exchange.keys(layout.beats_prefix(learner)))
+    if any(beat.token and is_other_live_process(beat.token) for beat in namesakes.values()):
+        return False
     liveness = Liveness(exchange)
     await liveness.ignore_dead(learner)
     if await _has_live_node(exchange, liveness, clock):

@@ -11,12 +11,16 @@ from collections.abc import Generator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+_own_tokens = set[tuple[int, str]]()
+"""The tokens that this process has marked, each with its process id."""
+
 
 @contextmanager
 def marked_alive(token: str) -> Generator[None]:
     """Mark the process with this lease token as alive, if the temporary folder allows it."""
     import fcntl
 
+    _own_tokens.add((os.getpid(), token))
     with ExitStack() as stack:
         with suppress(OSError):
             path = _path(token)
@@ -34,6 +38,12 @@ def was_killed(token: str) -> bool:
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
         return True
     return False
+
+
+def is_other_live_process(token: str) -> bool:
+    """Whether another process of this machine holds a lease with this token."""
+    is_own = (os.getpid(), token) in _own_tokens
+    return not is_own and _path(token).exists() and not was_killed(token)
 
 
 def _path(token: str) -> Path:

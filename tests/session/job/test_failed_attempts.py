@@ -131,3 +131,17 @@ def test_a_node_that_dies_while_it_removes_the_run_blocks_no_other(monkeypatch):
     asyncio.run(store.put_if_absent(job_mark_key(run_id, "removing-0"), b""))
     monkeypatch.setattr(failed_attempt, "STALLED_SECONDS", 0.1)
     assert held(2) == [2, 2]
+
+
+def linger(folder):
+    os.chdir(folder)
+    session, _ = join(1, learner_id="same")
+    with session:
+        Path("joined").touch()
+        threading.Event().wait(120)
+
+
+def test_a_live_process_with_this_nodes_name_keeps_its_run(tmp_path):
+    with Forked(linger, tmp_path) as older:
+        older.until(Path("joined").exists)
+        assert held(2, learner_id="same") == [1, 1]
