@@ -16,6 +16,8 @@ from update_rule.cells.scripts import SETUPS, Script, Trainer
 
 MODEL_BYTES = 80_000
 """About the size of each model."""
+FRAGMENTS = 8
+"""The models stand for large ones, and so have as many fragments."""
 SLOW_SECONDS = 5.0
 """A slow link uploads a model in this many seconds. A step takes one."""
 
@@ -26,6 +28,7 @@ def train_together(
     """Return the final loss of nodes that pass these ``options`` to ``DiLoCo.auto``."""
     batch = SETUPS[script.setup].batch
     examples = SETUPS[script.setup].task.examples
+    options = {"fragments": FRAGMENTS, **options}
     algorithm = gm.DiLoCo.auto(total_samples=script.steps * batch, **options)
     batches = script.batches()
     steps = iter(range(script.steps))
@@ -57,9 +60,7 @@ def train_together(
             )
         await node.join()
         for step in steps:
-            node.shared_state.job.passes = (
-                step * batch / examples
-            )  # as a sharded loader reports them
+            node.shared_state.job.passes = step * batch / examples  # as a sharded loader reports
             await node.train(1)
         await node.close()
         return node, trainer
