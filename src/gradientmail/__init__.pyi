@@ -9,12 +9,15 @@ from . import (
     training_files as training_files,
     verification as verification,
 )
-from .features.options.diloco import DiLoCo as DiLoCo
-from .core.algorithm.merge_rules import (
+from .algorithm.diloco import (
+    ByBytes as ByBytes,
+    DiLoCo as DiLoCo,
     Rda as Rda,
+    Spectral as Spectral,
+    Strided as Strided,
+    Sum as Sum,
     WeightedMean as WeightedMean,
 )
-from .core.algorithm.partition import ByBytes as ByBytes, Strided as Strided
 from .backend.tree import Tree as Tree
 from .errors import (
     GradientMailError as GradientMailError,
@@ -30,7 +33,6 @@ from .errors import (
     SessionClosed as SessionClosed,
     TrainingIncomplete as TrainingIncomplete,
 )
-from .features.merging.rules import Spectral as Spectral, Sum as Sum
 from .mailbox.base import Mailbox as Mailbox
 from .mailbox.cloud.store import CloudMailbox as CloudMailbox
 from .mailbox.filesystem.store import FilesystemMailbox as FilesystemMailbox

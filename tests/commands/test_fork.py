@@ -13,6 +13,7 @@ from safetensors.numpy import load_file
 from tests.patterns.waiting import until
 
 import gradientmail as gm
+from gradientmail.commands.base import run_option
 from gradientmail.features.options.resolved import read_options
 from gradientmail.features.recipes.classic import Classic
 from gradientmail.features.recipes.run import recipe_of
@@ -94,6 +95,11 @@ def test_a_fork_begins_with_the_newest_kept_state_up_to_the_round(options, flags
         count(session, own, 4)
     assert session.samples_seen == 10 * (last + 5)
     assert cli("verify new").status == 0
+
+
+@pytest.mark.parametrize("rule", ["Rda", "WeightedMean", "Spectral", "Sum"])
+def test_set_knows_every_merge_rule(rule):
+    assert run_option(f"merge={rule}") == ("merge", getattr(gm, rule)())
 
 
 @pytest.mark.full_size

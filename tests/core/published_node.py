@@ -35,12 +35,12 @@ async def train(folder, name, rounds):
 
     backend = backend_for(model)
     settings = Settings(name, poll_interval=0.02, lease_every=0.5, lease_timeout=2.0)
-    shared_state = SharedState(wake=lambda: node.syncer.context.woken.set())
+    shared_state = SharedState(wake=lambda: node.syncer.context.woken.set())  # noqa: PLW0108
     joiner = Joiner(store, settings, backend, shared_state, Executors(), show)
     node = await joiner.join(backend.bind(model), options)
     while node.learner.rounds_seen < rounds - 1:
-        for weights in model.values():
-            weights -= 0.01
+        for tensor in model:
+            model[tensor] -= 0.01
         node.learner.step(1)
         await asyncio.sleep(0.01)
     await node.close(lambda _: asyncio.sleep(0.01), show)

@@ -22,7 +22,9 @@ if __name__ == "__main__":
     import atheris  # type: ignore[import-not-found]
 
     sys.path.insert(0, str(Path(__file__).parents[2]))
-    with atheris.instrument_imports(include=["gradientmail.exchange", "gradientmail.node.run"]):
+    with atheris.instrument_imports(
+        include=["gradientmail.core.exchange", "gradientmail.node.run"]
+    ):
         pass
 
 from tests.exchange.wire import RUNS, own_bytes, random_data

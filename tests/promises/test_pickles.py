@@ -62,3 +62,13 @@ def test_a_plain_run_that_was_given_recipes_opens():
     momentum = {"limit": 0.9, "warmup": 60, "needs": "version 0.10.0 or newer"}
     row = {"sync_every": 4, "fragments": 2, "outer_momentum": momentum, "recipes": True, "rules": 2}
     assert gm.DiLoCo.from_json(row) == gm.DiLoCo(4, 2)
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [("merge_rules", "Rda"), ("merge_rules", "Sum"), ("partition", "ByBytes"), ("diloco", "Rda")],
+)
+def test_a_choice_loads_under_each_name_that_it_was_pickled_with(module, name):
+    """A program that had not used ``DiLoCo`` yet has named the class's own module."""
+    found = pickle.loads(f"cgradientmail.algorithm.{module}\n{name}\n.".encode())
+    assert found is getattr(gm, name)

@@ -15,8 +15,8 @@ from tests.patterns.waiting import only_leases_expire_of
 from tests.session.models import QUICK, Events, together
 
 import gradientmail as gm
-from gradientmail.core import running_node
 from gradientmail.events import GaveUp
+from gradientmail.node import running_node
 from gradientmail.patterns.shared_queue import shared_queue
 from gradientmail.utils.clock import MonotonicClock
 from gradientmail.verification import verify

@@ -6,7 +6,6 @@ session both block, so the training thread needs no event loop.
 
 import asyncio
 import itertools
-import math
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from random import Random
@@ -21,10 +20,6 @@ from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.events import Callback, Closing, ClosingWaits, GaveUp, TaskFailed
 from gradientmail.utils.clock import Clock, MonotonicClock, Offload
 
-AFTER_SIGNAL_SECONDS = 20.0
-"""After a signal, ``close`` waits this long for its rounds, unless there is a ``stop_timeout``."""
-AFTER_SIGNAL_CALL_SECONDS = 2.0
-"""It then waits this long for the newest commits, and again for the deletion of the lease."""
 WARN_SHARE = 0.2
 """``close`` warns once it has spent this fraction of its timeout waiting for a commit."""
 THREADED = cast("Offload", asyncio.to_thread)
@@ -62,7 +57,6 @@ class RunningNode:
         self._executors = executors
         self._flush = Flush(learner.snapshots, syncer.context.run, shared_state)
         self._patience = Patience(shared_state, executors.clock.now)
-        self._signalled_at = math.inf
 
     async def close(
         self, wait: Callable[[float], Awaitable[object]], warn: Callback
@@ -105,10 +99,7 @@ class RunningNode:
             if seconds >= report_at:
                 report_at = next(later for later in report_times if later > seconds)
                 shared_state.emit(Closing(rounds_left=self._flush.rounds_left(), seconds=seconds))
-            if learner.signal:
-                self._signalled_at = min(self._signalled_at, now())
-            limit, _ = self._seconds_after_signal()
-            if now() > self._signalled_at + limit:
+            if (limit := self._has_run_out_of_time()) is not None:
                 return GaveUp(rounds=rounds, waited_seconds=limit, signalled=True)
             max_wait = shared_state.max_wait
             unreadable = rounds[0] <= shared_state.unreadable
@@ -124,7 +115,7 @@ class RunningNode:
 
     def _needs_flush(self) -> bool:
         """Whether the node's last steps must reach the run. Without a flush, they are dropped."""
-        return self.syncer.context.run.algorithm.flush_on_close or bool(self.learner.signal)
+        return self.syncer.context.run.algorithm.flush_on_close
 
     def _begin_waiting(self) -> None:
         self._patience.begin(anew=True)
@@ -154,24 +145,10 @@ class RunningNode:
         """Whether the model ends as the last commits, without the steps that they lack."""
         return True
 
-    # After a signal
-
-    def note_stop_signal(self, signal: int) -> None:
-        """Record a signal to leave soon. The first one starts the ``stop_timeout``."""
-        if self.syncer.settings.stop_timeout:
-            self._signalled_at = min(self._signalled_at, self._executors.clock.now())
-        self.learner.note_stop_signal(signal)
-
-    def _seconds_after_signal(self) -> tuple[float, float]:
-        """After a signal, the time for the rounds, and for each of the two calls that follow."""
-        stop_timeout = self.syncer.settings.stop_timeout
-        if stop_timeout is None:
-            return AFTER_SIGNAL_SECONDS, AFTER_SIGNAL_CALL_SECONDS
-        # Two calls, and half of one to spare, take a fifth of the timeout at most.
-        for_call = min(AFTER_SIGNAL_CALL_SECONDS, 0.08 * stop_timeout)
-        return stop_timeout - 2.5 * for_call, for_call
+    def _has_run_out_of_time(self) -> float | None:
+        """Return a limit on the time for leaving, if there is one and it has passed."""
+        return None
 
     def limited(self, seconds: float) -> float:
-        """Return the timeout for a call while leaving: ``seconds``, or less after a signal."""
-        _, for_call = self._seconds_after_signal()
-        return min(seconds, for_call) if self.learner.signal else seconds
+        """Return the timeout for a call while leaving, which would usually be ``seconds``."""
+        return seconds

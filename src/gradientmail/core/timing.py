@@ -31,7 +31,3 @@ class Timing:
     def has_bursts(self, latest: RoundRecord | None) -> bool:
         """Whether several rounds may be due in one step."""
         return False
-
-    def is_link_bound(self, latest: RoundRecord | None) -> bool:
-        """Whether transfers or merges nearly limit the sync interval."""
-        return False

@@ -156,3 +156,32 @@ class Learner(core.Learner):
             finally:
                 snapshots.is_flushing = False
             self.schedule_publish()
+
+    # For a node of several ranks, which calls ``act`` when they are in sync
+
+    def needs_model(self) -> bool:
+        """Whether ``act`` has work to do.
+
+        If news merely moves the step at which the next round is due, this method handles it itself.
+        """
+        shared_state = self._shared_state
+        if shared_state.news:
+            self._take_notice()
+            has_work = (
+                shared_state.arrivals or shared_state.repairs or shared_state.failure is not None
+            )
+            if has_work or any(listener.has_news() for listener in self.hooks.listeners):
+                shared_state.news = True
+                return True
+            self.hooks.gate.check()
+            self.schedule_publish()
+        is_gated = self.counts.tokens >= self._act_at_tokens or self.hooks.gate.is_closed()
+        return self.counts.step >= self._act_at or is_gated
+
+    def add_samples(self, samples: int) -> None:
+        """Add the samples that other ranks had in the steps counted so far."""
+        self.counts.tokens += samples
+
+    def steps_to_count(self) -> float:
+        """The steps until ``act`` is next due, at least 1. News can make it due earlier."""
+        return max(self._act_at - self.counts.step, 1)

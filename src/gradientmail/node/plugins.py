@@ -3,7 +3,6 @@
 from dataclasses import replace
 from functools import partial
 
-from gradientmail.core.syncer.commits import Commits
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.plugins import Plugins
 from gradientmail.features.carry.loader import Carry, carries
@@ -21,6 +20,7 @@ from gradientmail.features.model_state.versions import StateChoice
 from gradientmail.features.options.run import FormatStamp
 from gradientmail.features.recipes.rule import RecipeRule
 from gradientmail.features.timing.pacing import MeasuredPacing, SpeedReport
+from gradientmail.features.timing.prefetch import PrefetchingCommits
 from gradientmail.node.run import Run
 from gradientmail.node.settings import Settings
 from gradientmail.node.shared_state import SharedState
@@ -29,7 +29,7 @@ from gradientmail.node.shared_state import SharedState
 def aggregator_plugins(context: Context, settings: Settings, shared_state: SharedState) -> Plugins:
     """Return what any node needs to close the rounds of its run."""
     run = Run.of(context.run)
-    commits = Commits
+    commits = PrefetchingCommits
     if isinstance(run.storage, ThinStorage):
         commits = partial(ThinCommits, storage=run.storage, shared_state=shared_state)
     return Plugins(

@@ -1,12 +1,13 @@
 """How a node with all features ends its part of a job, and judges whether the run holds it."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import override
 
 from gradientmail.core import running_node as core
-from gradientmail.core.running_node import AFTER_SIGNAL_CALL_SECONDS, Executors
+from gradientmail.core.running_node import Executors
 from gradientmail.core.syncer.syncer import TrainingSyncer
 from gradientmail.events import (
     Callback,
@@ -22,6 +23,11 @@ from gradientmail.node.checkpoint import Checkpoint
 from gradientmail.node.learner import Learner
 from gradientmail.node.shared_state import SharedState
 from gradientmail.utils.clock import inline
+
+AFTER_SIGNAL_SECONDS = 20.0
+"""After a signal, ``close`` waits this long for its rounds, unless there is a ``stop_timeout``."""
+AFTER_SIGNAL_CALL_SECONDS = 2.0
+"""It then waits this long for the newest commits, and again for the deletion of the lease."""
 
 
 class RunningNode(core.RunningNode):
@@ -49,6 +55,7 @@ class RunningNode(core.RunningNode):
         self._reason = StopReason.PROGRAM
         """Why the node closes."""
         self._has_moved_unseen = False
+        self._signalled_at = math.inf
         self.outcome = Outcome.MERGED
         """How the job has ended, once ``finish`` has returned."""
 
@@ -208,7 +215,38 @@ class RunningNode(core.RunningNode):
             return False
         return bool(
             super()._needs_flush()
+            or self.learner.signal
             or self.job.needs_all_steps
             or self._reason is StopReason.DONE
             or outcome_of(self.holdings()) is Outcome.STRANDED
         )
+
+    # After a signal
+
+    def note_stop_signal(self, signal: int) -> None:
+        """Record a ``stop_on`` signal. The first one starts the ``stop_timeout``."""
+        if self.syncer.settings.stop_timeout:
+            self._signalled_at = min(self._signalled_at, self._executors.clock.now())
+        self.learner.note_stop_signal(signal)
+
+    def _seconds_after_signal(self) -> tuple[float, float]:
+        """After a signal, the time for the rounds, and for each of the two calls that follow."""
+        stop_timeout = self.syncer.settings.stop_timeout
+        if stop_timeout is None:
+            return AFTER_SIGNAL_SECONDS, AFTER_SIGNAL_CALL_SECONDS
+        # Two calls, and half of one to spare, take a fifth of the timeout at most.
+        for_call = min(AFTER_SIGNAL_CALL_SECONDS, 0.08 * stop_timeout)
+        return stop_timeout - 2.5 * for_call, for_call
+
+    def limited(self, seconds: float) -> float:
+        """Return the timeout for a call while leaving: ``seconds``, or less after a signal."""
+        _, for_call = self._seconds_after_signal()
+        return min(seconds, for_call) if self.learner.signal else seconds
+
+    @override
+    def _has_run_out_of_time(self) -> float | None:
+        now = self._executors.clock.now()
+        if self.learner.signal:
+            self._signalled_at = min(self._signalled_at, now)
+        limit, _ = self._seconds_after_signal()
+        return limit if now > self._signalled_at + limit else None

@@ -3,7 +3,7 @@
 Each field has the same name as in the wire format, and is annotated with the reader that checks it.
 A field with a default is optional: it is left out if it has that value. A feature adds such fields
 in a subclass, in its ``fields.py``, and ``node/records.py`` combines those subclasses.
-The wire format calls a node ``learner``, the sync interval ``period``, and samples ``tokens``.
+The wire format calls a node ``learner``, and samples ``tokens``.
 
 A constructor raises ``ValueError`` if its fields contradict each other, so that no node writes
 what another would refuse. Checks that need more than the record itself, such as whether its

@@ -104,8 +104,7 @@ class Learner:
     def step(self, samples: int, acts: bool = True) -> None:
         """Count one optimizer step over ``samples`` samples; load commits and publish when due.
 
-        A node with several ranks passes ``acts=False``, and calls ``act`` when its ranks are in
-        sync.
+        With ``acts=False`` it only counts, and the caller has to call ``act``.
         """
         if self._checks_steps:
             self._parameters.check_step()
@@ -115,25 +114,6 @@ class Learner:
         is_due = counts.step >= self._act_at or counts.tokens >= self._act_at_tokens
         if (is_due or self._shared_state.news) and acts:
             self.act()
-
-    def needs_model(self) -> bool:
-        """Whether ``act`` has work to do.
-
-        If news merely moves the step at which the next round is due, this method handles it itself.
-        """
-        shared_state = self._shared_state
-        if shared_state.news:
-            self._take_notice()
-            has_work = (
-                shared_state.arrivals or shared_state.repairs or shared_state.failure is not None
-            )
-            if has_work or any(listener.has_news() for listener in self.hooks.listeners):
-                shared_state.news = True
-                return True
-            self.hooks.gate.check()
-            self.schedule_publish()
-        is_gated = self.counts.tokens >= self._act_at_tokens or self.hooks.gate.is_closed()
-        return self.counts.step >= self._act_at or is_gated
 
     def act(self) -> None:
         """Load new commits and take due snapshots, as part of the step that was counted last."""
@@ -164,14 +144,6 @@ class Learner:
         self._busy = self._busy + self._now() - entered
         self._shared_state.exchange_seconds = self._busy
         self.aligner.waited = 0.0
-
-    def add_samples(self, samples: int) -> None:
-        """Add the samples that other ranks had in the steps counted so far."""
-        self.counts.tokens += samples
-
-    def steps_to_count(self) -> float:
-        """The steps until ``act`` is next due, at least 1. News can make it due earlier."""
-        return max(self._act_at - self.counts.step, 1)
 
     def _take_notice(self) -> None:
         """Clear the news flag, and make every step act until ``schedule_publish`` has run.

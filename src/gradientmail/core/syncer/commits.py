@@ -1,6 +1,6 @@
 """``Commits``: what a round uploads. By default, every pseudo-gradient and payload."""
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -78,6 +78,10 @@ class Commits:
     def release_before(self, open_round: int) -> None:
         """Release this node's deltas of the rounds that have closed."""
         self._own_deltas.release_before(open_round)
+
+    def prefetch(self, round_number: int) -> Awaitable[object] | None:  # noqa: ARG002
+        """Return work that gets a later round's deltas, and whose result holds them, if any."""
+        return None
 
     async def store(self, round_number: int, step: ComputedStep) -> StoredStep:
         """Upload all that must be in the mailbox before the round's record."""

@@ -1,6 +1,6 @@
 """One round of the protocol, from the aggregator's side. Start reading here.
 
-The model is cut into F fragments. Round r exchanges fragment ``r mod F``, and makes its next
+The model is cut into P fragments. Round r exchanges fragment ``r mod P``, and makes its next
 version. Nodes share only a mailbox, in which an object is created once and never changed.
 
 Every node trains without waiting. When round r is due, its learner copies the fragment
@@ -22,20 +22,22 @@ It *closes* the round, in the four stages of ``close_round``:
 
 Every node polls for that record, downloads the new version (``fetcher.py``), and writes it into
 its model at the next step (``learner/aligner.py``). Meanwhile the aggregator claims round
-r + 1, and deletes what the run no longer needs (``aggregation/aggregator.py``).
+r + 1, and deletes what the run no longer needs (``_go_on`` in ``aggregation/aggregator.py``).
 
 When a node leaves, it may *flush*: it sends a *final* snapshot of each fragment, without waiting
 until they are due.
 
-An aggregator may die after any write:
+An aggregator may die after any write. Another node takes over when its lease expires, or when no
+record has appeared within the takeover timeout:
 
-| it dies                          | the node that takes over                                     |
-|----------------------------------|--------------------------------------------------------------|
-| before the record                | closes the round again, since the snapshots are still there  |
-| between the record and its claim | claims the next round, once the dead node's lease expires    |
-| before its garbage is collected  | lists the mailbox, and deletes it (``sweeper.py``)           |
+| it has died                      | that node                                                   |
+|----------------------------------|-------------------------------------------------------------|
+| before the record                | closes the round again, since the snapshots are still there |
+| between the record and its claim | makes the first claim on the next round                     |
+| after that claim                 | makes the second one                                        |
 
-No record names the payloads of the first case, so they are deleted with their round's.
+It also lists the mailbox, and deletes the garbage that was missed (``aggregation/sweeper.py``).
+Payloads that no record names go in a later listing, once their round's are stale.
 """
 
 from collections.abc import AsyncGenerator

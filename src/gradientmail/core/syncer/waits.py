@@ -124,6 +124,7 @@ def stays_open(
 
 def takeover(durations: RoundDurations) -> float:
     """How long a follower waits for a record before it closes the round itself."""
+    # One grace period for the round to become due on the slowest node, and one for it to close.
     closing = durations.quorum + max(durations.sync, durations.transfer)
     return max(30 * durations.slow_poll, closing + 2 * longest_grace(durations) + durations.stretch)
 

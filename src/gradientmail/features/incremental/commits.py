@@ -19,15 +19,16 @@ from gradientmail.core.exchange.payload import sha256_hex
 from gradientmail.core.exchange.records import RoundRecord, Update
 from gradientmail.core.exchange.sealing import Payload, Sealed
 from gradientmail.core.learner.shared_state import Outgoing, SharedState
-from gradientmail.core.syncer.commits import Commits, ComputedStep, SentDelta, StoredStep
+from gradientmail.core.syncer.commits import ComputedStep, SentDelta, StoredStep
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.own_deltas import OwnDeltas
 from gradientmail.features.incremental.full_versions import FullVersionUploader
 from gradientmail.features.incremental.storage import ThinStorage
+from gradientmail.features.timing.prefetch import PrefetchingCommits
 from gradientmail.utils.daemon_calls import all_ended
 
 
-class ThinCommits(Commits):
+class ThinCommits(PrefetchingCommits):
     """Incremental commits: the aggregator uploads only a quantized update for each round.
 
     It keeps the outer state and its own pseudo-gradients in memory.

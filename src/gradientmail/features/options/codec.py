@@ -13,7 +13,7 @@ from gradientmail.features.merging.rules import MERGE_RULES
 from gradientmail.upgrade.options import stored_options
 from gradientmail.utils.formats import FORMAT, check_format
 
-_CHOICES = CHOICES | {"merge": MERGE_RULES}
+ALL_CHOICES = CHOICES | {"merge": MERGE_RULES}
 
 DEFAULT_WARMUPS = {"momentum_warmup": 60, "sync_warmup": 0}
 """The warmups of a new run whose creator has passed none."""
@@ -63,7 +63,7 @@ def decode(stored: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
     stored = stored_options(stored)
     check_format(stored.get("format", FORMAT))
     row = {name: value for name, value in stored.items() if name not in ("format", "exact_buffers")}
-    options = decode_options(row, names, _CHOICES)
+    options = decode_options(row, names, ALL_CHOICES)
     for name, default in DEFAULT_WARMUPS.items():
         # The JSON does not tell whether a default was passed, so it yields to a run's value.
         warmup = options.setdefault(name, 0)

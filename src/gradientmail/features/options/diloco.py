@@ -8,7 +8,6 @@ An outer Nesterov step applies the result (DiLoCo, arXiv 2311.08105).
 when a run is created, and ``codec.py`` stores the result.
 """
 
-import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Any, Self, cast, override
@@ -278,7 +277,6 @@ _CHECKS: dict[str, checks.OptionCheck] = {
 # Pickles, and PyTorch's list of classes that are safe to load, know these by this alias.
 for _pickled in (DiLoCo, Rda, Spectral, Sum, WeightedMean, ByBytes, Strided):
     _pickled.__module__ = "gradientmail.algorithm.diloco"
-sys.modules[DiLoCo.__module__] = sys.modules[__name__]
 
 _DEFAULTS = {option.name: option.default for option in fields(DiLoCo)}
 

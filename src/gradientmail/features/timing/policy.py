@@ -106,11 +106,6 @@ class TimingPolicy(Timing, ABC):
         period = _period_of(latest)
         return period is not None and period.bursts > 0
 
-    @override
-    def is_link_bound(self, latest: RoundRecord | None) -> bool:
-        period = _period_of(latest)
-        return period is not None and 2 * period.sized > period.even
-
     @abstractmethod
     def gap_seconds(self, period: Period, round_number: int) -> float:
         """The time from the round before to this one; 0 if rounds go by steps."""

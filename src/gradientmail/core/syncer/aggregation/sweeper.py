@@ -79,6 +79,7 @@ class Sweeper:
         except Exception:
             self._listed = None  # so that the next sweep lists everything
             raise
+        # A listing costs as much as a round's other requests, and leftovers are rare.
         is_due = round_number - (self._listed or 0) >= 4 * self._fragments
         if (is_due or context.poller.snapshots.were_late) and not self._is_catching_up():
             context.poller.snapshots.were_late = False
@@ -118,6 +119,7 @@ class Sweeper:
             context.poller.commit_log.history.get(round_number - 1)
         ):
             return
+        # The last listing has left the payloads of two versions, and snapshots may have come late.
         since = (self._listed or 0) - 2 * self._fragments - LISTED_ROUNDS
         blobs = (layout.BLOBS_ROUNDS, layout.BLOBS_SNAPSHOTS) if since > 0 else (layout.BLOBS,)
         retention = self._retention(round_number)

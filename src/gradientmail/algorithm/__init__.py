@@ -1,0 +1,1 @@
+"""Aliases that pickles of a run's options name: see ``gradientmail.upgrade``."""
