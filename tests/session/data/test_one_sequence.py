@@ -48,6 +48,13 @@ class Grouped:
             yield from sorted(group)
 
 
+def evens_first(size):
+    """At sizes of 2 and 4, this order agrees in the first ten examples."""
+    groups = itertools.batched(ROWS, 10 * size)
+    order = [row for group in groups for row in sorted(group, key=lambda row: row % 2)]
+    return DataLoader(ROWS, size, sampler=order)
+
+
 class Budget:
     """Cuts one order of the examples where the sum of their sizes exceeds a budget."""
 
@@ -103,6 +110,7 @@ def other(rows):
 
 REFUSED = {
     "groups": ("group_by_length", lambda n: DataLoader(ROWS, 4 * n, sampler=Grouped(4 * n))),
+    "groups that begin alike": ("group_by_length", lambda n: evens_first(2 * n)),
     "budgets": ("token budget", lambda n: DataLoader(ROWS, batch_sampler=Budget(16 * n))),
     "workers": ("number of workers", lambda n: DataLoader(Sized(ROWS), 4, num_workers=n - 1)),
     "stream": ("seed its split", lambda n: DataLoader(Sized([ROWS, other(ROWS)][n - 1]), 4)),
@@ -119,7 +127,7 @@ def test_another_sequence_is_refused_at_the_start_and_the_advice_finishes_the_jo
     second = job(store, lambda: loader(2), stop=2, changes=["data"])
     rest = job(store, lambda: loader(2))
     assert len(first + second + rest) == pytest.approx(2 * len(ROWS), abs=24)
-    if kind != "groups":
+    if "groups" not in kind:
         assert second[0] % 1000 == pytest.approx(len(first), abs=12)
 
 

@@ -35,8 +35,10 @@ from gradientmail.features.sharding.upgrade import examples as hashed
 FIRST_LISTS = 4
 """Nodes compare this many index lists to check that their samplers agree."""
 MOST_REPEATS = 1024
+FEWEST_COMPARED = 32
 MOST_COMPARED = 256
-"""Nodes with different batch sizes compare up to this many of the indices in those lists."""
+"""Nodes with different batch sizes compare the indices in their first lists, within these bounds.
+Fewer may agree by chance, where a sampler sorts groups of batches."""
 REPLAYED_LISTS = 20_000
 """A node that is more than this many lists behind skips whole passes.
 
@@ -145,7 +147,7 @@ class CustomSamplerOrder:
         lists = list[Any]()
         repeats = 0
         with self._scope.entered():
-            while len(lists) < FIRST_LISTS * max(repeats, 1):
+            while len(lists) < self._lists_to_compare(lists) * max(repeats, 1):
                 key = self._passes.peek()
                 if key is END:
                     break
@@ -154,6 +156,11 @@ class CustomSamplerOrder:
                     repeats += 1
                 lists.append(key)
         return lists, max(repeats, 1)
+
+    def _lists_to_compare(self, lists: list[Any]) -> int:
+        """The distinct lists that the look-ahead needs, once it has these."""
+        size = len(self._indices_in(lists[0])) if lists else 1
+        return max(FIRST_LISTS, math.ceil(FEWEST_COMPARED / max(size, 1)))
 
     def _list(self, number: int, *, stops_at_end: bool) -> Any:
         passes = self._passes
@@ -196,7 +203,8 @@ class CustomSamplerOrder:
     def _query(self, imitation: Sampling | None) -> CursorQuery:
         length = length_of(self._loader.dataset)
         drawn = self._indices_in_all(self._first_lists[:FIRST_LISTS])
-        lists = list(map(self._indices_in, self._first_lists[:: self._repeats]))
+        compared = list(map(self._indices_in, self._first_lists[:: self._repeats]))
+        lists = compared[:FIRST_LISTS]
         distinct = list(itertools.chain(*lists))
         name = self._options.name
         # The number drawn depends on the batch size, and a full sample is sketched in another way.
@@ -210,7 +218,7 @@ class CustomSamplerOrder:
             ranks=self._reader.ranks,
             draws=_digest_of(drawn),
             distinct_draws=_digest_of(distinct) if self._repeats > 1 else "",
-            indices=self._sequence(lists),
+            indices=self._sequence(compared),
             batches=self._groups(),
             rows=max(len(distinct) // max(len(lists), 1), 1),
         )
