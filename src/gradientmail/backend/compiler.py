@@ -32,6 +32,8 @@ LARGE = 2**17
 """Calls on fewer elements do not count as work: kernels would save them little."""
 ENOUGH = 2**30
 """NumPy takes about as long for this many elements as the kernels take to compile."""
+PAYING = 2 * ENOUGH
+"""The kernels save about half of the time, so they pay if this many elements are still to come."""
 LOAD_SECONDS = 60.0
 """A fork, and the exit, wait at most this long while the kernels load."""
 
@@ -43,6 +45,8 @@ class Compiler:
     """
 
     def __init__(self) -> None:
+        self.progress = 0.0
+        """The share of this process's job that is done; 0 if its length is unknown."""
         self._kernels: ModuleType | None = None
         self._elements = 0
         self._has_begun = threading.Lock()  # never released
@@ -51,12 +55,17 @@ class Compiler:
         """The kernels for a call on this many elements, or None if NumPy has to do it."""
         if elements >= LARGE:
             self._elements += elements
-            if self._elements >= ENOUGH and self._has_begun.acquire(blocking=False):
+            if self._would_pay() and self._has_begun.acquire(blocking=False):
                 thread = threading.Thread(target=self._run, name="gradientmail-kernels")
                 thread.daemon = True
                 with suppress(RuntimeError):  # the interpreter exits
                     thread.start()
         return self._kernels
+
+    def _would_pay(self) -> bool:
+        """Whether enough work is done, and enough is left if it goes on at the same rate."""
+        done = self._elements
+        return done >= ENOUGH and done * (1 - self.progress) >= PAYING * self.progress
 
     def load(self) -> None:
         """Get the kernels now, on this thread. Raises ``ImportError`` without numba."""

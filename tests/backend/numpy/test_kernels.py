@@ -113,6 +113,28 @@ def test_a_small_model_or_a_short_run_compiles_nothing():
     assert not loading_threads()
 
 
+@pytest.mark.parametrize(("progress", "compiles"), [(0.0, True), (0.3, True), (0.4, False)])
+def test_a_job_that_would_end_before_they_pay_compiles_nothing(progress, compiles, monkeypatch):
+    begun = []
+    monkeypatch.setattr(Compiler, "_run", lambda _: begun.append(True))
+    ours = Compiler()
+    ours.progress = progress
+    ours.kernels_for(ENOUGH)
+    for thread in loading_threads():
+        thread.join()
+    assert bool(begun) is compiles
+
+
+def test_the_compiler_hears_how_far_the_job_is(tmp_path, monkeypatch):
+    monkeypatch.setattr(compiler.COMPILER, "progress", 0.0)
+    model = {"weights": np.zeros(4, np.float32)}
+    algorithm = gm.DiLoCo(1, 1, overlap_steps=0, total_samples=10)
+    with gm.Session(model, tmp_path, algorithm=algorithm) as session:
+        for _ in range(6):
+            session.step(samples=1)
+        assert 0.4 <= compiler.COMPILER.progress <= 0.6
+
+
 def test_without_numba_numpy_goes_on_and_the_doctor_says_so(monkeypatch, caplog):
     monkeypatch.setitem(sys.modules, "numba", None)
     assert after_enough_work() is None

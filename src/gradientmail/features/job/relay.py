@@ -2,6 +2,7 @@
 
 from typing import override
 
+from gradientmail.backend.compiler import COMPILER
 from gradientmail.core.syncer import waits
 from gradientmail.core.syncer.context import Context
 from gradientmail.core.syncer.plugins import Attachment
@@ -33,6 +34,7 @@ class JobRelay(Attachment):
         job.beats = {node: roster.book.newest_beat(node) for node in roster.present}
         job.records = tuple(context.poller.commit_log.history.values())
         job.loops = self._loop_states()
+        COMPILER.progress = job.progress() or 0.0
         if job.stop_round != ending.stops.round:
             job.stop_round = ending.stops.round
             context.emit(StopRequested(round=job.stop_round))
