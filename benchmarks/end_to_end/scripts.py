@@ -19,6 +19,7 @@ import numpy as np
 
 from end_to_end.task import EMBEDDING, EPOCHS, Examples, Size, examples
 
+ROOT = Path(__file__).parents[2]
 PROBE_WIDTH = 320
 PROBE_EVERY = 0.2
 """The seconds between two measurements of the host's speed. Each takes about a millisecond."""
@@ -65,6 +66,12 @@ class Watch:
             "background": background,
             "waiting": wall - cpu,
         }
+
+    def keep_busy(self) -> None:
+        """Compute until the other process has its result, so that it has no easier end."""
+        matrix = np.ones((PROBE_WIDTH, PROBE_WIDTH), np.float32)
+        while not Path(f"result-{1 - self._core}.json").exists():
+            matrix @ matrix
 
     def _clocks(self) -> np.ndarray:
         children = os.times().children_user + os.times().children_system
@@ -174,6 +181,33 @@ def transformers(size: Size, mailbox: str, watch: Watch) -> float:
     return _torch_loss(model, held_out)
 
 
+def lora(size: Size, mailbox: str, watch: Watch) -> float:
+    """The README's job: TRL's ``SFTTrainer`` with LoRA on a pretrained model, with the callback."""
+    import yaml
+    from datasets import load_dataset
+    from trl import ModelConfig, SFTConfig, SFTTrainer, TrlParser, get_peft_config
+
+    recipe = yaml.safe_load((ROOT / "examples/sft.yaml").read_text())
+    recipe |= {"max_steps": size.steps, "eval_strategy": "no", "output_dir": f"out-{os.getpid()}"}
+    data = load_dataset(str(ROOT / recipe.pop("dataset_name")))
+    arguments, model = TrlParser((SFTConfig, ModelConfig)).parse_dict(recipe)
+    trainer = SFTTrainer(
+        model.model_name_or_path,
+        arguments,
+        train_dataset=data["train"],
+        eval_dataset=data["test"],
+        peft_config=get_peft_config(model),
+    )
+    watch.start()
+    if mailbox:
+        from gradientmail.integrations.transformers import GradientMailCallback
+
+        trainer.add_callback(GradientMailCallback(mailbox, total_samples="trainer"))
+    trainer.train()
+    watch.stop()
+    return trainer.evaluate()["eval_loss"]
+
+
 def lightning(size: Size, mailbox: str, watch: Watch) -> float:
     """Lightning's ``Trainer``, with the callback."""
     from lightning import LightningModule, Trainer
@@ -230,9 +264,9 @@ def jax_loop(size: Size, mailbox: str, watch: Watch) -> float:
         return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
 
     @partial(jax.jit, donate_argnums=(0, 1))
-    def train_step(params: Any, state: Any, batch: Any, progress: float) -> Any:
+    def train_step(params: Any, state: Any, batch: Any, rate: float, momentum: float) -> Any:
+        adam = optax.scale_by_adam(momentum)
         updates, state = adam.update(jax.grad(loss_of)(params, *batch), state)
-        rate = size.rate * (1 - progress)
         return jax.tree.map(lambda old, update: old - rate * update, params, updates), state
 
     data, held_out = examples(size)
@@ -240,24 +274,26 @@ def jax_loop(size: Size, mailbox: str, watch: Watch) -> float:
     layers = [random.normal(0, shape[0] ** -0.5, shape) for shape in size.layers]
     arrays = {"embedding": random.normal(size=(256, EMBEDDING)), "layers": layers}
     params = jax.tree.map(jax.numpy.asarray, arrays)
-    adam = optax.scale_by_adam()
-    state = adam.init(params)
+    state = optax.scale_by_adam().init(params)
     batches = _Batches(data, size.batch)
     watch.start()
     if mailbox:
         import gradientmail as gm
 
         tree = gm.Tree(params)
-        run = gm.DiLoCo.auto(total_samples=size.steps * size.batch)
+        run = gm.DiLoCo.auto(total_samples=size.steps * size.batch, raises_rate=True)
         with gm.Session(tree, mailbox, algorithm=run) as session:
             for number in session.batches(range(len(batches))):
-                tree.value, state = train_step(tree.value, state, batches[number], session.progress)
+                rate = size.rate * (1 - session.progress) * session.rate_factor
+                momentum = 0.9**session.momentum_power
+                tree.value, state = train_step(tree.value, state, batches[number], rate, momentum)
                 session.step(samples=size.batch)
         params = tree.value
     else:
         for step in range(size.steps):
             batch = batches[step % len(batches)]
-            params, state = train_step(params, state, batch, step / size.steps)
+            rate = size.rate * (1 - step / size.steps)
+            params, state = train_step(params, state, batch, rate, 0.9)
     jax.block_until_ready(params)
     watch.stop()
     return float(loss_of(params, *held_out))
@@ -299,6 +335,7 @@ SCRIPTS: dict[str, Callable[[Size, str, Watch], float]] = {
     "run": transformers,
     "jax": jax_loop,
     "keras": keras_fit,
+    "lora": lora,
 }
 
 
@@ -307,11 +344,11 @@ def main() -> None:
     job = json.loads(sys.argv[1])
     core = job["core"]
     os.sched_setaffinity(0, {sorted(os.sched_getaffinity(0))[core]})
-    if not job["numba"]:
-        sys.modules["numba"] = None  # as if it were not installed
     watch = Watch(core)
     loss = SCRIPTS[job["interface"]](Size(*job["size"]), job["mailbox"], watch)
     Path(f"result-{core}.json").write_text(json.dumps({"loss": loss, **watch.times}))
+    if job["is_plain"]:
+        watch.keep_busy()
 
 
 if __name__ == "__main__":
