@@ -26,6 +26,7 @@ from torch.amp import GradScaler
 import gradientmail as gm
 from gradientmail.node.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
+from pretraining import FRAGMENTS
 
 sys.path.append(str(Path(__file__).parents[2] / "examples"))
 import pretrain
@@ -88,7 +89,7 @@ def scale_as_a_session(trainer: Trainer, node: SimulatedNode) -> None:
 
 async def together(args: argparse.Namespace) -> float:
     """The loss of the last commit."""
-    algorithm = gm.DiLoCo.auto(total_samples=args.nodes * args.steps * BATCH)
+    algorithm = gm.DiLoCo.auto(total_samples=args.nodes * args.steps * BATCH, fragments=FRAGMENTS)
     trainers = [Trainer(args, args.steps, BATCH, index) for index in range(args.nodes)]
     store = SimulatedStore(seed=args.seed)
     nodes = []

@@ -29,6 +29,7 @@ import gradientmail as gm
 from gradientmail.core.syncer.settings import QUICK_POLL
 from gradientmail.events import RoundCommitted
 from gradientmail.node.settings import Settings
+from pretraining import FRAGMENTS
 from pretraining.numpy_model import Trainer, held_out_loss
 
 BATCH = 32
@@ -128,7 +129,8 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--rda", action="store_true", help="with merge=Rda()")
     args = parser.parse_args()
-    options = gm.DiLoCo.auto(merge=gm.Rda()) if args.rda else gm.DiLoCo.auto()
+    merge = {"merge": gm.Rda()} if args.rda else {}
+    options = gm.DiLoCo.auto(fragments=FRAGMENTS, **merge)
     say = functools.partial(print, flush=True) if not args.json else lambda _: None
     heads = [f"{nodes} nodes (data parallel)" for nodes in args.nodes]
     say(f"| steps | rate | one machine | {' | '.join(heads)} |\n{'|---' * (3 + len(heads))}|")

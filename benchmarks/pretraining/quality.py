@@ -26,6 +26,7 @@ from tests.simulator.world import SimulatedNode, Training
 import gradientmail as gm
 from gradientmail.node.settings import Settings
 from gradientmail.session.loop.rates import kind_of, scale_rates
+from pretraining import FRAGMENTS
 from pretraining.stack import Stack
 
 sys.path.append(str(Path(__file__).parents[2] / "examples"))
@@ -129,11 +130,11 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    length = {"total_samples": STUDIES[args.study] * BATCH}
+    usual = {"total_samples": STUDIES[args.study] * BATCH, "fragments": FRAGMENTS}
     for nodes in args.nodes:
         ours, parallel = (
             fmean(loss(nodes, STUDIES[args.study], seed, options) for seed in args.seeds)
-            for options in (gm.DiLoCo.auto(**length | args.options), None)
+            for options in (gm.DiLoCo.auto(**usual | args.options), None)
         )
         row = json.dumps({"nodes": nodes, "loss": ours, "data parallel": parallel})
         text = f"{nodes} nodes {ours:.3f}, data parallel {parallel:.3f}: {ours / parallel - 1:+.1%}"

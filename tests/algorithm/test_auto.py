@@ -22,7 +22,9 @@ def chosen(parameters, width=4, **options):
 @pytest.mark.parametrize(
     ("parameters", "width", "expected"),
     [
-        (2**22 - 1, 4, (16, 8, None, None, None)),
+        (1000, 4, (16, 3, None, None, None)),
+        (2**21 - 1, 4, (16, 3, None, None, None)),
+        (2**22 - 1, 4, (16, 7, None, None, None)),
         (2**22, 4, (16, 8, "F4", "F4", 32)),
         (1e8, 2, (16, 8, "F4", "F4", 32)),
         (7e9, 4, (24, 24, "F4", "F4", 32)),
@@ -33,6 +35,15 @@ def test_the_size_of_the_model_decides_the_period_fragments_and_formats(
 ):
     x = chosen(parameters, width)
     assert (x.sync_every, x.fragments, x.delta_dtype, x.commit_dtype, x.full_every) == expected
+
+
+@pytest.mark.parametrize(
+    ("mib", "options", "expected"),
+    [(1, {}, (3, 1)), (8, {}, (4, 1)), (10, {}, (5, 2)), (1, {"in_flight": 5}, (5, 5))],
+)
+def test_few_fragments_have_one_round_in_flight_unless_more_are_given(mib, options, expected):
+    options = chosen(mib * 2**18, **options)
+    assert (options.fragments, options.in_flight) == expected
 
 
 @pytest.mark.parametrize(

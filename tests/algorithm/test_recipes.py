@@ -302,6 +302,15 @@ def test_stating_what_the_run_would_choose_changes_nothing(
 
 
 @pytest.mark.parametrize("is_fine_tuning", [False, True])
+def test_a_loop_that_raises_its_rate_gets_the_recipe_of_an_optimizer(is_fine_tuning):
+    stated = {"raises_rate": True}
+    own_loop = created(stated, is_fine_tuning=is_fine_tuning, optimizer=None)
+    usual = created(stated, is_fine_tuning=is_fine_tuning, optimizer="ordinary")
+    assert own_loop.options == usual.options
+    assert usual.options.rate_factor == ("sqrt" if is_fine_tuning else "measured")
+
+
+@pytest.mark.parametrize("is_fine_tuning", [False, True])
 @pytest.mark.parametrize(
     ("options", "is_named"),
     [

@@ -404,7 +404,7 @@ def test_each_saving_lowers_the_bill(change):
         ("--params 1B --uplink 1e4 --poll 1", [72, 72, 72], "polls"),
         # Rounds may take a twelfth of a loop's time (MOST_OVERHEAD), which 16 steps would exceed.
         ("--params 1B --uplink 1e4", [24, 24, 24], "overhead"),
-        ("--params 4M --uplink 10 --step-seconds 2", [24, 5, 4], "delay"),
+        ("--params 4M --uplink 10 --step-seconds 2", [23, 5, 4], "delay"),
     ],
 )
 @pytest.mark.one_case

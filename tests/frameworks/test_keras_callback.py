@@ -1,14 +1,16 @@
 """The callback in ``fit``. ``.ci/run frameworks`` runs this on each of Keras's backends."""
 
+import json
 import pickle
 import signal
 import threading
+from pathlib import Path
 
 import keras
 import numpy as np
 import pytest
 from keras.callbacks import LambdaCallback
-from keras.optimizers import SGD
+from keras.optimizers import SGD, Adam
 from tests.docs.pages import snippets
 from tests.evaluations import evaluations_in
 from tests.frameworks.keras_node import new_model
@@ -187,6 +189,38 @@ def test_a_node_with_other_batches_makes_the_rest_of_the_creators_steps(
     assert [samples for samples, _ in steps] == [16] * (2 * 4 * 3)
     assert caplog.text.count("epoch 3 of 5") == 1
     assert "counts samples" not in caplog.text
+
+
+@pytest.mark.parametrize(("optimizer", "factor"), [(Adam, 2), (SGD, 1)])
+def test_the_rate_has_the_runs_factor_during_fit_unless_it_is_sgds(optimizer, factor):
+    def note(*_, **__):
+        rates.append(float(observer.model.optimizer.learning_rate.numpy()))
+
+    rates = []
+    observer = LambdaCallback(on_train_batch_begin=note)
+    options = {"total_samples": "trainer", "algorithm": gm.DiLoCo.auto(rate_factor=2.0)}
+    callback = GradientMailCallback("run", learning_rate=lambda _: 0.125, batch_size=32, **options)
+    fit(model := new_model(0, optimizer()), callback, observer, epochs=2)
+    assert set(rates) == {0.125 * factor}
+    assert model.optimizer.learning_rate.numpy() == 0.125
+
+
+def test_a_fine_tuning_leaves_its_factor_to_the_outer_step(monkeypatch):
+    monkeypatch.setattr(gm.Session, "rate_factor", property(lambda _: pytest.fail("it was read")))
+    options = {"total_samples": "trainer", "algorithm": gm.DiLoCo.auto(fine_tuning=True)}
+    fit(new_model(0, Adam()), GradientMailCallback("run", learning_rate=lambda _: 0.01, **options))
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "rate", "raises_rate"),
+    [(Adam, lambda _: 0.01, True), (Adam, None, None), (SGD, lambda _: 0.01, None)],
+)
+def test_a_new_run_raises_only_a_rate_that_the_callback_owns(optimizer, rate, raises_rate):
+    callback = GradientMailCallback("run", total_samples="trainer", learning_rate=rate)
+    fit(new_model(0, optimizer()), callback)
+    stored = json.loads(Path("run/manifest.json").read_text())["algorithm"]
+    assert stored.get("raises_rate") is raises_rate
+    assert stored.get("rate_factor") == (raises_rate and "measured")
 
 
 def test_a_plan_needs_data_with_a_length():

@@ -3,10 +3,11 @@
 from dataclasses import replace
 
 import jax
+import optax
 from flax import nnx
 from tests.docs.pages import snippets
 from tests.frameworks.kit import QUICK, X, same
-from tests.frameworks.test_jax import Net, descend, leaves, loss_of, new_params
+from tests.frameworks.test_jax import Net, leaves, loss_of, new_params
 
 import gradientmail as gm
 
@@ -15,19 +16,28 @@ TOTAL = 30 * len(X)
 
 def run(heading, **names):
     names |= {"mailbox": "run", "loader": [X] * 60}
-    exec(snippets("docs/frameworks.md")[heading][0].replace("100_000", str(TOTAL)), names)
+    exec(
+        snippets("docs/frameworks.md")[heading][0]
+        .replace("100_000", str(TOTAL))
+        .replace("1e-3", "0.1"),
+        names,
+    )
     return names
 
 
 def test_jax_ends_with_the_run():
-    def train_step(params, count, batch):
-        return descend(params), count + 1, jax.jit(loss_of)(params)
+    @jax.jit
+    def train_step(params, state, batch):
+        loss, gradients = jax.value_and_grad(loss_of)(params)
+        updates, state = optax.inject_hyperparams(optax.adamw)(1).update(gradients, state, params)
+        return optax.apply_updates(params, updates), state, loss
 
     commit = gm.Tree(new_params())
     gm.Session(commit, "run", algorithm=replace(QUICK, total_samples=TOTAL)).close()
-    names = run("JAX", params=new_params(), opt_state=0, train_step=train_step)
+    names = run("JAX", params=new_params(), train_step=train_step)
     gm.align(commit, "run")
-    assert 30 <= names["opt_state"] < 60
+    assert 30 <= names["opt_state"].count < 60
+    assert names["opt_state"].hyperparams["learning_rate"] < 0.1 / 20
     assert loss_of(commit.value) == loss_of(names["params"]) < loss_of(new_params()) / 4
 
 
@@ -42,13 +52,10 @@ def test_the_snippet_for_nnx_trains():
 
     model = Net(0)
     commit = Net(0)
-    run(
-        "Flax NNX",
-        model=model,
-        train_step=train_step,
-        gm=gm,
-        run=replace(QUICK, total_samples=2 * TOTAL),
-    )
+    gm.Session(
+        gm.Tree(commit, trained=nnx.LoRAParam), "run", algorithm=replace(QUICK, total_samples=TOTAL)
+    ).close()
+    run("Flax NNX", model=model, train_step=train_step, gm=gm, optax=optax)
     gm.align(gm.Tree(commit, trained=nnx.LoRAParam), "run")
     assert same(leaves(commit.out), leaves(model.out))
     assert commit() < Net(0)()

@@ -86,7 +86,7 @@ def test_a_mailbox_may_be_given_by_its_address(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         gm.align(net(), str(tmp_path / "run"))
     with gm.Session(net(), str(tmp_path / "run"), callbacks=(), **QUICK) as session:
-        assert (session.algorithm.adaptive, session.algorithm.fragments) == (True, 4)
+        assert (session.algorithm.adaptive, session.algorithm.fragments) == (True, 3)
     assert gm.align(net(), tmp_path / "run") == -1
     with pytest.raises(ValueError, match="ftp"):
         gm.Session(net(), "ftp://somewhere")

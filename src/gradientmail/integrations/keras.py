@@ -33,6 +33,7 @@ from gradientmail.backend.keras import advance_averages, refuse_replicas
 from gradientmail.events import JobCaution, LoopCaution
 from gradientmail.features.admission.jobs import Job
 from gradientmail.features.admission.settings import declared_by, settings_of
+from gradientmail.features.merging.rate_factor import SQRT
 from gradientmail.features.sharding.loaders import checked_deal
 from gradientmail.integrations.common import planned_session
 from gradientmail.integrations.common.own_limit import fail_at_own_limit
@@ -125,6 +126,11 @@ class _Fit:
     """Whether this node has left because the run is over."""
     rate_at: float = 0.0
     """The progress at which the learning rate is set next."""
+    rate: float = 0.0
+    """The last value of ``learning_rate``."""
+    scales_rate: bool = False
+    factor: float = 1.0
+    """The run's factor, by which the optimizer's rate exceeds ``rate``."""
     batches: int = 0
     """The batches that are counted, and not yet passed to the session."""
     samples: int = 0
@@ -152,7 +158,8 @@ class GradientMailCallback(keras.callbacks.Callback):
             the creator's ``fit`` would make alone. Without ``shard`` or ``batch_size``, a node then
             joins after its first batch, which shows the size.
         learning_rate: a function from the run's progress, 0 to 1, to the optimizer's rate. The run
-            must have ``total_samples``.
+            must have ``total_samples``. Except in fine-tuning and with SGD, the rate is multiplied
+            by ``Session.rate_factor``.
         batch_size: the samples in a batch. Default: what the model's loss metric counts. Pass it
             if you have your own ``train_step``.
         deal: as in ``Session.batches``. False states that each node has data of its own, which then
@@ -283,16 +290,22 @@ class GradientMailCallback(keras.callbacks.Callback):
             epochs=self.params["epochs"],
         )
         fingerprint = None if self._data is None else self._data.fingerprint
+        is_sgd = isinstance(self._optimizer(), keras.optimizers.SGD)
+        may_scale = self._learning_rate is not None and not is_sgd
         session = planned_session.PlannedSession(
             self.model,
             self._mailbox,
             options,
             plan,
+            optimizer_kind="ordinary" if may_scale else None,
             statement=planned_session.statement_of(self._job(plan), plan, fingerprint),
         )
         self.session = session
         fit.session = session
         fit.has_joined = True
+        # A compiled step's momentum cannot be shortened. Without that, SGD could diverge, and a
+        # fine-tuning's factor, which is not measured, overshoots at a high rate.
+        fit.scales_rate = may_scale and session.algorithm.rate_factor != SQRT
         fit.averaged_samples = session.samples_seen
         state = self._state
         self._state = dict[str, Any]()
@@ -483,9 +496,14 @@ class GradientMailCallback(keras.callbacks.Callback):
                 "learning_rate= needs a run with a length. Begin a new run with "
                 'GradientMailCallback(mailbox, total_samples="trainer")'
             )
-        if (progress := session.job.share) >= self._fit.rate_at:
-            self.model.optimizer.learning_rate = float(self._learning_rate(progress))
-            self._fit.rate_at = progress + RATE_EVERY
+        fit = self._fit
+        progress = session.job.share
+        factor = session.rate_factor if fit.scales_rate else 1.0
+        if progress >= fit.rate_at or factor != fit.factor:
+            fit.rate = float(self._learning_rate(progress))
+            fit.rate_at = progress + RATE_EVERY
+            fit.factor = factor
+            self.model.optimizer.learning_rate = fit.rate * factor
 
     # Leaving
 
@@ -531,6 +549,8 @@ class GradientMailCallback(keras.callbacks.Callback):
             self.model.set_weights(self._fit.final_weights)  # the average has only idle steps
         if self._is_planned and not (self._fit.has_joined or self._epoch.begun):
             self._failure = self._lack_of_epochs()
+        if self._fit.factor != 1:
+            self.model.optimizer.learning_rate = self._fit.rate
         self._fit = _Fit()
         is_early = self.model.stop_training  # by a callback after this one
         self._leave(publish=self._checksum() == self._epoch.checksum, is_early=is_early)

@@ -24,8 +24,12 @@ IN_FLIGHT = 3
 """With this many rounds in flight, incremental commits keep the links busy: a delta goes up, the
 one before is merged, and a commit goes up."""
 MOST_FRAGMENTS = 24
-"""A model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and make
-commits less late, but each round takes its polls."""
+"""A large model has ``√MiB / 2`` fragments, from 8 up to so many. More of them need less memory and
+make commits less late, but each round takes its polls."""
+FEWEST_FRAGMENTS = 3
+"""A small model has this many. With fewer, commits on a slow link are late by half an interval."""
+SMALLEST_FRAGMENT = 2 * 2**20
+"""Below this many bytes, a round costs mostly its requests and its bookkeeping."""
 OUTER_DEFAULTS: dict[str, Any] = {
     "outer_lr": OUTER_LR,
     "outer_momentum": 0.9,
@@ -120,10 +124,14 @@ def _sizes(wanted: DiLoCo, asked: Container[str], nbytes: float, tensors: int) -
 
     fragments = wanted.fragments
     if "fragments" not in asked:
+        fewest = max(FEWEST_FRAGMENTS, in_flight if "in_flight" in asked else 0)
+        filled = max(int(nbytes // SMALLEST_FRAGMENT), fewest)
+        if filled <= fragments // in_flight and "in_flight" not in asked and wanted.adaptive:
+            in_flight = 1  # or the interval would shrink to little more than a commit's delay
         suited = min(math.ceil(math.sqrt(nbytes / 2**20) / 2), MOST_FRAGMENTS)
         if "sync_every" in asked:
             suited = min(suited, wanted.sync_every)  # each fragment needs a step of the period
-        fragments = min(max(fragments, suited), tensors)
+        fragments = min(max(fragments, suited), filled, tensors)
 
     return formats | {
         "sync_every": max(wanted.sync_every, fragments),
@@ -139,7 +147,7 @@ def _for_job(options: DiLoCo, asked: Container[str], job: JobKind) -> DiLoCo:
     how far the weights move. Nodes that share its steps must move as far as one machine, and no
     further. A new model's rate may be near the best, and so may a high rate of SGD, which diverges
     a little above that. Such a run measures how much further it can move. That needs a shorter
-    momentum, and so a session that can adjust the optimizer.
+    momentum or a raised rate, and so a session that can adjust the optimizer, or a loop that does.
     """
     is_fine_tuning = job.is_fine_tuning
     is_shared = job.shares_steps and options.total_samples is not None
@@ -152,7 +160,7 @@ def _for_job(options: DiLoCo, asked: Container[str], job: JobKind) -> DiLoCo:
             return _with_raised_rate(replace(gentle, rate_factor=MEASURED), job)
         is_fine_tuning &= not is_untuned  # the user has stated the momentum of a new model
     if not is_fine_tuning:
-        if is_untuned and may_measure and job.optimizer:
+        if is_untuned and may_measure and (job.optimizer or options.raises_rate):
             options = replace(options, rate_factor=MEASURED)
         return _with_raised_rate(options, job)
     if is_shared and options.rate_factor is None:

@@ -108,7 +108,8 @@ class DiLoCo(PublishedOptions):
     best_mode: "min", or "max" if a higher ``best_metric`` is better.
     raises_rate: whether the nodes apply a "measured" factor to their own learning rate, instead of
         leaving it all to the outer step. Default: True in a recipe if the session has the
-        optimizer, unless that is SGD. A node that joins follows the run.
+        optimizer, unless that is SGD. A loop that applies ``Session.rate_factor`` itself passes
+        True. A node that joins follows the run.
     """
 
     sync_every: _FilledInt = _UNSET

@@ -83,7 +83,7 @@ def test_a_joining_node_warns_first_then_downloads_in_parallel_with_progress(mon
 
     model = {name: np.ones(1000, np.float32) for name in "abcd"}
     box = Slow()
-    leave_lasting_run(gm.Session(model, box))
+    leave_lasting_run(gm.Session(model, box, algorithm=gm.DiLoCo.auto(fragments=4)))
     monkeypatch.setattr(budget, "available_memory", lambda: 1000)
     monkeypatch.setattr(budget, "REPORTED_FROM", 0)
     monkeypatch.setattr(run_discovery, "FIRST_REPORT_SECONDS", 0.02)
