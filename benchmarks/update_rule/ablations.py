@@ -66,7 +66,7 @@ PRETRAINING = (
     Ablation("the gain", USUAL, gain, "GROWTH", 1.0),
     Ablation("the gain raises the nodes' rate", CROWD, Pretraining, "rate_factor", _always(1.0)),
     Ablation("that rate follows the median gain", NOISY, pretraining, "median", geometric_mean),
-    Ablation("an agreement of 0.35 is enough", CROWD, gain, "MOST_EXPECTED", 1.0),
+    Ablation("a clear agreement counts twice", CROWD, gain, "CLEAR", 1.0),
     Ablation(
         "the limit on repeated data", "few new tuned short 4 fast", pretraining, "FRESH_PASSES", 99
     ),

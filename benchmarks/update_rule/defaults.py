@@ -21,8 +21,11 @@ Data parallelism has no communication cost, and gets the better of two learning 
 training does not reliably improve gan, ppo and few. Their score is one machine's loss over the
 nodes', up to 1.
 
+Two fleets of fleets.py follow the cells, since the cells' links and merges are idealized. Their
+speedups vary by about 6 % between seeds. The cache has these speedups in place of losses.
+
 The exit status is 1 if the grid's mean is below that of the newest recorded release, or if a cell
-has fallen a tenth below it. Tune on seed 0, and confirm on the default seeds.
+or a fleet has fallen a tenth below it. Tune on seed 0, and confirm on the default seeds.
 The baselines are cached in defaults_baselines.json; delete that file if a script changes.
 """
 
@@ -38,6 +41,8 @@ from pathlib import Path
 from statistics import fmean
 
 import torch
+from planning.fleets import options_of
+from planning.simulation import Fleet, Simulation
 
 from update_rule.cells.scripts import DIVERGED, SETUPS, Script, train_alone
 from update_rule.cells.sharing import train_together
@@ -48,6 +53,10 @@ FEWEST_STEPS = 25
 """A loss that one machine beats in this many steps counts as no speedup."""
 TOLERANCE = 0.1
 """A cell may fall by this fraction."""
+FLEETS = {
+    "fleet of 3 at home": Fleet(3, 60e6, 0.5, 40, 200, 3000),
+    "fleet of 16 with 3 B": Fleet(16, 3e9, 6, 1000, 1000, 1000),
+}
 ALONE_SEEDS = range(6)
 """Without a speedup, one machine's loss is the mean of these seeds, since a GAN's varies widely."""
 
@@ -123,6 +132,16 @@ def has_fallen(now: Sequence[float], before: Sequence[float]) -> bool:
     return fmean(now) < (1 - TOLERANCE) * fmean(before)
 
 
+def _simulate(case: Cell | str, seed: int, options: dict[str, object]) -> float:
+    """Return a cell's loss, or the speedup of the fleet of this name."""
+    if isinstance(case, Cell):
+        is_slow = case.link == "slow"
+        return train_together(case.script(seed), case.nodes, is_slow=is_slow, options=options)
+    fleet = FLEETS[case]
+    algorithm = options_of(f"**{options}", fleet)
+    return Simulation(fleet, algorithm, seed, lambda _: None).run()["speedup"]
+
+
 def _option(text: str) -> tuple[str, object]:
     name, _, value = text.partition("=")
     return name, ast.literal_eval(value)
@@ -154,26 +173,32 @@ def main() -> int:
     torch.set_flush_denormal(True)
     logging.getLogger("gradientmail").setLevel(logging.ERROR)
 
-    def measure(cell: Cell, seed: int) -> float:
-        key = f"{cell} seed={seed}"
-        loss = cached(args.record).get(key) if args.record else None
-        if loss is None:
-            is_slow = cell.link == "slow"
-            options = dict(args.set)
-            loss = train_together(cell.script(seed), cell.nodes, is_slow=is_slow, options=options)
-        if args.record:
-            keep(args.record, key, loss)
-        return loss
+    options = dict(args.set)
+
+    def measured(case: Cell | str) -> list[float]:
+        """Return, for each seed, a cell's loss or a fleet's speedup."""
+        found = []
+        for seed in args.seeds:
+            key = f"{case} seed={seed}"
+            value = cached(args.record).get(key) if args.record else None
+            if value is None:
+                value = _simulate(case, seed, options)
+            if args.record:
+                keep(args.record, key, value)
+            found.append(value)
+        return found
+
+    def recorded(case: Cell | str) -> list[float]:
+        return [value for key, value in cached(args.against).items() if key.startswith(f"{case} ")]
 
     print(f"| cell | loss (one machine) | speedup | {args.against} | data parallel | |")
     print("|---" * 6 + "|")
     shares: dict[Cell, list[float]] = {}
     fallen = 0
     for cell in (cell for cell in CELLS if re.search(args.cells, str(cell))):
-        losses = [measure(cell, seed) for seed in args.seeds]
+        losses = measured(cell)
         now = [score(cell, loss) for loss in losses]
-        recorded = cached(args.against).items()
-        before = [score(cell, loss) for key, loss in recorded if key.startswith(f"{cell} ")]
+        before = [score(cell, loss) for loss in recorded(cell)]
         ideal = data_parallel(cell)
         is_worse = has_fallen(now, before)
         fallen += is_worse
@@ -184,6 +209,11 @@ def main() -> int:
             f"{_shown(now)} | {_shown(before)} | {ideal:.2f} | {'fell' if is_worse else ''}",
         )
         print(f"| {' | '.join(columns)} |", flush=True)
+    for name in (name for name in FLEETS if re.search(args.cells, name)):
+        now, before = measured(name), recorded(name)
+        is_worse = has_fallen(now, before)
+        fallen += is_worse
+        print(f"| {name} | | {_shown(now)} | {_shown(before)} | | {'fell' if is_worse else ''} |")
     _print_means("slow cells of the grid", [shares[cell] for cell in shares if cell.link == "slow"])
     _print_means("all of the grid", list(shares.values()))
     gained = sum(now - before for now, before, _ in shares.values())

@@ -34,8 +34,9 @@ def test_a_cell_may_fall_by_a_tenth(defaults):
 
 def test_the_gate_compares_with_the_last_release(defaults):
     last = RELEASES[-1]
+    cases = (*defaults.CELLS, *defaults.FLEETS)
     assert defaults.last_release() == last
-    assert all(f"{cell} seed=1" in defaults.cached(last) for cell in defaults.CELLS)
+    assert all(f"{cell} seed=1" in defaults.cached(last) for cell in cases)
 
 
 def test_where_longer_training_harms_a_cell_is_judged_by_its_closeness(defaults):

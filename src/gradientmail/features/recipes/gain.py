@@ -17,7 +17,7 @@ The noise agrees with the momentum too, since the nodes' own momentum carries it
 the next. That adds about ``3 / k`` for deltas of ``k`` steps in all, and is no reason to move
 further. So each commit changes the *gain* of its fragment::
 
-    gain ← gain · 8^(a − min(s/2, 0.35) − 3·(1 − s) / k)
+    gain ← gain · 8^(a + max(a − 0.55, 0) − s/2 − 3·(1 − s) / k)
 
 If the nodes agree with each other more than with the momentum, they are all *turning* away from it,
 as they do when the model oscillates. The turning is ``c·(c − a)``.
@@ -30,9 +30,9 @@ from gradientmail.features.merging.rate_factor import LARGEST, effective_nodes
 from gradientmail.features.merging.summing import DeltaCounts
 
 GROWTH = 8.0
-MOST_EXPECTED = 0.35
-"""An agreement above this always raises the gain. In a long sync interval the shared part changes
-its direction, even if the steps are far too short."""
+CLEAR = 0.55
+"""Agreement above this counts twice, so that a job of few sync intervals gets its gain in time. The
+first commits of any new model agree by up to this much, also at a tuned learning rate."""
 CARRIED_STEPS = 3.0
 """The agreement of pure noise, times the steps in a round, for an inner momentum of 0.9."""
 
@@ -55,9 +55,9 @@ def growth(
 ) -> float:
     """Return the factor by which a round with these deltas changes its fragment's gain."""
     shared = shared_fraction(cosine, len(merged))
-    expected = min(shared / 2, MOST_EXPECTED)
+    clear = max(agreement - CLEAR, 0.0)
     carried = (1 - shared) * CARRIED_STEPS / max(sum(part.steps for part in merged), 1)
-    return GROWTH ** (agreement - expected - carried)
+    return GROWTH ** (agreement + clear - shared / 2 - carried)
 
 
 def turning(agreement: float, cosine: float) -> float:
