@@ -62,6 +62,7 @@ WANTED = "starts/uploads/wanted.json"
 SEEDS = "seeds/"
 CURSORS = "cursors/"
 CATALOG = "cursors/catalog/"
+MAIN = "main/"
 UNITS = "units/"
 QUEUE = "queue/"
 QUEUE_OPEN = "queue/open/"
@@ -80,6 +81,7 @@ FOLDERS = (
     STARTS,
     SEEDS,
     CURSORS,
+    MAIN,
     UNITS,
     QUEUE,
     BARRIERS,
@@ -119,6 +121,7 @@ _ENTRY = re.compile(
     r"(?:\.([0-9a-f]{16}))?\.json"
 )
 _REVISION = re.compile(rf"{JOBS}[0-9a-f]{{16}}/{_TEN_DIGITS}\.json")
+_MAIN = re.compile(rf"{MAIN}[0-9a-f]{{16}}/{_TEN_DIGITS}\.json")
 _EVALUATIONS = re.compile(r"evaluations/(all|newest)/[0-9a-f]{32}\.json")
 _CURSOR = re.compile(rf"{CURSORS}([0-9a-f]{{32}})/(chain|past)/{_TEN_DIGITS}\.json")
 _INIT_BLOB = re.compile(rf"blobs/init/{_THREE_DIGITS}/{_BLOB_NAME}")
@@ -406,6 +409,22 @@ def parse_job_key(key: str) -> int | None:
     return match and int(match[1])
 
 
+def main_prefix(run_id: str) -> str:
+    """The prefix of the terms of a run's main node."""
+    return f"{MAIN}{run_id}/"
+
+
+def main_key(run_id: str, term: int) -> str:
+    """The key that names the run's main node in one term."""
+    return f"{main_prefix(run_id)}{_ten_digits(term, 'term')}.json"
+
+
+def parse_main_key(key: str) -> int | None:
+    """The number of a main node's term."""
+    match = _MAIN.fullmatch(key)
+    return match and int(match[1])
+
+
 def new_evaluations_key(prefix: str) -> str:
     """A random key under ``EVALUATIONS_ALL`` or ``EVALUATIONS_NEWEST``."""
     return f"{prefix}{os.urandom(16).hex()}.json"
@@ -616,6 +635,7 @@ def is_run_key(key: str) -> bool:
         parse_departure_key,
         parse_journal_key,
         parse_job_key,
+        parse_main_key,
         parse_seed_key,
         parse_cursor_key,
         parse_marker_key,

@@ -19,6 +19,7 @@ from gradientmail.exchange.jobs import JobLog, early_stop
 from gradientmail.exchange.node_ids import array_task_id
 from gradientmail.exchange.records import LoopState
 from gradientmail.exchange.speedups import speedup_of
+from gradientmail.features.main_node.role import MainRole
 from gradientmail.mailbox.blocking import BlockingMailbox
 from gradientmail.node.arguments import (
     bound,
@@ -139,6 +140,7 @@ class MainWorker(Worker):
         node = at_once(joining)
         self._node = node
         share_constants(node, self.thread.call)
+        self.main_role = MainRole(node, self.thread)
         self._watch_rates(arguments.statement)
         run = node.syncer.context.run
         if joiner.has_created:
